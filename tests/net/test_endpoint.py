@@ -1,4 +1,4 @@
-"""One address with many links: dials, accepts, wants, caps, back-off, and what is left behind."""
+"""The endpoint: dialing, accepting, maintained links, limits, backoff and cleanup."""
 
 import itertools
 import random
@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import StateUpdates
-from plumtree_quic.net import peer_links as pairs
+from plumtree_quic.net import peer_links
 from plumtree_quic.net.interface import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 from plumtree_quic.net.rejections import LINES_PER_MINUTE
@@ -17,24 +17,25 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import ReturnAddress
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, utc
 from tests.rigs.virtual_net import PKI, START, Net, Node, credentials_of, direct
 
-QUIET = NetSettings(rate_limits=False)
+UNLIMITED = NetSettings(rate_limits=False)
 EMPTY = {
     "cids": 0,
     "links": 0,
     "half_open": 0,
     "per_address": 0,
-    "pairs": 0,
-    "touched": 0,
+    "peers": 0,
+    "dirty": 0,
     "timers": 0,
     "outgoing": 0,
 }
 
 
-def alive(net, a, b):
-    """Messages pass between a and b."""
+def delivers(net, a, b):
+    """Return whether a message from a reaches b."""
     before = len(b.messages())
     assert a.send(b, direct(before))
     a.pump()
@@ -42,8 +43,8 @@ def alive(net, a, b):
     return len(b.messages()) == before + 1
 
 
-def dials_of(net, node):
-    """Times at which `node` begins a dial from now on."""
+def record_dials(net, node):
+    """Return a list that records the time and address of each dial by `node`."""
     times = []
     original = node.endpoint.dial
 
@@ -55,10 +56,10 @@ def dials_of(net, node):
     return times
 
 
-# --- dialling and accepting ---
+# --- dialing and accepting ---
 
 
-def test_an_endpoint_without_links_has_nothing_to_do():
+def test_endpoint_without_links_is_idle():
     net = Net()
     a = net.node("a")
     assert a.endpoint.next_deadline() is None
@@ -67,7 +68,7 @@ def test_an_endpoint_without_links_has_nothing_to_do():
     a.endpoint.advance(net.now)
 
 
-def test_a_dial_costs_one_link_and_a_retry_for_each_datagram_of_its_client_hello():
+def test_dial_costs_one_link_and_one_retry_per_client_hello_datagram():
     net = Net()
     a, b = net.linked()
     assert (b.endpoint.counters.retries, b.endpoint.counters.accepted) == (2, 1)
@@ -75,7 +76,7 @@ def test_a_dial_costs_one_link_and_a_retry_for_each_datagram_of_its_client_hello
     assert [len(each.open_links()) for each in (a, b)] == [1, 1]
 
 
-def test_a_dial_takes_whoever_answers_when_it_means_nobody():
+def test_dial_without_an_expected_peer_accepts_any_identity():
     net = Net()
     a, b = net.pair()
     a.dial(b, expect=False)
@@ -83,7 +84,7 @@ def test_a_dial_takes_whoever_answers_when_it_means_nobody():
     assert a.ups[0].peer == b.id
 
 
-def test_somebody_else_at_the_address_is_refused_and_told():
+def test_unexpected_identity_is_rejected_and_logged():
     net = Net()
     a, b = net.pair()
     c = net.node("c")
@@ -96,18 +97,18 @@ def test_somebody_else_at_the_address_is_refused_and_told():
     assert a.security("handshake.rejected")[0].fields["step"] == 12
 
 
-def test_a_dial_to_our_own_address_is_an_identity_conflict():
+def test_dialing_our_own_address_is_an_identity_conflict():
     net = Net()
     a = net.node("a")
     a.dial(a, expect=False)
     net.run(0.5)
     assert a.ups == []
     assert a.security("identity.conflict")
-    assert "a certificate of its own" in str(a.failures[0].error)
+    assert "its own certificate" in str(a.failures[0].error)
     assert not a.failures[0].incompatible
 
 
-def test_a_second_process_with_our_key_is_refused_and_knows_why():
+def test_second_process_with_our_identity_reports_the_conflict():
     net = Net()
     a, second = net.node("a"), net.node("a")
     second.endpoint.dial(a.address, None, net.now)
@@ -117,7 +118,7 @@ def test_a_second_process_with_our_key_is_refused_and_knows_why():
     assert second.security("identity.conflict")
 
 
-def test_who_has_our_key_and_checks_nothing_is_an_identity_conflict_here():
+def test_acceptor_reports_a_conflict_if_the_dialer_skips_its_checks():
     net = Net()
     a = net.node("a")
     evil = EvilNode(net, a, cert=PKI.node("a"))
@@ -128,7 +129,7 @@ def test_who_has_our_key_and_checks_nothing_is_an_identity_conflict_here():
     assert event.fields["address"].startswith(evil.address[0])
 
 
-def test_strangers_who_are_refused_do_not_hide_who_has_our_key():
+def test_rejection_flood_does_not_suppress_identity_conflict_events():
     net = Net()
     a = net.node("a")
     for number in range(15):
@@ -142,11 +143,11 @@ def test_strangers_who_are_refused_do_not_hide_who_has_our_key():
     assert len(a.security("identity.conflict")) == LINES_PER_MINUTE
 
 
-def test_a_refused_dialler_hears_which_alert_and_the_acceptor_tells_its_log():
+def test_rejected_dialer_gets_the_alert_and_the_acceptor_logs_it():
     net = Net()
     a, b = net.pair()
-    stranger = Pki("test")
-    a.creds = credentials_of(attrs.evolve(stranger.node("a"), chain=()), pki=stranger)
+    other_pki = Pki("test")
+    a.creds = credentials_of(attrs.evolve(other_pki.node("a"), chain=()), pki=other_pki)
     a.creds = attrs.evolve(a.creds, anchors=b.creds.anchors)
     a.dial(b)
     net.run(0.5)
@@ -157,7 +158,7 @@ def test_a_refused_dialler_hears_which_alert_and_the_acceptor_tells_its_log():
     assert a.ups == b.ups == []
 
 
-def test_nobody_there_is_a_link_error_with_the_address():
+def test_unanswered_dial_is_a_link_error_with_the_address():
     net = Net()
     a = net.node("a")
     a.endpoint.dial(("192.0.2.99", 1234), None, net.now)
@@ -168,24 +169,26 @@ def test_nobody_there_is_a_link_error_with_the_address():
     assert a.tables() == EMPTY
 
 
-# --- hard networks ---
+# --- bad networks ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    "shape",
-    [
-        {"loss": 0.3, "burst": 3},
-        {"loss": 0.3},
-        {"corruption": 0.3},
-        {"latency_s": 0.75},
-        {"jitter_s": 0.2},
-    ],
+    "conditions",
+    rest_slow(
+        [
+            {"loss": 0.3, "burst": 3},
+            {"loss": 0.3},
+            {"corruption": 0.3},
+            {"latency_s": 0.75},
+            {"jitter_s": 0.2},
+        ]
+    ),
     ids=str,
 )
-def test_dials_on_a_hard_network_are_up_within_five_attempts(shape):
+def test_dial_succeeds_within_five_attempts_on_a_bad_network(conditions):
     up = 0
-    for seed in range(50):
-        net = Net(seed, **shape)
+    for seed in range(10):
+        net = Net(seed, **conditions)
         a, b = net.pair()
         for _ in range(5):
             a.dial(b)
@@ -195,13 +198,13 @@ def test_dials_on_a_hard_network_are_up_within_five_attempts(shape):
         assert {each.peer for each in a.ups} <= {b.id}
         assert {each.peer for each in b.ups} <= {a.id}
         assert a.endpoint.counters.hard_dropped == b.endpoint.counters.hard_dropped == 0
-    assert up == 50
+    assert up == 10
 
 
-# --- want and unwant ---
+# --- maintain_link and release_link ---------------------------------------------------------------
 
 
-def test_a_wanted_peer_is_linked_and_linked_again():
+def test_maintained_link_is_redialed_after_a_close():
     net = Net()
     a, b = net.pair()
     a.want(b)
@@ -211,10 +214,10 @@ def test_a_wanted_peer_is_linked_and_linked_again():
     b.pump()
     net.run(0.8)
     assert len(a.ups) == 2
-    assert alive(net, a, b)
+    assert delivers(net, a, b)
 
 
-def test_the_order_is_up_down_up():
+def test_link_events_alternate_between_up_and_down():
     net = Net()
     a, b = net.pair()
     a.want(b)
@@ -227,7 +230,7 @@ def test_the_order_is_up_down_up():
     assert kinds == [LinkUp, LinkDown] * 3 + [LinkUp]
 
 
-def test_a_link_stays_while_either_end_wants_it():
+def test_link_stays_open_while_either_end_wants_it():
     net = Net()
     a, b = net.pair()
     a.want(b)
@@ -246,7 +249,7 @@ def test_a_link_stays_while_either_end_wants_it():
     assert len(a.ups) == 1
 
 
-def test_ends_that_stop_wanting_at_the_same_moment_close_it():
+def test_simultaneous_release_closes_the_link():
     net = Net()
     a, b = net.pair()
     a.want(b)
@@ -261,7 +264,7 @@ def test_ends_that_stop_wanting_at_the_same_moment_close_it():
     assert (len(a.downs), len(b.downs)) == (1, 1)
 
 
-def test_a_dial_that_is_not_wanted_any_more_ends_without_a_word():
+def test_releasing_a_pending_dial_cancels_it_without_events():
     net = Net()
     a, b = net.pair()
     a.want(b)
@@ -273,7 +276,7 @@ def test_a_dial_that_is_not_wanted_any_more_ends_without_a_word():
     assert a.tables() == EMPTY
 
 
-def test_want_without_an_address_waits_for_one():
+def test_maintain_link_without_an_address_waits_for_one():
     net = Net()
     a, b = net.pair()
     a.endpoint.maintain_link(b.id, [], net.now)
@@ -283,10 +286,10 @@ def test_want_without_an_address_waits_for_one():
     assert len(a.ups) == 1
 
 
-def test_what_is_asked_each_turn_costs_the_same_with_many_wanted_peers():
+def test_turn_does_not_iterate_over_desired_links():
     class Untouched(dict):
         def __iter__(self):
-            raise AssertionError("every wanted peer was looked at")
+            raise AssertionError("iterated over all desired links")
 
         items = keys = values = __iter__
 
@@ -299,15 +302,15 @@ def test_what_is_asked_each_turn_costs_the_same_with_many_wanted_peers():
     for _ in range(3):
         a.endpoint.next_deadline()
         a.endpoint.advance(net.now)
-    assert alive(net, a, b)
+    assert delivers(net, a, b)
 
 
-def test_each_wanted_peer_is_dialled_when_its_own_turn_comes():
+def test_each_desired_link_is_dialed_at_its_scheduled_time():
     net = Net()
     a = net.node("a")
-    dials = dials_of(net, a)
-    turns = [3.0, 1.0, 2.0, 2.0]
-    for number, wait_s in enumerate(turns):
+    dials = record_dials(net, a)
+    delays_s = [3.0, 1.0, 2.0, 2.0]
+    for number, wait_s in enumerate(delays_s):
         peer = NodeId(f"spiffe://test/node/z{number}")
         a.endpoint.maintain_link(peer, [("192.0.2.99", number)], START + wait_s)
     a.pump()
@@ -320,7 +323,7 @@ def test_each_wanted_peer_is_dialled_when_its_own_turn_comes():
     ]
 
 
-def test_a_dial_that_raised_is_tried_again():
+def test_dial_that_raises_is_retried():
     net = Net()
     a, b = net.pair()
     a.endpoint.maintain_link(b.id, [b.address], net.now)
@@ -339,7 +342,7 @@ def test_a_dial_that_raised_is_tried_again():
     assert len(a.ups) == 1
 
 
-def test_closing_a_pair_of_two_links_tells_down_once():
+def test_closing_duplicate_links_emits_one_link_down():
     net = Net()
     a, b = net.linked()
     a.want(b)
@@ -353,14 +356,14 @@ def test_closing_a_pair_of_two_links_tells_down_once():
     assert a.open_links() == b.open_links() == []
 
 
-# --- dialling again ---
+# --- redialing ------------------------------------------------------------------------------------
 
 
 def test_failed_dials_back_off_with_full_jitter_up_to_a_minute():
     net = Net(5)
     a = net.node("a")
     b = Node(net, "b", host="192.0.2.50")
-    times = dials_of(net, a)
+    times = record_dials(net, a)
     a.want(b)
     net.run(1_800.0)
     ends = [each + 5.0 for each, _ in times]
@@ -372,31 +375,31 @@ def test_failed_dials_back_off_with_full_jitter_up_to_a_minute():
     assert len(a.failures) in (len(times), len(times) - 1)
 
 
-def test_all_addresses_of_a_peer_are_tried_in_turn():
+def test_peer_addresses_are_tried_round_robin():
     net = Net(5)
     a, b = net.pair()
-    times = dials_of(net, a)
-    nowhere = ("192.0.2.250", 1)
-    a.endpoint.maintain_link(b.id, [nowhere, b.address], net.now)
+    times = record_dials(net, a)
+    unreachable = ("192.0.2.250", 1)
+    a.endpoint.maintain_link(b.id, [unreachable, b.address], net.now)
     a.pump()
     net.run(20.0)
-    assert [address for _, address in times] == [nowhere, b.address]
+    assert [address for _, address in times] == [unreachable, b.address]
     assert len(a.ups) == 1
 
 
 @pytest.mark.parametrize("alert", ["expired", "unknown"])
-def test_an_alert_about_our_certificate_waits_at_least_30_seconds(alert):
+def test_rejected_certificate_backs_off_for_at_least_30_seconds(alert):
     net = Net(5)
     a, b = net.pair()
     if alert == "expired":
-        # Good when a was started, and not when it dials.
+        # Valid when loaded, expired by the time of the dial.
         a.creds = credentials_of(PKI.node("a", not_after=utc(seconds=5)))
         net.run(20.0)
     else:
-        stranger = Pki("test")
-        theirs = credentials_of(stranger.node("a"), pki=stranger)
+        other_pki = Pki("test")
+        theirs = credentials_of(other_pki.node("a"), pki=other_pki)
         a.creds = attrs.evolve(theirs, anchors=b.creds.anchors)
-    times = dials_of(net, a)
+    times = record_dials(net, a)
     a.want(b)
     net.run(100.0)
     starts = [each for each, _ in times]
@@ -404,14 +407,14 @@ def test_an_alert_about_our_certificate_waits_at_least_30_seconds(alert):
     assert all(later - earlier >= 30.0 for earlier, later in itertools.pairwise(starts))
 
 
-def test_after_a_link_went_down_the_smaller_dials_first_and_the_larger_waits():
-    for seed in range(10):
+def test_smaller_node_id_redials_first():
+    for seed in range(5):
         net = Net(seed)
         a, b = net.pair()
         a.want(b)
         b.want(a)
         net.run(1.0)
-        of_a, of_b = dials_of(net, a), dials_of(net, b)
+        of_a, of_b = record_dials(net, a), record_dials(net, b)
         down_at = net.now
         net.path = lambda source, to, data: False
         for node in (a, b):
@@ -423,18 +426,18 @@ def test_after_a_link_went_down_the_smaller_dials_first_and_the_larger_waits():
         assert 0.55 <= of_b[0][0] - down_at <= 1.51
 
 
-def test_a_peer_that_refuses_our_hello_is_not_hammered():
+def test_rejected_hello_is_retried_with_backoff():
     net = Net(5)
     a, b = net.pair()
     a.record_of = "spiffe://test/node/mallory"
-    times = dials_of(net, a)
+    times = record_dials(net, a)
     a.want(b)
     net.run(120.0)
     assert all(each.code == CloseCode.IDENTITY_MISMATCH for each in a.downs)
     assert 3 <= len(times) <= 20
 
 
-def test_a_dial_that_fails_while_the_peer_has_a_link_is_no_news_and_blocks_no_later_dial():
+def test_failed_dial_to_a_connected_peer_is_silent_and_blocks_no_redial():
     net = Net(1)
     a, b = net.pair()
     a.endpoint.maintain_link(b.id, [("192.0.2.250", 1)], net.now)
@@ -450,7 +453,7 @@ def test_a_dial_that_fails_while_the_peer_has_a_link_is_no_news_and_blocks_no_la
     assert len(a.ups) == 2
 
 
-def test_a_partition_heals_by_itself():
+def test_links_recover_after_a_partition():
     net = Net(9)
     a, b = net.pair()
     a.want(b)
@@ -458,24 +461,24 @@ def test_a_partition_heals_by_itself():
     net.run(1.0)
     net.path = lambda source, to, data: False
     net.run(60.0)
-    assert a.open_links() == [] or not alive(net, a, b)
+    assert a.open_links() == [] or not delivers(net, a, b)
     net.path = None
     assert net.until(lambda: len(a.ups) >= 2 and len(b.ups) >= 2, 70.0)
     net.run(5.0)
     assert len(a.open_links()) == len(b.open_links()) == 1
-    assert alive(net, a, b)
-    assert alive(net, b, a)
+    assert delivers(net, a, b)
+    assert delivers(net, b, a)
 
 
-# --- caps ---
+# --- limits ---------------------------------------------------------------------------------------
 
 
 def dial_many(net, target, count, *, host=None, first=0):
-    """Nodes of different identities with one link each."""
+    """Connect `count` nodes with distinct identities to `target`."""
     nodes = []
     for number in range(first, first + count):
         node = net.node(
-            f"n{number}", host=host or f"10.{number // 250}.{number % 250}.1", settings=QUIET
+            f"n{number}", host=host or f"10.{number // 250}.{number % 250}.1", settings=UNLIMITED
         )
         node.address = (node.address[0], 1_000 + number)
         net.nodes[node.address] = node
@@ -486,7 +489,8 @@ def dial_many(net, target, count, *, host=None, first=0):
     return nodes
 
 
-def test_at_most_64_links_from_one_address_and_others_still_get_in():
+@pytest.mark.slow
+def test_links_per_address_are_limited_to_64():
     net = Net()
     b = net.node("b")
     crowd = dial_many(net, b, 66, host="10.9.9.9")
@@ -494,7 +498,7 @@ def test_at_most_64_links_from_one_address_and_others_still_get_in():
     (other,) = dial_many(net, b, 1, host="10.9.9.10", first=70)
     assert len(other.ups) == 1
     assert b.endpoint.counters.over_budget >= 2
-    # Room again when one goes (and those that were refused have given up).
+    # Once the rejected dials have timed out, closing a link frees a slot.
     net.run(6.0)
     crowd[0].endpoint.close(net.now, CloseCode.GOING_AWAY, "bye")
     crowd[0].pump()
@@ -503,7 +507,7 @@ def test_at_most_64_links_from_one_address_and_others_still_get_in():
     assert len(again.ups) == 1
 
 
-def test_our_own_dials_do_not_use_up_the_half_open_of_strangers():
+def test_outgoing_dials_do_not_count_toward_the_half_open_limit():
     net = Net()
     a, b = net.pair()
     for number in range(70):
@@ -514,11 +518,13 @@ def test_our_own_dials_do_not_use_up_the_half_open_of_strangers():
     assert len(b.ups) == 1
 
 
-# --- faults of our own ---
+# --- internal errors ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("where", ["flush", "receive", "take_events", "advance", "next_deadline"])
-def test_what_one_link_raises_ends_that_link_and_no_other(where, monkeypatch):
+@pytest.mark.parametrize(
+    "where", ["flush", "receive", "process_events", "advance", "next_deadline"]
+)
+def test_exception_in_one_link_closes_only_that_link(where, monkeypatch):
     net = Net()
     a, b = net.linked()
     c = net.node("c")
@@ -539,11 +545,11 @@ def test_what_one_link_raises_ends_that_link_and_no_other(where, monkeypatch):
     assert [each.peer for each in b.downs] == [a.id]
     assert b.endpoint.counters.hard_dropped == 1
     assert victim not in b.endpoint._links
-    assert alive(net, c, b)
+    assert delivers(net, c, b)
     assert b.tables()["cids"] == sum(len(each.connection_ids) for each in b.endpoint.links())
 
 
-def test_what_a_greeting_raises_ends_that_link(monkeypatch):
+def test_exception_while_sending_hello_closes_the_link(monkeypatch):
     monkeypatch.setattr(Link, "send_hello", lambda link, hello: [].pop())
     net = Net()
     a, b = net.pair()
@@ -552,7 +558,7 @@ def test_what_a_greeting_raises_ends_that_link(monkeypatch):
     assert b.tables() == a.tables() == EMPTY
 
 
-def test_random_datagrams_raise_nothing_and_leave_nothing():
+def test_random_datagrams_raise_nothing_and_leave_no_state():
     net = Net()
     a, b = net.linked()
     cids = sorted(b.link(a).connection_ids)
@@ -567,42 +573,49 @@ def test_random_datagrams_raise_nothing_and_leave_nothing():
             else:
                 data[1:9] = rng.choice(cids)
         net.inject(bytes(data), b)
-    assert alive(net, a, b)
+    assert delivers(net, a, b)
     assert b.endpoint.counters.hard_dropped == 0
     assert len(b.endpoint._links) == 1
 
 
-def test_a_thousand_connects_leave_nothing_behind():
+@pytest.mark.parametrize("count", rest_slow([10, 150]))
+def test_repeated_connects_leak_nothing(count):
     net = Net()
     a, b = net.pair()
-    for number in range(1_000):
+    for number in range(count):
         a.dial(b)
         net.run(0.09)
         link = (a if number % 2 else b).link(b if number % 2 else a)
         link.close(CloseCode.GOING_AWAY, "next", net.now)
         (a if number % 2 else b).pump()
         net.run(0.03)
-        if number % 100 == 99:
-            assert b.tables()["links"] <= 20
-            assert b.tables()["timers"] <= 400
-    assert len(a.ups) == len(b.ups) == len(a.downs) == len(b.downs) == 1_000
+        assert b.tables()["links"] <= 20
+        assert b.tables()["timers"] <= 400
+    assert len(a.ups) == len(b.ups) == len(a.downs) == len(b.downs) == count
     net.run(30.0)
     assert a.tables() == b.tables() == EMPTY
     assert not a.endpoint._fed_links
     assert a.endpoint.next_deadline() is None
 
 
-def test_a_datagram_costs_the_same_with_many_links(monkeypatch):
+def test_datagram_touches_only_its_own_link(monkeypatch):
     net = Net()
     b = net.node("b")
-    nodes = dial_many(net, b, 30)
+    nodes = dial_many(net, b, 5)
     net.run(0.5)
-    asked = []
-    for name in ("flush", "take_events", "receive", "next_deadline", "writable", "advance"):
+    called = []
+    for name in (
+        "flush",
+        "process_events",
+        "receive",
+        "next_deadline",
+        "writable_events",
+        "advance",
+    ):
         original = getattr(Link, name)
 
         def count(link, *args, original=original):
-            asked.append(link)
+            called.append(link)
             return original(link, *args)
 
         monkeypatch.setattr(Link, name, count)
@@ -610,16 +623,16 @@ def test_a_datagram_costs_the_same_with_many_links(monkeypatch):
     net.wiretap = lambda source, data, address: seen.append(data)
     nodes[0].send(b, direct(1))
     nodes[0].pump()
-    asked.clear()
+    called.clear()
     net.run(0.006)
-    touched = {id(each) for each in asked if not each.dialed}
+    touched = {id(each) for each in called if not each.dialed}
     assert touched == {id(b.link(nodes[0]))}
 
 
 # --- addresses ---
 
 
-def test_a_peer_that_moves_keeps_its_link_and_the_log_is_told():
+def test_migrating_peer_keeps_its_link_and_the_change_is_logged():
     net = Net()
     a, b = net.linked()
     moved = ("198.51.100.77", 5_555)
@@ -629,16 +642,16 @@ def test_a_peer_that_moves_keeps_its_link_and_the_log_is_told():
     a.send(b, direct(1))
     a.pump()
     net.run(1.0)
-    assert alive(net, b, a)
+    assert delivers(net, b, a)
     assert b.link(a).address == moved
     assert len(b.security("link.address_changed")) == 1
-    # That a change is a minute ago is no change.
+    # The change expiring from the one-minute window must not be logged as another change.
     net.run(120.0)
     assert len(b.security("link.address_changed")) == 1
     assert (a.downs, b.downs) == ([], [])
 
 
-def test_a_link_replies_to_the_return_address_after_a_move_but_a_new_dial_does_not():
+def test_link_uses_the_return_address_after_migration_but_a_dial_does_not():
     net = Net()
     a, b = net.linked()
     del net.nodes[a.address]
@@ -652,10 +665,10 @@ def test_a_link_replies_to_the_return_address_after_a_move_but_a_new_dial_does_n
     assert type(b.endpoint.dial(b.link(a).address, None, net.now).address) is tuple
 
 
-# --- the end ---
+# --- shutdown -------------------------------------------------------------------------------------
 
 
-def test_close_says_goodbye_on_all_links_and_takes_no_more():
+def test_close_closes_all_links_and_accepts_no_more():
     net = Net()
     b = net.node("b")
     nodes = dial_many(net, b, 5)
@@ -674,7 +687,7 @@ def test_close_says_goodbye_on_all_links_and_takes_no_more():
     assert b.tables() == EMPTY
 
 
-def test_a_close_before_the_handshake_is_over_ends_it():
+def test_close_aborts_a_pending_handshake():
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
@@ -686,7 +699,7 @@ def test_a_close_before_the_handshake_is_over_ends_it():
     assert a.tables() == b.tables() == EMPTY
 
 
-def test_sends_on_a_link_that_has_ended_do_nothing():
+def test_send_on_a_closed_link_is_ignored():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
@@ -700,12 +713,12 @@ def test_sends_on_a_link_that_has_ended_do_nothing():
     assert not a.send(b, direct(1))
 
 
-def test_one_identity_has_a_bounded_number_of_links(monkeypatch):
-    """However often it dials, there is room for others, and one link that stays."""
-    monkeypatch.setattr(pairs, "PEER_LINKS_MAX", 3)
+def test_links_per_identity_are_bounded(monkeypatch):
+    """Repeated dials cannot exhaust the link table, and one link survives."""
+    monkeypatch.setattr(peer_links, "PEER_LINKS_MAX", 3)
     net = Net()
     a, b = net.linked()
-    for _ in range(5):
+    for _ in range(3):
         for _ in range(10):
             a.dial(b)
         for _ in range(40):

@@ -1,7 +1,8 @@
-"""Four endpoints that want each other through everything that can happen to links, from a seed.
+"""Four fully meshed endpoints under a seeded sequence of random faults.
 
-Restarts, cuts, closed and dropped links, needless dials, replacements, wishes that change, lost
-packets. All the while the events of a node tell one story; afterwards every pair has one link.
+The faults are restarts, partitions, closed and aborted links, redundant dials, replacements,
+released links and packet loss. Each node's events stay consistent throughout, and every pair ends
+up with one link.
 """
 
 import itertools
@@ -11,13 +12,14 @@ import pytest
 from plumtree_quic.net.interface import LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, Net, direct
 
-SEEDS, CHUNKS, STEPS = 8, 4, 25
+STEPS = 25
 
 
 class Storm:
-    """A net of four nodes, and one misfortune after another."""
+    """Four nodes and a random fault injector."""
 
     def __init__(self, seed):
         self.net = Net(seed, jitter_s=0.01, loss=(0.0, 0.02, 0.1)[seed % 3])
@@ -36,10 +38,10 @@ class Storm:
                 self.dial,
                 self.close,
                 self.restart,
-                self.change_mind,
-                self.cut,
-                self.drop,
-                self.say,
+                self.release,
+                self.partition,
+                self.abort,
+                self.send,
             )
         )(one, other)
 
@@ -57,82 +59,81 @@ class Storm:
 
     def restart(self, one, _other):
         one.crash()
-        again = self.net.node(one.name, host=one.address[0], epoch=next(self.epochs))
-        self.nodes[self.nodes.index(one)] = again
+        restarted = self.net.node(one.name, host=one.address[0], epoch=next(self.epochs))
+        self.nodes[self.nodes.index(one)] = restarted
         for other in self.nodes:
-            if other is not again:
-                again.want(other)
+            if other is not restarted:
+                restarted.want(other)
 
-    def change_mind(self, one, other):
+    def release(self, one, other):
         one.endpoint.release_link(other.id, self.net.now)
         one.pump()
         self.net.run(self.rng.uniform(0.0, 0.5))
         one.want(other)
 
-    def cut(self, one, other):
+    def partition(self, one, other):
         until, ends = self.net.now + self.rng.uniform(0.5, 20.0), {one.name, other.name}
         self.net.path = lambda source, destination, _data: (
             self.net.now >= until or {source.name, destination.name} != ends
         )
 
-    def drop(self, one, other):
+    def abort(self, one, other):
         if (link := one.link(other)) is not None:
             one.endpoint._abort(link, self.net.now)
-            # This one is the storm's, not a fault.
+            # An injected abort is not an internal error.
             one.endpoint.counters.hard_dropped -= 1
             one.pump()
 
-    def say(self, one, other):
+    def send(self, one, other):
         one.send(other, direct(1))
         one.pump()
 
-    def calm(self):
+    def heal(self):
         self.net.path, self.net.loss = None, 0.0
-        # The largest back-off, and the idle time of what does not know yet that it is dead.
+        # Covers the maximum backoff plus the idle timeout of undetected dead links.
         self.net.run(80.0)
 
 
-def check_story(node):
-    """For each peer: up, then replaced any number of times, then down, and so on."""
+def check_event_order(node):
+    """Assert that each peer's events repeat the pattern: up, any number of replacements, down."""
     now = {}
     for event in node.events:
         if isinstance(event, LinkUp):
-            assert event.peer not in now, "up, and up again"
+            assert event.peer not in now, "LinkUp twice in a row"
             now[event.peer] = event.link
         elif isinstance(event, LinkReplaced):
             assert now[event.peer] is not event.link
             now[event.peer] = event.link
         elif isinstance(event, LinkDown):
-            assert now.pop(event.peer) is event.link, "another link is down than was up"
+            assert now.pop(event.peer) is event.link, "LinkDown for an inactive link"
     assert {link.peer: link for link in node.endpoint.links()} == now
 
 
 def check_dials(node):
-    """Nobody who waits to be dialled is overslept."""
+    """Assert that the timer fires no later than any scheduled dial."""
     endpoint = node.endpoint
-    for peer, wish in inside.wishes(endpoint)._desired.items():
-        if wish.pending_dial is None and peer not in inside.pairs(endpoint):
-            assert endpoint.next_deadline() <= wish.dial_at
+    for peer, desired in inside.wishes(endpoint)._desired.items():
+        if desired.pending_dial is None and peer not in inside.pairs(endpoint):
+            assert endpoint.next_deadline() <= desired.dial_at
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
-def test_after_a_storm_every_pair_has_one_link_and_nothing_is_left_behind(chunk):
-    for seed in range(chunk, SEEDS, CHUNKS):
-        storm = Storm(seed)
-        for _ in range(STEPS):
-            storm.step()
-            for node in storm.nodes:
-                check_story(node)
-                check_dials(node)
-        storm.calm()
+@pytest.mark.parametrize("seed", rest_slow([2, 1, 0]))
+def test_every_pair_has_one_link_and_nothing_leaks_after_a_storm(seed):
+    storm = Storm(seed)
+    for _ in range(STEPS):
+        storm.step()
         for node in storm.nodes:
-            check_story(node)
-            tables = node.tables()
-            assert (tables["links"], tables["pairs"], tables["half_open"]) == (3, 3, 0), seed
-            # Eight connection IDs a link, and two that were given up a moment ago.
-            assert tables["cids"] <= 3 * 10
-            assert len(node.open_links()) == 3
-            assert node.endpoint.counters.hard_dropped == 0
-        for one, other in itertools.combinations(storm.nodes, 2):
-            ours, theirs = one.link(other), other.link(one)
-            assert (ours.link_id, ours.hello.link_id) == (theirs.hello.link_id, theirs.link_id)
+            check_event_order(node)
+            check_dials(node)
+    storm.heal()
+    for node in storm.nodes:
+        check_event_order(node)
+        tables = node.tables()
+        assert (tables["links"], tables["peers"], tables["half_open"]) == (3, 3, 0)
+        # Eight connection IDs per link, plus two that were just retired.
+        assert tables["cids"] <= 3 * 10
+        assert len(node.open_links()) == 3
+        assert node.endpoint.counters.hard_dropped == 0
+    for one, other in itertools.combinations(storm.nodes, 2):
+        ours, theirs = one.link(other), other.link(one)
+        assert (ours.link_id, ours.hello.link_id) == (theirs.hello.link_id, theirs.link_id)

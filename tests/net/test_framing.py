@@ -1,4 +1,4 @@
-"""Frames: however their bytes are cut, the same bodies come out, within bounds."""
+"""Length-prefixed framing: parsing is independent of chunk boundaries, and memory is bounded."""
 
 import random
 
@@ -22,19 +22,19 @@ def framed(*bodies):
     return b"".join(part for body in bodies for part in add_length_prefix((body,)))
 
 
-def test_a_frame_is_its_length_and_its_body():
+def test_frame_is_a_length_prefix_and_a_body():
     assert b"".join(add_length_prefix((b"abc",))) == b"\x03abc"
     assert b"".join(add_length_prefix((bytes(100),))) == b"\x40\x64" + bytes(100)
 
 
-def test_a_body_in_parts_is_one_frame_and_its_large_part_is_not_copied():
+def test_large_body_part_is_not_copied():
     large = bytes(5_000)
     parts = add_length_prefix((b"\x01\x02", large))
     assert parts[1] is large
     assert FrameReader(10_000).feed(b"".join(parts)) == [(b"\x01\x02" + large, 5_004)]
 
 
-def test_every_cut_of_a_stream_gives_the_same_bodies():
+def test_every_split_of_a_stream_yields_the_same_frames():
     stream = framed(b"a", bytes(63), bytes(64), b"b" * 300)
     whole = FrameReader(1_000).feed(stream)
     assert [len(body) for body, _ in whole] == [1, 63, 64, 300]
@@ -44,20 +44,20 @@ def test_every_cut_of_a_stream_gives_the_same_bodies():
         assert reader.buffered == 0
 
 
-def test_byte_by_byte_is_the_same_as_all_at_once():
+def test_byte_by_byte_feeding_yields_the_same_frames():
     stream = framed(*(bytes([number]) * (number * 7 + 1) for number in range(60)))
     reader = FrameReader(1_000)
     bodies = [each for at in range(len(stream)) for each in reader.feed(stream[at : at + 1])]
     assert bodies == FrameReader(1_000).feed(stream)
 
 
-def test_what_frames_took_adds_up_to_the_stream():
+def test_frame_sizes_add_up_to_the_stream_length():
     stream = framed(b"a", bytes(200), bytes(20_000))
     assert sum(size for _, size in FrameReader(20_000).feed(stream)) == len(stream)
 
 
 @pytest.mark.parametrize("declared", [1_001, (1 << 30) - 1, (1 << 32) - 1, (1 << 62) - 1])
-def test_a_length_bomb_is_refused_at_its_header(declared):
+def test_length_bomb_is_rejected_at_its_header(declared):
     reader = FrameReader(1_000)
     with pytest.raises(WireError):
         reader.feed(varint(declared))
@@ -65,7 +65,7 @@ def test_a_length_bomb_is_refused_at_its_header(declared):
 
 
 @pytest.mark.parametrize("declared", [1_001, (1 << 62) - 1])
-def test_a_length_bomb_that_comes_byte_by_byte_is_refused_at_its_last_one(declared):
+def test_length_bomb_fed_byte_by_byte_is_rejected_at_its_last_byte(declared):
     reader = FrameReader(1_000)
     *first, last = (bytes([each]) for each in varint(declared))
     for each in first:
@@ -74,7 +74,7 @@ def test_a_length_bomb_that_comes_byte_by_byte_is_refused_at_its_last_one(declar
         reader.feed(last)
 
 
-def test_an_empty_frame_is_refused():
+def test_empty_frame_is_rejected():
     with pytest.raises(WireError):
         FrameReader(1_000).feed(b"\x00")
     reader = FrameReader(1_000)
@@ -83,26 +83,26 @@ def test_an_empty_frame_is_refused():
         reader.feed(b"\x00")
 
 
-def test_the_largest_frame_passes_and_one_more_byte_does_not():
+def test_frame_size_limit_is_exact():
     assert FrameReader(1_000).feed(framed(bytes(1_000))) == [(bytes(1_000), 1_002)]
     with pytest.raises(WireError):
         FrameReader(1_000).feed(framed(bytes(1_001)))
 
 
-def test_a_frame_that_is_cut_off_is_never_given_out():
+def test_truncated_frame_is_never_returned():
     body = random.Random(1).randbytes(500)
     stream = framed(body)
     for cut in range(len(stream)):
         assert FrameReader(1_000).feed(stream[:cut]) == []
 
 
-def test_an_incomplete_frame_keeps_no_more_than_itself():
+def test_only_the_incomplete_frame_is_buffered():
     reader = FrameReader(1_000)
     reader.feed(framed(bytes(900), bytes(900), bytes(900))[:-1])
     assert reader.buffered <= 1_002
 
 
-def test_random_bytes_give_bodies_or_wire_errors_and_nothing_else():
+def test_random_bytes_yield_frames_or_wire_errors():
     rng = random.Random(7)
     for _ in range(3_000):
         reader = FrameReader(300)
@@ -116,18 +116,18 @@ def test_random_bytes_give_bodies_or_wire_errors_and_nothing_else():
         assert reader.buffered <= 308
 
 
-def test_a_large_frame_in_small_pieces_comes_out_whole():
+def test_large_frame_in_small_chunks_is_reassembled():
     reader = FrameReader(70_000)
     stream = framed(bytes(65_536))
     bodies = [each for at in range(0, len(stream), 7) for each in reader.feed(stream[at : at + 7])]
     assert [len(body) for body, _ in bodies] == [65_536]
 
 
-def test_every_lane_has_a_bound_and_a_hello_fits_into_control():
+def test_every_lane_has_a_frame_limit_and_a_hello_fits():
     assert set(FRAME_BYTES_MAX_BY_LANE) == set(Lane)
     assert HELLO_BYTES_MAX <= CONTROL_FRAME_BYTES_MAX == FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL]
 
 
-def test_credit_comes_before_the_smallest_window_is_used_up_by_half_a_frame():
+def test_smallest_window_fits_the_largest_frame_plus_a_credit_step():
     largest = max(FRAME_BYTES_MAX_BY_LANE.values()) + 4
     assert SMALL_LANE_WINDOW - largest >= CREDIT_STEP_BYTES

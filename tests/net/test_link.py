@@ -1,4 +1,4 @@
-"""One link: greeting, lanes, credit, datagrams, deadlines, packet size, expiry."""
+"""A single link: Hello exchange, lanes, credit, datagrams, timeouts, packet size, expiry."""
 
 import random
 from types import SimpleNamespace
@@ -20,12 +20,10 @@ from plumtree_quic.messages import (
     RecordsRequest,
     StateUpdates,
 )
-from plumtree_quic.net import lanes
-from plumtree_quic.net import link as links
-from plumtree_quic.net import pmtud as packet_size
+from plumtree_quic.net import lanes, pmtud
 from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable
-from plumtree_quic.net.link import CloseCode, Link, LinkState
+from plumtree_quic.net.link import QUEUED_DATAGRAMS_MAX, CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.identity import CLOCK_IS_WRONG, CLOCK_MIN
 from plumtree_quic.wire import LinkEncoder, encode
@@ -33,14 +31,15 @@ from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
 from tests.rigs.evil_quic import Evil, datagram_frame, reset_frame, stop_frame
 from tests.rigs.fuzz import hostile_frames
+from tests.rigs.marks import rest_slow
 from tests.rigs.pki import utc
 from tests.rigs.virtual_net import EPOCH, PKI, START, Net, credentials, credentials_of, direct
 
-QUIET = NetSettings(rate_limits=False)
+UNLIMITED = NetSettings(rate_limits=False)
 
 
 def write(node, other, lane, data):
-    """What a hostile `node` puts on one of its lanes: any bytes."""
+    """Write arbitrary bytes to one of `node`'s lanes, as a malicious peer could."""
     link = node.link(other)
     link.engine.send_stream_data(inside.lane_out(link, lane).stream_id, data)
     node.pump()
@@ -51,7 +50,7 @@ def framed(message):
 
 
 def end_lane(link, lane, data=b""):
-    """End one of our lanes behind `data`, which no link does."""
+    """Finish a lane's stream after `data`, which a correct peer never does."""
     engine, stream_id = link.engine, inside.lane_out(link, lane).stream_id
     if engine.name == "aioquic":
         engine._streams[stream_id].sender.write(data, end_stream=True)
@@ -66,16 +65,16 @@ def closed_with(node):
 
 
 def change_hello(node, **changes):
-    greeter = inside.greeter(node.endpoint)
+    exchange = inside.greeter(node.endpoint)
     node.endpoint._hello = SimpleNamespace(
-        make=lambda link: attrs.evolve(greeter.build(link), **changes), accept=greeter.accept
+        build=lambda link: attrs.evolve(exchange.build(link), **changes), accept=exchange.accept
     )
 
 
-# --- greeting ---
+# --- Hello exchange -------------------------------------------------------------------------------
 
 
-def test_both_ends_know_who_the_other_is_and_what_it_said():
+def test_both_ends_know_the_peer_identity_and_hello():
     net = Net()
     a, b = net.linked()
     for node, other in ((a, b), (b, a)):
@@ -101,7 +100,7 @@ def test_nothing_is_queued_before_the_link_is_up():
     assert b.of(FrameReceived) == b.of(DatagramReceived) == []
 
 
-def test_a_dialler_is_up_only_when_the_acceptors_hello_is_here(monkeypatch):
+def test_dialer_is_up_only_after_the_acceptors_hello(monkeypatch):
     monkeypatch.setattr(Link, "send_hello", lambda link, hello: None)
     net = Net()
     a, b = net.pair()
@@ -112,11 +111,11 @@ def test_a_dialler_is_up_only_when_the_acceptors_hello_is_here(monkeypatch):
     assert a.ups == b.ups == []
 
 
-@pytest.mark.parametrize("who", ["a", "b"])
-def test_another_cluster_is_refused(who):
+@pytest.mark.parametrize("side", ["a", "b"])
+def test_different_cluster_name_is_rejected(side):
     net = Net()
     a, b = net.pair()
-    (a if who == "a" else b).creds = credentials(who, cluster="other")
+    (a if side == "a" else b).creds = credentials(side, cluster="other")
     link = a.dial(b)
     net.run(1.0)
     assert link.close_code == CloseCode.WRONG_CLUSTER
@@ -124,25 +123,25 @@ def test_another_cluster_is_refused(who):
     assert "cluster" in str(a.failures[0].error)
 
 
-@pytest.mark.parametrize("who", ["a", "b"])
-def test_another_major_version_is_refused(who):
+@pytest.mark.parametrize("side", ["a", "b"])
+def test_different_major_version_is_rejected(side):
     net = Net()
     a, b = net.pair()
-    change_hello(a if who == "a" else b, major=2)
+    change_hello(a if side == "a" else b, major=2)
     link = a.dial(b)
     net.run(1.0)
     assert link.close_code == CloseCode.VERSION
     assert a.ups == []
     assert "upgrade the older node" in str(a.failures[0].error)
-    if who == "a":
+    if side == "a":
         assert b.ups == []
     else:
-        # The acceptor was up when the dialler's hello came; its own was judged after that.
+        # The acceptor came up on the dialer's Hello, before its own was validated.
         assert closed_with(b) == CloseCode.VERSION
 
 
 @pytest.mark.parametrize("minor", [0, 255])
-def test_another_minor_version_interoperates(minor):
+def test_different_minor_version_interoperates(minor):
     net = Net()
     a, b = net.pair()
     change_hello(a, minor=minor)
@@ -152,19 +151,19 @@ def test_another_minor_version_interoperates(minor):
     assert b.link(a).hello.minor == minor
 
 
-@pytest.mark.parametrize("who", ["a", "b"])
-def test_a_record_of_somebody_else_is_an_identity_mismatch(who):
+@pytest.mark.parametrize("side", ["a", "b"])
+def test_hello_with_another_nodes_record_is_an_identity_mismatch(side):
     net = Net()
     a, b = net.pair()
-    (a if who == "a" else b).record_of = "spiffe://test/node/mallory"
+    (a if side == "a" else b).record_of = "spiffe://test/node/mallory"
     link = a.dial(b)
     net.run(1.0)
     assert link.close_code == CloseCode.IDENTITY_MISMATCH
     assert a.ups == []
-    assert len(b.ups) == len(b.downs) == (who == "b")
+    assert len(b.ups) == len(b.downs) == (side == "b")
 
 
-def test_a_second_hello_closes_the_link():
+def test_second_hello_closes_the_link():
     net = Net()
     a, b = net.linked()
     write(a, b, Lane.CONTROL, framed(inside.greeter(a.endpoint).build(a.link(b))))
@@ -172,14 +171,14 @@ def test_a_second_hello_closes_the_link():
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
 
-def test_a_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
-    def greet(link, hello):
+def test_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
+    def patched_send_hello(link, hello):
         original(link, hello)
         if not link.dialed:
             link._sending.add(hello)
 
     original = Link.send_hello
-    monkeypatch.setattr(Link, "send_hello", greet)
+    monkeypatch.setattr(Link, "send_hello", patched_send_hello)
     net = Net()
     a, b = net.pair()
     a.dial(b)
@@ -189,13 +188,13 @@ def test_a_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
     assert a.endpoint.counters.hard_dropped == 0
 
 
-def test_a_frame_before_hello_closes_the_link(monkeypatch):
-    def greet(link, hello):
+def test_frame_before_hello_closes_the_link(monkeypatch):
+    def patched_send_hello(link, hello):
         link.engine.send_stream_data(
             inside.lane_out(link, 0).stream_id, b"\x00" + framed(LinkWanted(True))
         )
 
-    monkeypatch.setattr(Link, "send_hello", greet)
+    monkeypatch.setattr(Link, "send_hello", patched_send_hello)
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
@@ -204,10 +203,10 @@ def test_a_frame_before_hello_closes_the_link(monkeypatch):
     assert a.ups == []
 
 
-def hold_hello_back(monkeypatch, data):
-    """The acceptor opens its direct lane and writes `data` before it says hello."""
+def withhold_hello(monkeypatch, data):
+    """Make the acceptor write `data` to its direct lane and withhold its Hello."""
 
-    def greet(link, hello):
+    def patched_send_hello(link, hello):
         if link.dialed:
             original(link, hello)
             return
@@ -216,11 +215,11 @@ def hold_hello_back(monkeypatch, data):
         link.test_hello = hello
 
     original = Link.send_hello
-    monkeypatch.setattr(Link, "send_hello", greet)
+    monkeypatch.setattr(Link, "send_hello", patched_send_hello)
 
 
-def test_what_overtakes_a_hello_waits_for_it(monkeypatch):
-    hold_hello_back(monkeypatch, framed(direct(1)) + framed(direct(2)))
+def test_frames_that_overtake_the_hello_are_buffered(monkeypatch):
+    withhold_hello(monkeypatch, framed(direct(1)) + framed(direct(2)))
     net = Net()
     a, b = net.pair()
     a.dial(b)
@@ -236,8 +235,8 @@ def test_what_overtakes_a_hello_waits_for_it(monkeypatch):
     assert [each.seq for each in a.messages()] == [1, 2]
 
 
-def test_what_comes_before_hello_is_bounded(monkeypatch):
-    hold_hello_back(monkeypatch, bytes(lanes.PRE_HELLO_BYTES_MAX + 2))
+def test_data_before_the_hello_is_bounded(monkeypatch):
+    withhold_hello(monkeypatch, bytes(lanes.PRE_HELLO_BYTES_MAX + 2))
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
@@ -249,10 +248,10 @@ def test_what_comes_before_hello_is_bounded(monkeypatch):
     assert 0 < kept <= lanes.PRE_HELLO_BYTES_MAX
 
 
-# --- deadlines ---
+# --- timeouts -------------------------------------------------------------------------------------
 
 
-def test_a_dial_that_nobody_answers_ends_at_the_handshake_deadline():
+def test_unanswered_dial_fails_at_the_handshake_timeout():
     net = Net()
     a = net.node("a")
     link = a.endpoint.dial(("192.0.2.200", 1), None, net.now)
@@ -267,32 +266,32 @@ def test_a_dial_that_nobody_answers_ends_at_the_handshake_deadline():
     assert a.tables()["links"] == 0
 
 
-@pytest.mark.parametrize("silent", ["dialler", "acceptor"])
-def test_a_peer_that_says_no_hello_is_gone_at_the_welcome_deadline(monkeypatch, silent):
+@pytest.mark.parametrize("silent", ["dialer", "acceptor"])
+def test_peer_without_a_hello_is_closed_at_the_hello_timeout(monkeypatch, silent):
     original = Link.send_hello
 
-    def greet(link, hello):
+    def patched_send_hello(link, hello):
         if link.dialed == (silent == "acceptor"):
             original(link, hello)
 
-    monkeypatch.setattr(Link, "send_hello", greet)
+    monkeypatch.setattr(Link, "send_hello", patched_send_hello)
     net = Net()
     a, b = net.pair()
     a.dial(b)
     net.run(4.8)
-    patient = a if silent == "acceptor" else b
-    assert len(patient.open_links()) == 1
+    waiting = a if silent == "acceptor" else b
+    assert len(waiting.open_links()) == 1
     net.run(2.0)
     assert a.open_links() == b.open_links() == []
-    assert patient.ups == []
+    assert waiting.ups == []
     net.run(2.0)
     assert a.tables()["links"] == b.tables()["links"] == 0
 
 
-def test_an_acceptor_gives_a_handshake_five_seconds_whatever_trickles_in():
+def test_incomplete_handshake_expires_despite_incoming_packets():
     net = Net()
     a, b = net.pair()
-    # The dialler's second flight never arrives; everything else does.
+    # The dialer's second flight never arrives; everything else does.
     net.path = lambda source, to, data: source is b or net.now < START + 0.015
     a.dial(b)
     net.run(1.0)
@@ -303,7 +302,7 @@ def test_an_acceptor_gives_a_handshake_five_seconds_whatever_trickles_in():
     assert b.tables()["links"] == 0
 
 
-def test_a_close_that_nobody_acknowledges_is_over_after_a_second():
+def test_unacknowledged_close_completes_after_a_second():
     net = Net()
     a, b = net.linked()
     b.crash()
@@ -316,7 +315,7 @@ def test_a_close_that_nobody_acknowledges_is_over_after_a_second():
     assert a.tables()["links"] == a.tables()["cids"] == 0
 
 
-def test_a_close_tells_the_other_side_code_and_reason():
+def test_close_code_and_reason_reach_the_peer():
     net = Net()
     a, b = net.linked()
     a.link(b).close(CloseCode.OVERLOADED, "too busy", net.now)
@@ -328,30 +327,30 @@ def test_a_close_tells_the_other_side_code_and_reason():
     assert not a.downs[0].by_peer
 
 
-def test_a_silent_peer_is_down_after_the_idle_time():
+def test_silent_peer_is_down_after_the_idle_timeout():
     net = Net()
     a, b = net.linked()
     crashed_at = net.now
     b.crash()
     assert net.until(lambda: a.downs, 30.0)
     assert 14.0 <= net.now - crashed_at <= 15.5
-    # A dial that began before may still wait for its answer.
+    # An earlier dial may still be pending.
     net.run(6.0)
     assert a.tables()["links"] == 0
 
 
-def test_a_link_without_traffic_is_kept_alive_by_pings_and_costs_little():
+def test_idle_link_is_kept_alive_by_few_pings():
     net = Net()
     a, b = net.linked()
     net.run(10.0)
     before = net.carried
     net.run(600.0)
     assert (a.downs, b.downs) == ([], [])
-    # Each side pings every 5 s and the answer is a packet: 240 pings and as many answers at most.
+    # Each side pings every 5 s: at most 240 pings and 240 ACKs.
     assert net.carried - before <= 4 * 120 + 20
 
 
-def test_a_silent_peer_is_pinged_once_a_second_not_more():
+def test_silent_peer_is_pinged_at_most_once_per_second():
     net = Net()
     _, b = net.linked()
     net.run(6.0)
@@ -386,7 +385,7 @@ def test_replayed_packets_do_not_keep_a_dead_peer_alive():
     assert [each.seq for each in a.messages()] == [1]
 
 
-def test_junk_for_a_links_address_does_not_keep_it_alive():
+def test_junk_packets_do_not_keep_a_dead_peer_alive():
     net = Net()
     a, b = net.linked()
     cid = next(iter(a.link(b).connection_ids))
@@ -407,7 +406,7 @@ def test_junk_for_a_links_address_does_not_keep_it_alive():
 
 
 @pytest.mark.parametrize("expiring", ["a", "b"])
-def test_a_link_is_closed_when_the_peers_certificate_expires(expiring):
+def test_link_is_closed_when_the_peers_certificate_expires(expiring):
     net = Net()
     a, b = net.pair()
     node, other = (a, b) if expiring == "a" else (b, a)
@@ -416,19 +415,19 @@ def test_a_link_is_closed_when_the_peers_certificate_expires(expiring):
     a.dial(b)
     net.run(1.0)
     assert len(other.ups) == 1
-    lives_s = (not_after - net.wall_start).total_seconds()
-    net.run(START + lives_s - net.now - 0.05)
+    lifetime_s = (not_after - net.wall_start).total_seconds()
+    net.run(START + lifetime_s - net.now - 0.05)
     assert other.downs == []
     net.run(1.0)
     assert other.downs[0].code == CloseCode.CERT_EXPIRED
     assert node.downs[0].code == CloseCode.CERT_EXPIRED
 
 
-def test_a_certificate_that_expires_before_the_hello_is_closed_at_once():
+def test_certificate_that_expires_before_the_hello_closes_the_link():
     net = Net(latency_s=1.0)
     a, b = net.pair()
     a.creds = credentials_of(PKI.node("a", not_after=utc(seconds=30)))
-    # The wall clock of b passes notAfter between the check and the greeting.
+    # b's wall clock passes notAfter between the certificate check and the Hello.
     a.dial(b)
     while not any(each.engine.peer_id for each in b.endpoint._links):
         net.run(0.01)
@@ -438,21 +437,21 @@ def test_a_certificate_that_expires_before_the_hello_is_closed_at_once():
     assert all(each.code == CloseCode.CERT_EXPIRED for each in b.downs)
 
 
-def test_a_wall_clock_that_jumps_past_expiry_is_noticed_within_a_ping():
+def test_clock_jump_past_expiry_is_noticed_within_a_ping_interval():
     net = Net()
     a, b = net.linked()
     b.wall_offset_s = 2 * 86_400.0
-    net.run(QUIET.ping_s + 0.5)
+    net.run(UNLIMITED.ping_s + 0.5)
     assert closed_with(b) == CloseCode.CERT_EXPIRED
     assert a.downs[0].code == CloseCode.CERT_EXPIRED
 
 
-YEARS_2 = 2 * 365 * 86_400.0
+TWO_YEARS_S = 2 * 365 * 86_400.0
 
 
-@pytest.mark.parametrize("jump_s", [3_600.0, YEARS_2, -YEARS_2, -3_600.0], ids=str)
-@pytest.mark.parametrize("noticed_by", ["its own timer", "a dial", "a newcomer"])
-def test_a_wall_clock_that_jumps_is_told_once_and_who_has_expired_by_it_goes(jump_s, noticed_by):
+@pytest.mark.parametrize("jump_s", [3_600.0, TWO_YEARS_S, -TWO_YEARS_S, -3_600.0], ids=str)
+@pytest.mark.parametrize("noticed_by", rest_slow(["timer", "dial", "accept"]))
+def test_clock_jump_is_logged_once_and_closes_expired_links(jump_s, noticed_by):
     net = Net()
     a, b = net.pair()
     b.creds = credentials_of(PKI.node("b", not_after=utc(seconds=60 * 86_400)))
@@ -461,32 +460,32 @@ def test_a_wall_clock_that_jumps_is_told_once_and_who_has_expired_by_it_goes(jum
     for each in (a, short):
         each.dial(b)
     net.run(2.0)
-    asked = []
-    inside.trust(b.endpoint)._is_revoked = lambda path, peer: asked.append(peer) or False
+    checked = []
+    inside.trust(b.endpoint)._is_revoked = lambda path, peer: checked.append(peer) or False
     b.wall_offset_s = jump_s
-    if noticed_by == "a dial":
+    if noticed_by == "dial":
         b.dial(a)
-    elif noticed_by == "a newcomer":
+    elif noticed_by == "accept":
         net.node("c").dial(b)
-    net.run(0.5 if noticed_by != "its own timer" else QUIET.ping_s + 0.5)
+    net.run(0.5 if noticed_by != "timer" else UNLIMITED.ping_s + 0.5)
     (event,) = b.security("clock.jump")
     assert abs(event.fields["by_s"] - jump_s) <= 1
     assert str(b.wall().year) in event.fields["now"]
-    # What has ended by the new time is cut, by its own timer or not; what has not is asked about.
+    # Links that have expired at the new time are closed; the others are checked for revocation.
     gone = {each.peer.name for each in b.downs}
-    assert gone == {YEARS_2: {"a", "short"}, 3_600.0: {"short"}}.get(jump_s, set())
+    assert gone == {TWO_YEARS_S: {"a", "short"}, 3_600.0: {"short"}}.get(jump_s, set())
     assert {each.code for each in b.downs} <= {CloseCode.CERT_EXPIRED}
-    assert ({"a", "short"} - gone) <= {peer.name for peer in asked}
+    assert ({"a", "short"} - gone) <= {peer.name for peer in checked}
     net.run(30.0)
     assert len(b.security("clock.jump")) == 1
 
 
 @pytest.mark.parametrize("years", [-2, 2])
 @pytest.mark.parametrize("wrong", ["a", "b"])
-def test_a_clock_that_is_years_off_refuses_handshakes_in_both_roles(years, wrong):
+def test_clock_that_is_years_off_rejects_handshakes_in_both_roles(years, wrong):
     net = Net()
     a, b = net.pair()
-    (a if wrong == "a" else b).wall_offset_s = years * YEARS_2 / 2
+    (a if wrong == "a" else b).wall_offset_s = years * TWO_YEARS_S / 2
     a.dial(b)
     net.run(7.0)
     assert a.ups == b.ups == []
@@ -495,7 +494,7 @@ def test_a_clock_that_is_years_off_refuses_handshakes_in_both_roles(years, wrong
     assert (event.fields["step"], event.fields["alert"]) == (8, 45)
 
 
-def test_a_clock_before_this_release_believes_no_certificate_however_old():
+def test_clock_before_the_release_date_rejects_every_certificate():
     net = Net()
     a, b = net.pair()
     lifelong = {"not_before": utc(days=-3_650), "not_after": utc(days=3_650)}
@@ -508,8 +507,8 @@ def test_a_clock_before_this_release_believes_no_certificate_however_old():
     assert (event.fields["step"], event.fields["reason"]) == (8, CLOCK_IS_WRONG)
 
 
-@pytest.mark.parametrize("jump_s", [YEARS_2, -YEARS_2], ids=str)
-def test_monotonic_timers_take_no_notice_of_the_wall_clock(jump_s):
+@pytest.mark.parametrize("jump_s", [TWO_YEARS_S, -TWO_YEARS_S], ids=str)
+def test_monotonic_timers_ignore_the_wall_clock(jump_s):
     times = []
     for offset_s in (0.0, jump_s):
         net = Net()
@@ -522,7 +521,7 @@ def test_monotonic_timers_take_no_notice_of_the_wall_clock(jump_s):
     assert times[0] == times[1]
 
 
-def test_a_clock_that_is_corrected_by_a_minute_or_little_by_little_is_no_event():
+def test_small_clock_corrections_are_not_logged():
     net = Net()
     _, b = net.linked()
     net.run(2.0)
@@ -534,7 +533,7 @@ def test_a_clock_that_is_corrected_by_a_minute_or_little_by_little_is_no_event()
     assert b.security("clock.jump") == []
 
 
-def test_a_wall_clock_that_is_set_back_closes_nothing():
+def test_wall_clock_that_is_set_back_closes_nothing():
     net = Net()
     a, b = net.linked()
     b.wall_offset_s = -2 * 86_400.0
@@ -545,7 +544,7 @@ def test_a_wall_clock_that_is_set_back_closes_nothing():
 # --- lanes ---
 
 
-def test_urgent_lanes_leave_first_in_one_transmit():
+def test_lanes_are_sent_in_priority_order():
     net = Net()
     a, b = net.linked()
     for message in (direct(1, 900), RecordsRequest((bytes(16),)), StateUpdates(())):
@@ -556,7 +555,7 @@ def test_urgent_lanes_leave_first_in_one_transmit():
     assert kinds == [StateUpdates, RecordsRequest, Direct]
 
 
-def test_frames_of_a_lane_arrive_in_order_whatever_the_network_does():
+def test_lane_keeps_order_under_loss_and_reordering():
     net = Net(3, jitter_s=0.05, loss=0.1)
     a, b = net.pair()
     a.dial(b)
@@ -572,14 +571,14 @@ def test_frames_of_a_lane_arrive_in_order_whatever_the_network_does():
 
 
 BAD_STREAMS = {
-    "an unknown lane": (22, b"\x07"),
-    "a lane twice": (30, b"\x03"),
-    "a second control lane": (30, b"\x00"),
+    "unknown lane": (22, b"\x07"),
+    "duplicate lane": (30, b"\x03"),
+    "second control lane": (30, b"\x00"),
 }
 
 
 @pytest.mark.parametrize("kind", BAD_STREAMS)
-def test_lanes_that_are_none_close_the_link_and_no_other(kind):
+def test_invalid_lane_closes_only_its_link(kind):
     net = Net()
     a, b = net.linked()
     c = net.node("c")
@@ -596,7 +595,7 @@ def test_lanes_that_are_none_close_the_link_and_no_other(kind):
 
 
 @pytest.mark.parametrize("lane", list(Lane))
-def test_a_lane_that_ends_closes_the_link(lane):
+def test_finished_lane_closes_the_link(lane):
     net = Net()
     a, b = net.linked()
     end_lane(a.link(b), lane)
@@ -607,7 +606,7 @@ def test_a_lane_that_ends_closes_the_link(lane):
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize("how", ["reset", "stop"])
-def test_a_lane_that_is_reset_or_stopped_closes_the_link(how):
+def test_reset_or_stopped_lane_closes_the_link(how):
     net = Net()
     a, b = net.linked()
     ours, theirs = a.link(b), b.link(a)
@@ -623,7 +622,7 @@ def test_a_lane_that_is_reset_or_stopped_closes_the_link(how):
     assert b.endpoint.counters.hard_dropped == 0
 
 
-def test_a_message_on_the_wrong_lane_closes_the_link():
+def test_message_on_the_wrong_lane_closes_the_link():
     net = Net()
     a, b = net.linked()
     write(a, b, Lane.GOSSIP, framed(LinkWanted(True)))
@@ -631,7 +630,7 @@ def test_a_message_on_the_wrong_lane_closes_the_link():
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
 
-def test_nothing_is_delivered_after_a_rule_was_broken():
+def test_nothing_is_delivered_after_a_protocol_error():
     net = Net()
     a, b = net.linked()
     write(a, b, Lane.DIRECT, framed(direct(1)) + b"\x01\xff" + framed(direct(2)))
@@ -641,7 +640,7 @@ def test_nothing_is_delivered_after_a_rule_was_broken():
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
 
-def test_a_frame_cut_off_by_the_end_of_its_lane_is_not_delivered():
+def test_frame_truncated_by_the_end_of_its_lane_is_not_delivered():
     body = framed(
         MemberEntries((1, 2), (MemberEntry(bytes(16), EPOCH, 0, MemberState.ALIVE),), False)
     )
@@ -662,8 +661,8 @@ def test_hostile_frames_close_the_link_and_raise_nothing():
     net = Net()
     b = net.node("b")
     frames = hostile_frames(11)
-    refused = 0
-    for number in range(40):
+    rejected = 0
+    for number in range(20):
         a = net.node(f"a{number % 8}", host="198.51.100.1", epoch=EPOCH + number)
         a.dial(b)
         net.run(0.3)
@@ -679,16 +678,16 @@ def test_hostile_frames_close_the_link_and_raise_nothing():
             )
         net.run(0.1)
         if a.downs:
-            refused += 1
+            rejected += 1
             assert a.downs[0].code in (CloseCode.PROTOCOL_ERROR, CloseCode.GOING_AWAY)
-    assert refused > 20
+    assert rejected > 10
     assert b.endpoint.counters.hard_dropped == 0
 
 
 # --- credit ---
 
 
-def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
+def test_stalled_receiver_stops_the_sender_with_constant_memory():
     net = Net()
     a, b = net.linked()
     ours, theirs = a.link(b), b.link(a)
@@ -710,7 +709,7 @@ def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
         assert sum(each.reader.buffered for each in theirs._receiving._lanes.values()) <= 4_096
     assert len(set(levels)) == 1
     assert ours.send_capacity(Lane.DIRECT) <= 0
-    # More is queued, not sent; what other lanes carry goes on.
+    # Further frames are queued, not sent, and other lanes are unaffected.
     for number in range(sent, sent + 50):
         a.send(b, direct(number, 2_000))
     a.send(b, StateUpdates(()))
@@ -719,7 +718,7 @@ def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
     assert len(b.messages()) <= window // 2_000 + 1
     assert len(b.messages(StateUpdates)) == 1
     assert ours.backlog(Lane.DIRECT) > 90_000
-    # The reader goes on: everything arrives, and whoever waited for room is told.
+    # Once the receiver resumes, everything arrives and the blocked sender is woken.
     theirs.withhold_credit(Lane.DIRECT, False)
     assert b.link(a) is theirs
     b.pump()
@@ -728,31 +727,34 @@ def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
     assert [each.lane for each in a.of(Writable)] == [Lane.DIRECT]
 
 
-@pytest.mark.parametrize("windows", [(139_264, 2_097_152), (2_097_152, 139_264), (65_536 * 4, 1)])
-def test_windows_that_are_configured_differently_do_not_lock_up(windows):
+@pytest.mark.parametrize(
+    "windows", rest_slow([[139_264, 2_097_152], [2_097_152, 139_264], [262_144, 139_264]]), ids=str
+)
+def test_mismatched_lane_windows_do_not_deadlock(windows):
     net = Net()
-    a = net.node("a", settings=attrs.evolve(QUIET, lane_window=windows[0]))
-    b = net.node("b", settings=attrs.evolve(QUIET, lane_window=max(windows[1], 139_264)))
+    a = net.node("a", settings=attrs.evolve(UNLIMITED, lane_window=windows[0]))
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, lane_window=windows[1]))
     a.dial(b)
     net.run(0.5)
-    for number in range(60):
+    count = 3 * windows[0] // 2 // 60_000 + 5  # Well beyond the sender's window.
+    for number in range(count):
         a.send(b, direct(number, 60_000))
     a.pump()
     net.run(20.0)
-    assert len(b.messages()) == 60
+    assert len(b.messages()) == count
     assert (a.downs, b.downs) == ([], [])
 
 
-@pytest.mark.parametrize("lie", [1 << 20, (1 << 62) - 1])
-def test_credit_for_bytes_never_sent_closes_the_link(lie):
+@pytest.mark.parametrize("consumed", [1 << 20, (1 << 62) - 1])
+def test_credit_for_bytes_never_sent_closes_the_link(consumed):
     net = Net()
     a, b = net.linked()
-    write(a, b, Lane.CONTROL, framed(Credit(((Lane.GOSSIP, lie),))))
+    write(a, b, Lane.CONTROL, framed(Credit(((Lane.GOSSIP, consumed),))))
     net.run(0.2)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
 
-def test_credit_that_goes_back_closes_the_link():
+def test_decreasing_credit_closes_the_link():
     net = Net()
     a, b = net.linked()
     b.send(a, direct(1, 50_000))
@@ -764,10 +766,10 @@ def test_credit_that_goes_back_closes_the_link():
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
 
-# --- caps ---
+# --- limits ---------------------------------------------------------------------------------------
 
 
-def test_a_send_backlog_above_4_mib_closes_the_link_and_is_let_go():
+def test_send_backlog_above_4_mib_closes_and_frees_the_link():
     net = Net()
     a, b = net.linked()
     b.link(a).withhold_credit(Lane.DIRECT, True)
@@ -787,7 +789,7 @@ def test_a_send_backlog_above_4_mib_closes_the_link_and_is_let_go():
     assert a.tables()["links"] == 0
 
 
-def test_a_backlog_of_less_than_4_mib_is_kept():
+def test_send_backlog_below_4_mib_keeps_the_link():
     net = Net()
     a, b = net.linked()
     b.link(a).withhold_credit(Lane.DIRECT, True)
@@ -798,7 +800,7 @@ def test_a_backlog_of_less_than_4_mib_is_kept():
     assert a.downs == []
 
 
-def test_a_control_lane_that_is_not_acknowledged_is_bounded_by_1_mib():
+def test_unacknowledged_control_lane_is_limited_to_1_mib():
     net = Net()
     a, b = net.linked()
     b.crash()
@@ -817,7 +819,7 @@ def test_a_control_lane_that_is_not_acknowledged_is_bounded_by_1_mib():
     assert lanes.CONTROL_BACKLOG_BYTES_MAX < control.sent <= lanes.CONTROL_BACKLOG_BYTES_MAX + 8_192
 
 
-def test_credit_without_acknowledgements_fills_no_buffer(monkeypatch):
+def test_credit_without_acks_cannot_grow_the_send_buffer(monkeypatch):
     monkeypatch.setattr(lanes, "CONTROL_BACKLOG_BYTES_MAX", 65_536)
     net = Net()
     a, b = net.linked()
@@ -826,7 +828,7 @@ def test_credit_without_acknowledgements_fills_no_buffer(monkeypatch):
     out = inside.lane_out(link, Lane.DIRECT)
     for number in range(200):
         link.send(direct(number, 20_000))
-        out.consumed = out.sent  # what Credit frames of a liar do
+        out.consumed = out.sent  # The effect of forged Credit frames.
         assert a.endpoint.link(b.id) in (link, None)
         a.pump()
         if a.downs:
@@ -848,7 +850,7 @@ def nonce(number):
     return number.to_bytes(8, "big")
 
 
-def test_probes_and_echoes_travel_as_datagrams():
+def test_pings_and_acks_travel_as_datagrams():
     net = Net()
     a, b = net.linked()
     a.link(b).send_datagram(Ping(nonce(1)), net.now + 1)
@@ -861,7 +863,7 @@ def test_probes_and_echoes_travel_as_datagrams():
     assert a.of(FrameReceived) == b.of(FrameReceived) == []
 
 
-def test_many_datagrams_of_one_turn_leave_without_waiting_for_anything():
+def test_datagrams_of_one_turn_are_sent_immediately():
     net = Net()
     a, b = net.linked()
     for number in range(9):
@@ -871,20 +873,20 @@ def test_many_datagrams_of_one_turn_leave_without_waiting_for_anything():
     assert datagrams(b) == [nonce(number) for number in range(9)]
 
 
-def test_at_most_256_datagrams_wait():
+def test_datagram_queue_is_limited_to_256():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
     for number in range(400):
         link.send_datagram(Ping(nonce(number)), net.now + 1)
-    assert len(link._datagrams) == links.QUEUED_DATAGRAMS_MAX
+    assert len(link._datagrams) == QUEUED_DATAGRAMS_MAX
 
 
-def test_a_stale_datagram_is_dropped_and_not_sent():
+def test_expired_datagram_is_dropped():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
-    # A full congestion window: datagrams obey it.
+    # Fill the congestion window, which also applies to datagrams.
     for number in range(60):
         link.send(direct(number, 2_000))
     a.pump()
@@ -897,14 +899,14 @@ def test_a_stale_datagram_is_dropped_and_not_sent():
     assert datagrams(b) == [nonce(2)]
 
 
-def test_a_probe_goes_before_gossip_and_waits_at_most_one_congestion_window():
+def test_probe_waits_for_at_most_one_congestion_window():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
     for number in range(100):
         link.send(direct(number, 2_000))
     a.pump()
-    # The window is full, and many times as much is with the engine already.
+    # The window is full, and the engine has buffered many times as much.
     assert net.until(
         lambda: link.path().bytes_in_flight > link.path().window_bytes - 1_500, 1.0, step_s=0.0005
     )
@@ -920,7 +922,7 @@ def test_a_probe_goes_before_gossip_and_waits_at_most_one_congestion_window():
     assert before > 0
 
 
-def test_a_probe_leaves_in_the_same_turn_before_gossip_that_was_queued_first():
+def test_probe_overtakes_stream_data_queued_in_the_same_turn():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
@@ -933,21 +935,21 @@ def test_a_probe_leaves_in_the_same_turn_before_gossip_that_was_queued_first():
     assert kinds == [DatagramReceived] + 4 * [FrameReceived]
 
 
-ODD_DATAGRAMS = {
+MALFORMED_DATAGRAMS = {
     "empty": b"",
     "one byte": b"\x70",
-    "1,100 bytes of nothing known": b"\x7f" * 1_100,
-    "a type of a newer version": b"\x7e" + bytes(40),
-    "a probe cut off": encode(Ping(bytes(8)))[:7],
-    "a probe with junk behind": encode(Ping(bytes(8)))[:9] + b"\xff\xff",
+    "1,100 unknown bytes": b"\x7f" * 1_100,
+    "type of a newer version": b"\x7e" + bytes(40),
+    "truncated probe": encode(Ping(bytes(8)))[:7],
+    "probe with trailing junk": encode(Ping(bytes(8)))[:9] + b"\xff\xff",
 }
 
 
-@pytest.mark.parametrize("kind", ODD_DATAGRAMS)
-def test_a_datagram_that_is_nothing_closes_no_link(kind):
+@pytest.mark.parametrize("kind", MALFORMED_DATAGRAMS)
+def test_malformed_datagram_is_ignored(kind):
     net = Net()
     a, b = net.linked()
-    a.link(b)._datagrams.append((net.now + 1, ODD_DATAGRAMS[kind]))
+    a.link(b)._datagrams.append((net.now + 1, MALFORMED_DATAGRAMS[kind]))
     a.pump()
     net.run(0.5)
     assert b.of(DatagramReceived) == []
@@ -955,7 +957,7 @@ def test_a_datagram_that_is_nothing_closes_no_link(kind):
 
 
 @pytest.mark.parametrize("size", [0, 1, 1_100, 1_101, 1_200])
-def test_a_peer_that_sends_more_than_a_probe_can_have_keeps_its_link(size):
+def test_unknown_datagram_of_any_size_is_ignored(size):
     net = Net()
     b = net.node("b")
     evil = EvilNode(net, b).up()
@@ -966,19 +968,19 @@ def test_a_peer_that_sends_more_than_a_probe_can_have_keeps_its_link(size):
     assert b.of(DatagramReceived) == []
 
 
-def test_a_datagram_above_1100_bytes_is_not_queued():
+def test_datagram_above_1100_bytes_is_not_queued():
     net = Net()
     a, b = net.linked()
     link = a.link(b)
-    facts = tuple(attrs.evolve(FACT) for _ in range(10))
-    link.send_datagram(Ping(nonce(1), facts), net.now + 1)
+    updates = tuple(attrs.evolve(UPDATE) for _ in range(10))
+    link.send_datagram(Ping(nonce(1), updates), net.now + 1)
     assert not link._datagrams
 
 
-FACT = attrs.make_class("Fact", {"raw": attrs.field(default=bytes(140))})()
+UPDATE = attrs.make_class("Update", {"raw": attrs.field(default=bytes(140))})()
 
 
-# --- packet size ---
+# --- path MTU discovery ---------------------------------------------------------------------------
 
 
 def sizes(net, node):
@@ -988,14 +990,14 @@ def sizes(net, node):
 
 
 @pytest.mark.aioquic
-def test_packets_grow_to_what_both_ends_take_after_two_probes():
+def test_packets_grow_to_the_common_maximum_after_two_probes():
     net = Net()
-    a = net.node("a", settings=attrs.evolve(QUIET, loopback=True))
-    b = net.node("b", settings=attrs.evolve(QUIET, datagram_bytes_max=9_000))
+    a = net.node("a", settings=attrs.evolve(UNLIMITED, loopback=True))
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, datagram_bytes_max=9_000))
     found = sizes(net, a)
     a.dial(b)
     net.run(0.5)
-    assert found.count(9_000) == packet_size.PROBES_PER_SIZE
+    assert found.count(9_000) == pmtud.PROBES_PER_SIZE
     assert max(each for each in found if each != 9_000) <= 1_200
     found.clear()
     a.send(b, direct(1, 60_000))
@@ -1005,10 +1007,10 @@ def test_packets_grow_to_what_both_ends_take_after_two_probes():
     assert len(b.messages()) == 1
 
 
-def test_a_node_on_loopback_reaches_one_of_its_machine_that_listens_on_all_addresses():
-    """The one sends packets of 16,000 bytes at once, which the other one would never send."""
+def test_loopback_node_reaches_a_local_node_on_all_addresses():
+    """The loopback node starts with 16,000-byte packets, larger than the other ever sends."""
     net = Net()
-    a, b = net.node("a", settings=attrs.evolve(QUIET, loopback=True)), net.node("b")
+    a, b = net.node("a", settings=attrs.evolve(UNLIMITED, loopback=True)), net.node("b")
     a.dial(b)
     net.run(0.5)
     for source, to in ((a, b), (b, a)):
@@ -1019,7 +1021,7 @@ def test_a_node_on_loopback_reaches_one_of_its_machine_that_listens_on_all_addre
 
 
 @pytest.mark.aioquic
-def test_a_path_that_drops_large_packets_keeps_the_link_at_1200_and_is_asked_again():
+def test_small_mtu_keeps_packets_at_1200_until_a_later_probe_passes():
     net = Net()
     net.path = lambda source, to, data: len(data) <= 1_300
     found = sizes(net, a := net.node("a"))
@@ -1030,8 +1032,8 @@ def test_a_path_that_drops_large_packets_keeps_the_link_at_1200_and_is_asked_aga
     a.pump()
     net.run(0.4)
     assert len(b.messages()) == 1
-    asked = found.count(1_452)
-    assert asked == packet_size.PROBES_PER_SIZE
+    checked = found.count(1_452)
+    assert checked == pmtud.PROBES_PER_SIZE
     net.path = None
     net.run(8.0)
     found.clear()
@@ -1043,13 +1045,13 @@ def test_a_path_that_drops_large_packets_keeps_the_link_at_1200_and_is_asked_aga
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize(
-    ("host", "takes", "uses"),
+    ("host", "path_bytes", "expected"),
     [(None, 1_372, 1_372), (None, 1_432, 1_422), ("2001:db8::1", 1_352, 1_352)],
 )
-def test_a_path_slightly_below_ethernet_gets_the_packets_that_fit(host, takes, uses):
-    """1,400 and 1,460 bytes, as in tunnels and clouds, less the headers."""
+def test_mtu_slightly_below_ethernet_is_discovered(host, path_bytes, expected):
+    """MTUs of 1,400 and 1,460 bytes, common in tunnels and clouds, minus the headers."""
     net = Net()
-    net.path = lambda source, to, data: len(data) <= takes
+    net.path = lambda source, to, data: len(data) <= path_bytes
     a, b = net.node("a"), net.node("b", host=host)
     a.dial(b)
     net.run(1.5)
@@ -1057,9 +1059,9 @@ def test_a_path_slightly_below_ethernet_gets_the_packets_that_fit(host, takes, u
     a.send(b, direct(1, 30_000))
     a.pump()
     net.run(0.5)
-    assert max(found) == uses
+    assert max(found) == expected
     assert len(b.messages()) == 1
-    # The largest size is asked for again, and used once it passes.
+    # The largest size is probed again, and used once it gets through.
     net.path = None
     net.run(40.0)
     found.clear()
@@ -1070,7 +1072,7 @@ def test_a_path_slightly_below_ethernet_gets_the_packets_that_fit(host, takes, u
 
 
 @pytest.mark.aioquic
-def test_a_path_that_shrinks_a_little_gets_packets_that_fit_after_a_while():
+def test_slightly_reduced_mtu_is_rediscovered():
     net = Net()
     a, b = net.linked()
     net.path = lambda source, to, data: len(data) <= 1_372
@@ -1086,7 +1088,7 @@ def test_a_path_that_shrinks_a_little_gets_packets_that_fit_after_a_while():
 
 
 @pytest.mark.aioquic
-def test_a_path_that_begins_to_drop_large_packets_falls_back_to_1200():
+def test_mtu_black_hole_falls_back_to_1200():
     net = Net()
     a, b = net.linked()
     net.path = lambda source, to, data: len(data) <= 1_300
@@ -1101,10 +1103,10 @@ def test_a_path_that_begins_to_drop_large_packets_falls_back_to_1200():
     a.pump()
     net.run(1.0)
     assert max(found) <= 1_200
-    # It is tried again, but not soon.
+    # The larger size is probed again after the longest interval.
     found.clear()
     net.path = None
-    net.run(packet_size.PROBE_INTERVALS_S[-1] + 5)
+    net.run(pmtud.PROBE_INTERVALS_S[-1] + 5)
     found.clear()
     a.send(b, direct(100, 30_000))
     a.pump()

@@ -1,19 +1,20 @@
-"""Links on paths of a second and more: slow is not silent, and an answer may take its time."""
+"""Links on high-latency paths: a slow peer must not be mistaken for a dead one."""
 
 import pytest
 
 from plumtree_quic.messages import Direct, DirectKind, Lane
 from tests.net.test_replacement import Talk, one_link
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net
 
 pytestmark = pytest.mark.aioquic
 
 
-def settle(net, a, b, dials):
-    """Dial as listed, (seconds, dialler) each, talk all the while, and end with one link."""
+def assert_converges(net, a, b, dials):
+    """Run the (delay, dialer) pairs in `dials` under traffic, and assert that one link remains."""
     talk = Talk(net, (a, b), every_s=0.1)
-    for seconds, dialler in dials:
-        net.at(net.now + seconds, dialler.dial, b if dialler is a else a)
+    for seconds, dialer in dials:
+        net.at(net.now + seconds, dialer.dial, b if dialer is a else a)
     net.run(7.0)
     talk.on = False
     net.run(12.0)
@@ -23,28 +24,29 @@ def settle(net, a, b, dials):
 
 
 @pytest.mark.parametrize("latency_s", [0.6, 0.7])
-def test_dials_that_cross_on_a_slow_path_lose_no_frame(latency_s):
-    # A round trip is longer than the second that an incumbent has on a short path.
-    for seed in range(8):
-        net = Net(seed, latency_s=latency_s, jitter_s=0.1)
-        a, b = net.pair()
-        settle(net, a, b, [(0.0, a), (net.rng.uniform(0.0, 0.5), b), (0.5, a)])
+@pytest.mark.parametrize("seed", rest_slow(range(3)))
+def test_simultaneous_dials_on_a_slow_path_lose_no_frame(seed, latency_s):
+    # The RTT exceeds the one-second liveness timeout that applies on short paths.
+    net = Net(seed, latency_s=latency_s, jitter_s=0.1)
+    a, b = net.pair()
+    assert_converges(net, a, b, [(0.0, a), (net.rng.uniform(0.0, 0.5), b), (0.5, a)])
 
 
-def test_an_incumbent_without_a_measured_round_trip_is_not_given_up():
-    # On such a path all packets of a handshake count as lost before their acknowledgement comes:
-    # a link is up, and nothing is known yet of how long an answer may take.
+def test_incumbent_without_an_rtt_sample_is_not_dropped():
+    # On this path every handshake packet is declared lost before its ACK arrives, so the link comes
+    # up without an RTT estimate.
     for seed in (3, 4, 5, 6):
         net = Net(seed, latency_s=0.7, jitter_s=0.1)
         a, b = net.pair()
-        settle(net, a, b, [(0.0, a), (net.rng.uniform(0.0, 0.02), a)])
+        assert_converges(net, a, b, [(0.0, a), (net.rng.uniform(0.0, 0.02), a)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "jitter_s", "least"),
     [(0.0, 0.0, 1_700_000), (0.01, 0.0, 900_000), (0.01, 0.003, 900_000)],
 )
-def test_one_lane_over_100_ms_carries_its_window_in_full_packets(loss, jitter_s, least):
+def test_lane_sends_its_window_in_full_packets_at_100_ms_rtt(loss, jitter_s, least):
     net = Net(3, latency_s=0.05, jitter_s=jitter_s)
     a, b = net.pair()
     a.dial(b)
@@ -63,9 +65,9 @@ def test_one_lane_over_100_ms_carries_its_window_in_full_packets(loss, jitter_s,
     before = len(b.messages())
     net.run(4.0)
     assert (len(b.messages()) - before) * len(body) / 4 > least
-    # Packets lost here and there are no sign of a path that takes no large ones.
+    # Random loss must not be mistaken for an MTU black hole.
     assert a.link(b).engine._max_datagram_size == 1_452
     if not jitter_s:
-        # A gap that is known costs no acknowledgement for each later packet.
-        # The share is 0.22 to 0.36, depending on the seed.
+        # A gap that was already reported must not trigger an ACK for every later packet. The ratio
+        # is 0.22 to 0.36, depending on the seed.
         assert b.link(a).path().sent < 0.4 * a.link(b).path().sent

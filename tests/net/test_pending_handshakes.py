@@ -1,7 +1,7 @@
-"""Links that were begun before our credentials changed, and are up only afterwards.
+"""Handshakes that start before a credential change and complete after it.
 
-They are as outdated as those that were up already: replaced under the new credentials, and cut
-when the peer is trusted no more.
+Such links are treated like established ones: they are replaced under the new credentials, and
+closed if the peer is no longer trusted.
 """
 
 import attrs
@@ -12,12 +12,12 @@ from tests.rigs import inside
 from tests.rigs.pki import Pki
 from tests.rigs.virtual_net import PKI, Net, credentials_of, direct
 
-# One way takes 5 ms: Initial, Retry, Initial; the acceptor has answered, and nobody is up.
+# After three 5 ms trips (Initial, Retry, Initial) the acceptor has replied, but neither end is up.
 HALF_WAY_S = 0.017
 
 
 def renew(node, **changes):
-    """Another certificate, as from a file that has changed."""
+    """Give `node` a new certificate, as a file reload would."""
     renewed = credentials_of(PKI.node(node.name))
     node.creds = attrs.evolve(
         renewed, generation=2, link_generation=2, anchors=node.creds.anchors, **changes
@@ -26,20 +26,20 @@ def renew(node, **changes):
     node.pump()
 
 
-def half_way(net, dialler, acceptor):
-    dialler.dial(acceptor)
+def start_handshake(net, dialer, acceptor):
+    dialer.dial(acceptor)
     net.run(HALF_WAY_S)
-    assert len(dialler.open_links()) == len(acceptor.open_links()) == 1
-    assert dialler.ups == acceptor.ups == []
+    assert len(dialer.open_links()) == len(acceptor.open_links()) == 1
+    assert dialer.ups == acceptor.ups == []
 
 
-@pytest.mark.parametrize("who", ["a", "b"])
-@pytest.mark.parametrize("dialled", ["a", "b"])
-def test_a_link_that_comes_up_under_older_credentials_is_replaced(who, dialled):
+@pytest.mark.parametrize("renewing", ["a", "b"])
+@pytest.mark.parametrize("dialing", ["a", "b"])
+def test_link_established_with_old_credentials_is_replaced(renewing, dialing):
     net = Net(1)
     a, b = net.pair()
-    half_way(net, *((a, b) if dialled == "a" else (b, a)))
-    renewed, other = (a, b) if who == "a" else (b, a)
+    start_handshake(net, *((a, b) if dialing == "a" else (b, a)))
+    renewed, other = (a, b) if renewing == "a" else (b, a)
     renew(renewed)
     net.run(5.0)
     assert len(a.ups) == len(b.ups) == 1
@@ -51,26 +51,26 @@ def test_a_link_that_comes_up_under_older_credentials_is_replaced(who, dialled):
     assert len(inside.trust(renewed.endpoint)._outdated) == 0
 
 
-def test_a_link_whose_peer_was_trusted_only_when_it_was_begun_is_cut_and_told():
+def test_peer_distrusted_during_the_handshake_is_closed_and_logged():
     net = Net(1)
     other = Pki("test")
     theirs = credentials_of(other.node("b"), pki=other)
     a, b = net.pair()
     both = (*a.creds.anchors, *theirs.anchors)
     a.creds, b.creds = (attrs.evolve(each, anchors=both) for each in (a.creds, theirs))
-    half_way(net, a, b)
+    start_handshake(net, a, b)
     a.creds = attrs.evolve(a.creds, anchors=both[:1])
     renew(a)
     net.run(9.0)
     assert a.security("link.untrusted") == []
     net.run(3.0)
-    (told,) = a.security("link.untrusted")
-    assert told.fields["peer"] == b.id
+    (event,) = a.security("link.untrusted")
+    assert event.fields["peer"] == b.id
     assert a.link(b) is None
     assert b.link(a) is None
 
 
-def test_a_link_trusted_no_more_is_cut_in_time_however_often_credentials_change():
+def test_repeated_reloads_do_not_postpone_closing_an_untrusted_link():
     net = Net(1)
     other = Pki("test")
     theirs = credentials_of(other.node("b"), pki=other)
@@ -87,13 +87,13 @@ def test_a_link_trusted_no_more_is_cut_in_time_however_often_credentials_change(
     assert a.link(b) is None
 
 
-def test_an_outdated_link_that_wins_where_dials_crossed_is_replaced():
+def test_outdated_winner_of_simultaneous_dials_is_replaced():
     net = Net(1)
     a, b = net.pair()
     b.dial(a)
     half_way_s = 0.012
     net.run(half_way_s)
-    # a's dial wins, and was begun before: all that b brings up first is given up for it.
+    # a's dial starts before the renewal and wins over the link that b establishes first.
     a.dial(b)
     net.run(0.001)
     renew(a)

@@ -1,4 +1,4 @@
-"""What one authenticated peer may make us look at: throttled, then demoted, then cut."""
+"""Per-peer quotas: a peer that exceeds them is throttled, then demoted, then disconnected."""
 
 import pytest
 
@@ -27,31 +27,31 @@ from tests.rigs.wire_examples import BUNDLE, KEY_A, PIECE
 
 pytestmark = pytest.mark.aioquic
 
-FACTS = StateUpdates(())
+UPDATES = StateUpdates(())
 
 
-def flood(made, message, per_s, seconds, start=0.0):
-    """Send evenly; return what became of each frame, with its time."""
+def flood(limiter, message, per_s, seconds, start=0.0):
+    """Charge `message` at a constant rate, and return (time, action) for each frame."""
     count = int(per_s * seconds)
     return [
-        (start + number / per_s, made.charge(message, start + number / per_s))
+        (start + number / per_s, limiter.charge(message, start + number / per_s))
         for number in range(count)
     ]
 
 
-def first(steps, step):
-    return next((at for at, each in steps if each is step), None)
+def first(actions, action):
+    return next((at for at, each in actions if each is action), None)
 
 
-def test_every_message_that_reaches_a_core_has_a_limit():
-    # Hello comes once a link, and credit is taken by the link itself.
+def test_every_message_that_reaches_the_core_has_a_limit():
+    # Hello is sent once per link, and the link consumes Credit itself.
     assert set(LIMITS) == (set(LANE_OF) | {Ping, Ack}) - {Hello, Credit}
 
 
 @pytest.mark.parametrize(
     "kind", [each for each in LIMITS if each not in (Direct, Piece)], ids=lambda kind: kind.__name__
 )
-def test_a_burst_and_the_rate_are_looked_at_and_what_is_above_is_not(kind):
+def test_frames_are_accepted_up_to_the_burst_and_rate(kind):
     rate, burst = LIMITS[kind]
     examples = {
         IHave: IHave(()),
@@ -60,61 +60,65 @@ def test_a_burst_and_the_rate_are_looked_at_and_what_is_above_is_not(kind):
         Repair: Repair(1, BUNDLE),
     }
     message = examples.get(kind) or object.__new__(kind)
-    made = PeerQuota()
-    looked = sum(made.charge(message, 0.0) is QuotaAction.ACCEPT for _ in range(int(burst) + 500))
-    assert looked == burst
-    assert made.exceeded == f"{kind.__name__} frames"
-    looked = sum(made.charge(message, 1.0) is QuotaAction.ACCEPT for _ in range(int(rate) + 500))
-    assert looked == min(rate, burst)
+    limiter = PeerQuota()
+    accepted = sum(
+        limiter.charge(message, 0.0) is QuotaAction.ACCEPT for _ in range(int(burst) + 500)
+    )
+    assert accepted == burst
+    assert limiter.exceeded == f"{kind.__name__} frames"
+    accepted = sum(
+        limiter.charge(message, 1.0) is QuotaAction.ACCEPT for _ in range(int(rate) + 500)
+    )
+    assert accepted == min(rate, burst)
 
 
-def test_one_kind_above_its_limit_takes_nothing_from_the_others():
-    made = PeerQuota()
-    flood(made, FACTS, 10_000, 1.0)
-    assert made.charge(Prune((KEY_A,)), 1.0) is QuotaAction.ACCEPT
+def test_frame_types_have_independent_limits():
+    limiter = PeerQuota()
+    flood(limiter, UPDATES, 10_000, 1.0)
+    assert limiter.charge(Prune((KEY_A,)), 1.0) is QuotaAction.ACCEPT
 
 
-def test_who_goes_on_is_demoted_after_5_s_and_cut_after_15():
-    made = PeerQuota()
-    steps = flood(made, FACTS, 5_000, 20.0)
-    throttled = first(steps, QuotaAction.THROTTLE)
+def test_flooding_peer_is_demoted_after_5_s_and_disconnected_after_15():
+    limiter = PeerQuota()
+    actions = flood(limiter, UPDATES, 5_000, 20.0)
+    throttled = first(actions, QuotaAction.THROTTLE)
     assert throttled is not None
-    assert first(steps, QuotaAction.DEMOTE) == pytest.approx(
+    assert first(actions, QuotaAction.DEMOTE) == pytest.approx(
         throttled + quota.DEMOTE_AFTER_S, abs=0.01
     )
-    assert first(steps, QuotaAction.DISCONNECT) == pytest.approx(
+    assert first(actions, QuotaAction.DISCONNECT) == pytest.approx(
         throttled + quota.DISCONNECT_AFTER_S, abs=0.01
     )
-    assert sum(step is QuotaAction.DEMOTE for _, step in steps) == 1
+    assert sum(action is QuotaAction.DEMOTE for _, action in actions) == 1
 
 
-def test_a_burst_now_and_then_is_only_throttled():
-    made = PeerQuota()
-    steps = []
+def test_occasional_bursts_are_only_throttled():
+    limiter = PeerQuota()
+    actions = []
     for start in range(0, 120, 10):
-        # Half of the bucket is full again each time.
-        steps += flood(made, FACTS, 20_000, 0.5, start=float(start))
-    assert {step for _, step in steps} == {QuotaAction.ACCEPT, QuotaAction.THROTTLE}
+        # The bucket refills halfway between bursts.
+        actions += flood(limiter, UPDATES, 20_000, 0.5, start=float(start))
+    assert {action for _, action in actions} == {QuotaAction.ACCEPT, QuotaAction.THROTTLE}
 
 
 def test_announcements_are_counted_as_well_as_their_frames():
-    made = PeerQuota()
+    limiter = PeerQuota()
     many = IHave((Announcement(KEY_A, 1, 1, 1, 0),) * 4_096)
-    looked = sum(made.charge(many, 0.0) is QuotaAction.ACCEPT for _ in range(1_000))
-    assert looked * 4_096 <= quota.ANNOUNCEMENTS_PER_S[1] + 4_096
-    assert made.exceeded == "announcements"
+    accepted = sum(limiter.charge(many, 0.0) is QuotaAction.ACCEPT for _ in range(1_000))
+    assert accepted * 4_096 <= quota.ANNOUNCEMENTS_PER_S[1] + 4_096
+    assert limiter.exceeded == "announcements"
 
 
-def test_bytes_of_bundles_are_bounded_a_second(monkeypatch):
+def test_bundle_bytes_per_second_are_limited(monkeypatch):
     size = len(BUNDLE.raw)
     monkeypatch.setattr(quota, "BYTES_PER_S", (10 * size, 40 * size))
-    made = PeerQuota()
+    limiter = PeerQuota()
     for now, expected in ((0.0, 40), (1.0, 10)):
         assert (
-            sum(made.charge(Gossip(1, BUNDLE), now) is QuotaAction.ACCEPT for _ in range(99))
+            sum(limiter.charge(Gossip(1, BUNDLE), now) is QuotaAction.ACCEPT for _ in range(99))
             == expected
         )
-    assert made.exceeded == "bytes on gossip"
+    assert limiter.exceeded == "bytes on gossip"
 
 
 @pytest.mark.parametrize(
@@ -126,67 +130,67 @@ def test_bytes_of_bundles_are_bounded_a_second(monkeypatch):
     ],
     ids=["requests", "pieces", "bytes"],
 )
-def test_direct_frames_above_the_limit_pause_their_lane_until_they_are_earned(message, rate, burst):
-    made = PeerQuota()
-    steps = [made.charge(message, 0.0) for _ in range(int(burst + rate / 2))]
-    assert steps == [QuotaAction.ACCEPT] * int(burst) + [QuotaAction.PAUSE] * int(rate / 2)
-    assert made.paused_until == pytest.approx(0.5)
-    assert made.charge(message, 0.51) is QuotaAction.ACCEPT
-    assert made.dropped == 0
+def test_excess_direct_frames_pause_the_lane_until_tokens_refill(message, rate, burst):
+    limiter = PeerQuota()
+    actions = [limiter.charge(message, 0.0) for _ in range(int(burst + rate / 2))]
+    assert actions == [QuotaAction.ACCEPT] * int(burst) + [QuotaAction.PAUSE] * int(rate / 2)
+    assert limiter.paused_until == pytest.approx(0.5)
+    assert limiter.charge(message, 0.51) is QuotaAction.ACCEPT
+    assert limiter.dropped == 0
 
 
-def test_a_peer_that_evades_its_pause_is_throttled_and_cut(monkeypatch):
+def test_peer_that_ignores_a_pause_is_throttled_and_disconnected(monkeypatch):
     monkeypatch.setitem(LIMITS, Direct, (10.0, 10.0))
     monkeypatch.setattr(quota, "PAUSED_FRAMES_MAX", 100)
-    steps = flood(PeerQuota(), Direct(DirectKind.CALL, 1, b""), 100, 20.0)
+    actions = flood(PeerQuota(), Direct(DirectKind.CALL, 1, b""), 100, 20.0)
     assert (
-        first(steps, QuotaAction.PAUSE)
-        < first(steps, QuotaAction.THROTTLE)
-        < first(steps, QuotaAction.DISCONNECT)
+        first(actions, QuotaAction.PAUSE)
+        < first(actions, QuotaAction.THROTTLE)
+        < first(actions, QuotaAction.DISCONNECT)
     )
 
 
-def test_signature_checks_above_the_limit_have_to_be_earned_before_more_is_looked_at():
-    made = PeerQuota()
+def test_excess_signature_checks_throttle_signed_frames():
+    limiter = PeerQuota()
     rate, burst = quota.SIGNATURES_PER_S
-    made.charge_signatures(int(burst) - 1, 0.0)
-    assert made.charge(FACTS, 0.0) is QuotaAction.ACCEPT
-    made.charge_signatures(int(rate) + 1, 0.0)
-    assert made.charge(FACTS, 0.0) is QuotaAction.THROTTLE
-    assert made.exceeded == "signature checks"
-    # What costs no signature goes on.
-    assert made.charge(BucketHashes(b""), 0.0) is QuotaAction.ACCEPT
-    assert made.charge(FACTS, 0.9) is QuotaAction.THROTTLE
-    assert made.charge(FACTS, 1.1) is QuotaAction.ACCEPT
+    limiter.charge_signatures(int(burst) - 1, 0.0)
+    assert limiter.charge(UPDATES, 0.0) is QuotaAction.ACCEPT
+    limiter.charge_signatures(int(rate) + 1, 0.0)
+    assert limiter.charge(UPDATES, 0.0) is QuotaAction.THROTTLE
+    assert limiter.exceeded == "signature checks"
+    # Unsigned frames are unaffected.
+    assert limiter.charge(BucketHashes(b""), 0.0) is QuotaAction.ACCEPT
+    assert limiter.charge(UPDATES, 0.9) is QuotaAction.THROTTLE
+    assert limiter.charge(UPDATES, 1.1) is QuotaAction.ACCEPT
 
 
-def test_the_busiest_honest_traffic_that_was_measured_is_ten_times_below():
+def test_limits_are_ten_times_the_measured_peak_traffic():
     measured = {Gossip: 600, IHave: 200, StateUpdates: 40}
     assert all(LIMITS[kind][0] >= 10 * rate for kind, rate in measured.items())
 
 
-def test_a_new_link_gives_back_nothing_that_was_used_up():
-    made = PeerQuota()
-    steps = flood(made, FACTS, 2_000.0, 20.0)
-    assert first(steps, QuotaAction.DISCONNECT) is not None
-    made.on_new_link()
-    # It goes on where it was, and so does what becomes of it.
-    steps = flood(made, FACTS, 2_000.0, 0.1, start=20.0)
-    assert first(steps, QuotaAction.DISCONNECT) is not None
-    # Who has stayed below for a while is let be, and cut again when it starts again.
-    made.on_new_link()
-    steps = flood(made, FACTS, 2_000.0, 40.0, start=60.0)
-    assert first(steps, QuotaAction.THROTTLE) > 60.0 + 1.0
-    assert first(steps, QuotaAction.DISCONNECT) is not None
+def test_new_link_does_not_reset_the_quota():
+    limiter = PeerQuota()
+    actions = flood(limiter, UPDATES, 2_000.0, 20.0)
+    assert first(actions, QuotaAction.DISCONNECT) is not None
+    limiter.on_new_link()
+    # Both the usage and the penalty carry over.
+    actions = flood(limiter, UPDATES, 2_000.0, 0.1, start=20.0)
+    assert first(actions, QuotaAction.DISCONNECT) is not None
+    # A peer that stays below the limit recovers, and is disconnected again if it resumes flooding.
+    limiter.on_new_link()
+    actions = flood(limiter, UPDATES, 2_000.0, 40.0, start=60.0)
+    assert first(actions, QuotaAction.THROTTLE) > 60.0 + 1.0
+    assert first(actions, QuotaAction.DISCONNECT) is not None
 
 
-def test_bytes_above_the_limit_on_one_lane_take_nothing_from_another():
-    made = PeerQuota()
+def test_lanes_have_independent_byte_limits():
+    limiter = PeerQuota()
     large = Direct(DirectKind.MESSAGE, 1, bytes(65_536))
-    while made.charge(large, 0.0) is QuotaAction.ACCEPT:
+    while limiter.charge(large, 0.0) is QuotaAction.ACCEPT:
         pass
-    assert made.charge(Gossip(1, BUNDLE), 0.0) is QuotaAction.ACCEPT
-    assert made.charge(Repair(1, BUNDLE), 0.0) is QuotaAction.ACCEPT
+    assert limiter.charge(Gossip(1, BUNDLE), 0.0) is QuotaAction.ACCEPT
+    assert limiter.charge(Repair(1, BUNDLE), 0.0) is QuotaAction.ACCEPT
 
 
 # --- accounts -----------------------------------------------------------------------------------
@@ -195,7 +199,7 @@ PEER = NodeId.parse("spiffe://test/node/peer")
 KEY, NEXT_KEY = b"one certificate.", b"another of PEER."
 
 
-def test_dialling_anew_buys_no_fresh_quota():
+def test_reconnecting_keeps_the_same_quota():
     accounts = PeerAccounts()
     accounts.link_up(PEER, KEY)
     before = accounts.quota(PEER)
@@ -205,7 +209,7 @@ def test_dialling_anew_buys_no_fresh_quota():
     assert accounts.quota(PEER) is before
 
 
-def test_strikes_outlive_a_link_and_the_third_cuts():
+def test_strikes_survive_reconnects_and_the_third_bans():
     accounts = PeerAccounts()
     for now in (1.0, 2.0):
         accounts.link_up(PEER, KEY)
@@ -217,23 +221,23 @@ def test_strikes_outlive_a_link_and_the_third_cuts():
     assert not accounts.may_connect(PEER, KEY, 3.0)
 
 
-def test_who_was_cut_is_let_in_after_30_s_with_a_clean_account():
+def test_banned_peer_gets_a_clean_account_after_30_s():
     accounts = PeerAccounts()
     accounts.link_up(PEER, KEY)
-    worn = accounts.quota(PEER)
+    old_quota = accounts.quota(PEER)
     accounts.ban(PEER, 10.0)
-    # What it still sends on the link that is being closed is charged as before, and no new cut.
-    assert accounts.quota(PEER) is worn
+    # Frames on the closing link are charged to the old quota and cause no second ban.
+    assert accounts.quota(PEER) is old_quota
     assert not accounts.strike(PEER, 10.0)
     accounts.link_down(PEER, 10.1)
     assert not accounts.may_connect(PEER, KEY, 10.0 + quota.BAN_DURATION_S - 0.1)
     assert accounts.may_connect(PEER, KEY, 10.0 + quota.BAN_DURATION_S)
     accounts.link_up(PEER, KEY)
-    assert accounts.quota(PEER) is not worn
+    assert accounts.quota(PEER) is not old_quota
     assert [accounts.strike(PEER, 50.0) for _ in range(3)] == [False, False, True]
 
 
-def test_accounts_of_who_is_gone_are_forgotten_and_no_others():
+def test_only_accounts_of_disconnected_peers_expire():
     accounts = PeerAccounts()
     peers = [NodeId.parse(f"spiffe://test/node/p{number}") for number in range(3)]
     for peer in peers:
@@ -245,7 +249,7 @@ def test_accounts_of_who_is_gone_are_forgotten_and_no_others():
     assert [accounts.quota(peer) is None for peer in peers] == [True, True, False]
 
 
-def test_nobody_is_forgotten_while_it_may_not_link(monkeypatch):
+def test_account_does_not_expire_during_a_ban(monkeypatch):
     monkeypatch.setattr(quota, "BAN_DURATION_S", 600.0)
     accounts = PeerAccounts()
     accounts.link_up(PEER, KEY)
@@ -255,44 +259,44 @@ def test_nobody_is_forgotten_while_it_may_not_link(monkeypatch):
     assert not accounts.may_connect(PEER, KEY, 1.0 + quota.ACCOUNT_TTL_S)
 
 
-def test_strikes_follow_a_process_that_returns_under_new_instance_names():
+def test_strikes_accumulate_across_instance_names():
     accounts = PeerAccounts()
-    cut = []
+    banned = []
     for now, name in enumerate(("x", "y", "z"), start=1):
         member = PEER.with_instance(name)
         accounts.link_up(member, KEY)
-        cut.append(accounts.strike(member, float(now)))
+        banned.append(accounts.strike(member, float(now)))
         accounts.link_down(member, float(now))
-    assert cut == [False, False, True]
+    assert banned == [False, False, True]
 
 
-@pytest.mark.parametrize("name", ["x", ""], ids=["an instance", "a plain member"])
-def test_a_ban_holds_for_every_name_that_the_process_can_take(name):
+@pytest.mark.parametrize("name", ["x", ""], ids=["instance", "no instance"])
+def test_ban_applies_to_every_instance_name(name):
     accounts = PeerAccounts()
     member = PEER.with_instance(name)
     accounts.link_up(member, KEY)
     accounts.ban(member, 1.0)
     accounts.link_down(member, 1.0)
-    # The handshake judges before the peer has said which instance it is.
+    # The handshake checks the ban before the instance name is known.
     assert not accounts.may_connect(PEER, KEY, 1.0 + quota.BAN_DURATION_S - 0.1)
     assert accounts.may_connect(PEER, KEY, 1.0 + quota.BAN_DURATION_S)
 
 
-def test_a_ban_leaves_siblings_with_certificates_of_their_own_alone():
+def test_ban_spares_instances_with_other_certificates():
     accounts = PeerAccounts()
     accounts.link_up(PEER.with_instance("x"), KEY)
     accounts.ban(PEER.with_instance("x"), 1.0)
     assert accounts.may_connect(PEER, NEXT_KEY, 1.0)
 
 
-def test_a_plain_member_stays_banned_with_a_new_certificate():
+def test_member_without_an_instance_stays_banned_with_a_new_certificate():
     accounts = PeerAccounts()
     accounts.link_up(PEER, KEY)
     accounts.ban(PEER, 1.0)
     assert not accounts.may_connect(PEER, NEXT_KEY, 1.0)
 
 
-def test_a_cut_sibling_leaves_the_limits_of_others_with_its_certificate_as_they_were():
+def test_ban_keeps_the_quota_of_siblings_with_the_same_certificate():
     accounts = PeerAccounts()
     one, other = PEER.with_instance("x"), PEER.with_instance("y")
     for member in (one, other):
@@ -300,12 +304,12 @@ def test_a_cut_sibling_leaves_the_limits_of_others_with_its_certificate_as_they_
     before = accounts.quota(other)
     accounts.ban(one, 1.0)
     assert accounts.quota(one) is not accounts.quota(other) is before
-    # When all links are judged again, that of the other one stays. Its own offences still end it.
+    # The sibling's link survives revalidation, but its own strikes still count.
     assert [accounts.may_connect(each, KEY, 2.0) for each in (one, other)] == [False, True]
     assert [accounts.strike(other, 2.0) for _ in range(3)] == [False, False, True]
 
 
-def test_strikes_are_forgotten_when_nobody_with_the_certificate_is_left():
+def test_strikes_expire_with_the_last_user_of_the_certificate():
     accounts = PeerAccounts()
     one, other = PEER.with_instance("x"), PEER.with_instance("y")
     accounts.link_up(one, KEY)

@@ -1,6 +1,4 @@
-"""What an ended link used is free again at once, however it ended: nothing waits for the garbage
-collector. Endpoints in memory, in virtual time.
-"""
+"""A closed link is freed by reference counting alone, however it ended."""
 
 import gc
 import weakref
@@ -17,31 +15,30 @@ from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
 from tests.rigs.virtual_net import Net, credentials, direct
 
-# Longer than any deadline of a link that has ended or never came up.
-OVER_S = 40.0
+# Longer than any timeout of a closed or unestablished link.
+EXPIRY_S = 40.0
 
 
 @pytest.fixture
-def living(monkeypatch):
-    """Returns how many connections are in memory, without any help of the garbage collector."""
-    # The self-test of an engine makes connections, too, once a process.
+def live_count(monkeypatch):
+    """Disable the garbage collector, and return a function that counts live connections."""
+    # Run the once-per-process engine self-test first, because it also creates connections.
     choose_engine("auto")
     made = weakref.WeakSet()
-    begin = AioquicEngine.__init__
+    original_init = AioquicEngine.__init__
 
-    def note(engine, **options):
+    def track(engine, **options):
         made.add(engine)
-        begin(engine, **options)
+        original_init(engine, **options)
 
-    monkeypatch.setattr(AioquicEngine, "__init__", note)
-    gc.collect()
+    monkeypatch.setattr(AioquicEngine, "__init__", track)
     gc.disable()
     yield lambda: len(made)
     gc.enable()
 
 
 def write_at(link, lane, offset):
-    """Send a single byte of a lane, so far from its beginning, whatever the other side allows."""
+    """Send one byte at `offset` of a lane, ignoring the peer's flow-control limits."""
     engine = link.engine
     stream = engine._streams[inside.lane_out(link, lane).stream_id]
     stream.max_stream_data_remote = engine._remote_max_data = 1 << 30
@@ -50,13 +47,17 @@ def write_at(link, lane, offset):
     sender._pending, sender.buffer_is_empty = RangeSet([range(offset, offset + 1)]), False
 
 
+def buffered_bytes(receiver):
+    return len(receiver._buffer) + sum(map(len, receiver._blocks.values()))
+
+
 def touch(node, link):
     node.endpoint._dirty[link] = None
     node.pump()
 
 
 def vanish(node):
-    """Crash: its memory is gone with it."""
+    """Crash `node` and free its memory."""
     node.crash()
     for link in node.endpoint._links:
         link.release()
@@ -70,7 +71,7 @@ def closed(net):
     touch(a, a.link(b))
 
 
-def wrote_at_the_end_of_its_window(net):
+def flow_control_violation(net):
     a, b = net.linked()
     link = b.link(a)
     window = inside.connector(b.endpoint)._engine_settings.stream_window_bytes
@@ -80,13 +81,13 @@ def wrote_at_the_end_of_its_window(net):
     net.run(0.1)
     receivers = [each.receiver for each in a.link(b).engine._streams.values()]
     assert max(each.highest_offset for each in receivers) == window
-    assert sum(getattr(each, "kept", 0) for each in receivers) < window / 100
-    # Beyond it: that ends the link.
+    assert sum(map(buffered_bytes, receivers)) < window / 100
+    # Writing past the window closes the link.
     write_at(link, Lane.GOSSIP, window)
     touch(b, link)
 
 
-def fell_silent(net):
+def idle_timeout(net):
     a, b = net.linked()
     a.send(b, direct(1, 100_000))
     a.pump()
@@ -99,12 +100,12 @@ def replaced(net):
     a.pump()
     net.run(2.0)
     assert len(a.replaced) == 1
-    closed_again = a.link(b)
-    closed_again.close(CloseCode.GOING_AWAY, "done", net.now)
-    touch(a, closed_again)
+    replacement = a.link(b)
+    replacement.close(CloseCode.GOING_AWAY, "done", net.now)
+    touch(a, replacement)
 
 
-def lane_was_reset(net):
+def lane_reset(net):
     a, b = net.linked()
     link = b.link(a)
     engine = link.engine
@@ -116,7 +117,7 @@ def lane_was_reset(net):
 
 
 def half_open(net):
-    """The dialler is gone when the handshake is half over."""
+    """The dialer disappears in the middle of the handshake."""
     a, b = net.pair()
     a.dial(b)
     net.run(0.017)
@@ -124,27 +125,27 @@ def half_open(net):
     vanish(a)
 
 
-def nobody_answered(net):
+def dial_timeout(net):
     a, b = net.pair()
     b.crash()
     a.dial(b)
 
 
-def certificate_was_refused(net):
+def certificate_rejected(net):
     a, b = net.node("a", admit=lambda *_: False), net.node("b")
     b.dial(a)
     net.run(1.0)
     assert len(b.failures) == 1
 
 
-def hello_was_refused(net):
+def hello_rejected(net):
     a, b = net.node("a"), net.node("b", creds=credentials("b", cluster="another"))
     a.dial(b)
     net.run(1.0)
     assert not a.ups
 
 
-def failed_inside(net):
+def internal_error(net):
     a, b = net.linked()
     link = a.link(b)
     link.engine._can_fast_read = link.engine._core = None
@@ -156,41 +157,43 @@ def failed_inside(net):
 
 ENDS = (
     closed,
-    fell_silent,
+    idle_timeout,
     replaced,
-    lane_was_reset,
+    lane_reset,
     half_open,
-    nobody_answered,
-    certificate_was_refused,
-    hello_was_refused,
-    failed_inside,
+    dial_timeout,
+    certificate_rejected,
+    hello_rejected,
+    internal_error,
 )
 
 
 @pytest.mark.aioquic
-def test_what_a_link_used_that_wrote_at_the_end_of_its_window_is_free_again(living, monkeypatch):
-    assert_free_after(wrote_at_the_end_of_its_window, living, monkeypatch)
+def test_link_is_freed_after_a_flow_control_violation(live_count, monkeypatch):
+    assert_free_after(flow_control_violation, live_count, monkeypatch)
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
-def test_what_an_ended_link_used_is_free_again(end, living, monkeypatch):
-    assert_free_after(end, living, monkeypatch)
+def test_closed_link_is_freed_without_garbage_collection(end, live_count, monkeypatch):
+    assert_free_after(end, live_count, monkeypatch)
 
 
-def assert_free_after(end, living, monkeypatch):
-    # What is logged of a failure holds its frames for as long as the test runs.
+def assert_free_after(end, live_count, monkeypatch):
+    # A captured log record would keep the traceback's frames alive until the test ends.
     monkeypatch.setattr(endpoint.logger, "warning", lambda *_, **__: None)
     net = Net()
     end(net)
-    net.run(OVER_S)
+    net.run(EXPIRY_S)
     for node in net.nodes.values():
         node.events.clear()
-    # A link that was stuck may have been dialled anew.
-    assert living() == sum(len(node.open_links()) for node in net.nodes.values() if node.endpoint)
+    # A black-holed link may have been redialed.
+    assert live_count() == sum(
+        len(node.open_links()) for node in net.nodes.values() if node.endpoint
+    )
 
 
 def used_link(net):
-    """A link over which something has gone, with its two ends."""
+    """Return both nodes and a link that has carried a message."""
     a, b = net.linked()
     a.send(b, direct(1, 5_000))
     a.pump()
@@ -201,10 +204,10 @@ def used_link(net):
 def end_link(net, node, link):
     link.close(CloseCode.GOING_AWAY, "done", net.now)
     touch(node, link)
-    net.run(OVER_S)
+    net.run(EXPIRY_S)
 
 
-def test_what_is_known_of_a_peer_and_of_the_end_outlives_the_link():
+def test_peer_identity_and_statistics_outlive_the_link():
     net = Net()
     a, b, link = used_link(net)
     written, engine = link.written(Lane.DIRECT), link.engine
@@ -222,16 +225,16 @@ def test_what_is_known_of_a_peer_and_of_the_end_outlives_the_link():
     assert engine.terminated
 
 
-def test_a_driver_can_ask_an_ended_link_whatever_it_asks_an_open_one():
-    """It learns of an end when the link may be released already."""
+def test_released_link_still_supports_every_query():
+    """The driver may handle LinkDown after the link has been released."""
     net = Net()
     a, _, link = used_link(net)
     end_link(net, a, link)
-    asked = [name for name in vars(LinkProtocol) if not name.startswith("_")]
-    done = {"send", "send_datagram", "hold", "close"}
-    of_lanes = {"room", "backlog", "progress", "written", "acknowledged"}
-    for name in set(asked) - done - of_lanes - {"path"}:
+    names = [name for name in vars(LinkProtocol) if not name.startswith("_")]
+    actions = {"send", "send_datagram", "withhold_credit", "close"}
+    lane_queries = {"send_capacity", "backlog", "progress", "written", "acknowledged"}
+    for name in set(names) - actions - lane_queries - {"path"}:
         getattr(link, name)
-    for name in of_lanes:
+    for name in lane_queries:
         assert getattr(link, name)(Lane.DIRECT) >= 0
     assert link.last_ack_at == link.path().last_ack_at > 0

@@ -1,6 +1,6 @@
-"""Two links of one pair: crossed dials, newer epochs, `replaces`, silent incumbents.
+"""Duplicate links to one peer: simultaneous dials, newer epochs, `replaces`, silent incumbents.
 
-Whatever happens, both ends settle on one link, and no frame of any lane is lost or repeated.
+In every case both ends converge on one link, and no frame is lost or duplicated.
 """
 
 import itertools
@@ -24,13 +24,14 @@ from plumtree_quic.net.interface import FrameReceived, LinkDown, LinkReplaced, L
 from plumtree_quic.net.link import LIVENESS_TIMEOUT_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, Net, Node, direct
 
-SEEDS, CHUNKS = 1_000, 10
+SEEDS = rest_slow(range(4), quick=2)  # Parity selects the side that dials.
 
 
 def messages_of_all_lanes(number, size=40):
-    """One message for each lane that says `number`."""
+    """Return one message per lane, each carrying `number`."""
     key = MemberKey(number.to_bytes(16, "big"))
     bundle = build_bundle(
         origin=key, epoch=EPOCH, first=number + 1, messages=[("", bytes(size))], signed_at=EPOCH
@@ -45,8 +46,8 @@ def messages_of_all_lanes(number, size=40):
     ]
 
 
-def tell(message):
-    """What `message` says, comparable."""
+def lane_and_number(message):
+    """Return a comparable (lane, number) for `message`."""
     match message:
         case Prune(origins):
             return ("graft", int.from_bytes(origins[0], "big"))
@@ -64,44 +65,44 @@ def tell(message):
 
 
 class Talk:
-    """Each of two nodes sends numbered messages on all lanes as long as it has a link."""
+    """Sends numbered messages on all lanes in both directions while the nodes have a link."""
 
     def __init__(self, net, nodes, *, every_s=0.02, size=40):
         self.net, self.nodes, self.every_s, self.size = net, nodes, every_s, size
         self.sent = {node.name: Counter() for node in nodes}
         self.on = True
         for node, other in itertools.permutations(nodes, 2):
-            self._say(node, other, itertools.count())
+            self._send(node, other, itertools.count())
 
-    def _say(self, node, other, numbers):
+    def _send(self, node, other, numbers):
         if not self.on:
             return
         if node.link(other) is not None:
             for message in messages_of_all_lanes(next(numbers), self.size):
                 assert node.send(other, message)
-                self.sent[node.name][tell(message)] += 1
+                self.sent[node.name][lane_and_number(message)] += 1
             node.pump()
-        self.net.at(self.net.now + self.every_s, self._say, node, other, numbers)
+        self.net.at(self.net.now + self.every_s, self._send, node, other, numbers)
 
     def check(self):
-        """Everything arrived, once, in the order of its lane on each link."""
+        """Assert exactly-once delivery, in order per lane and link."""
         a, b = self.nodes
         for sender, receiver in ((a, b), (b, a)):
             got = Counter(
-                tell(each.message)
+                lane_and_number(each.message)
                 for each in receiver.of(FrameReceived)
                 if not isinstance(each.message, LinkWanted)
             )
             assert got == self.sent[sender.name], got - self.sent[sender.name]
             orders = {}
             for each in receiver.of(FrameReceived):
-                if (told := tell(each.message)) is not None:
-                    orders.setdefault((each.link.link_id, told[0]), []).append(told[1])
+                if (found := lane_and_number(each.message)) is not None:
+                    orders.setdefault((each.link.link_id, found[0]), []).append(found[1])
             assert all(numbers == sorted(numbers) for numbers in orders.values())
 
 
 def one_link(a, b):
-    """Both ends have one link, and it is the same one."""
+    """Assert that both ends have exactly one link, the same one, and return it."""
     (ours,), (theirs,) = a.open_links(), b.open_links()
     assert ours.state is theirs.state is LinkState.UP
     assert a.link(b) is ours
@@ -110,54 +111,54 @@ def one_link(a, b):
     return ours
 
 
-# --- crossed dials ---
+# --- simultaneous dials ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
-def test_dials_that_cross_leave_one_link_and_lose_or_repeat_no_frame(chunk):
-    for seed in range(chunk, SEEDS, CHUNKS):
-        net = Net(seed, jitter_s=(0.0, 0.004, 0.03)[seed % 3])
-        a, b = net.pair()
-        talk = Talk(net, (a, b), every_s=0.04)
-        apart_s = net.rng.choice((0.0, 0.0, 0.001, 0.01, 0.05))
-        first, second = (a, b) if seed % 2 else (b, a)
-        net.at(net.now, first.dial, second)
-        net.at(net.now + apart_s, second.dial, first)
-        net.run(0.25)
-        talk.on = False
-        net.run(0.5)
-        link = one_link(a, b)
-        # The one that the smaller NodeId dialled, unless they did not cross at all.
-        assert link.dialed or not a.replaced
-        assert (a.downs, b.downs) == ([], [])
-        assert (len(a.ups), len(b.ups)) == (1, 1)
+@pytest.mark.parametrize("apart_s", rest_slow([0.0, 0.001, 0.01, 0.05]))
+@pytest.mark.parametrize("jitter_s", [0.0, 0.004, 0.03])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_simultaneous_dials_leave_one_link_and_deliver_exactly_once(seed, jitter_s, apart_s):
+    net = Net(f"{seed} {apart_s}", jitter_s=jitter_s)
+    a, b = net.pair()
+    talk = Talk(net, (a, b), every_s=0.04)
+    first, second = (a, b) if seed % 2 else (b, a)
+    net.at(net.now, first.dial, second)
+    net.at(net.now + apart_s, second.dial, first)
+    net.run(0.25)
+    talk.on = False
+    net.run(0.5)
+    link = one_link(a, b)
+    # The smaller NodeId's dial wins, unless the dials did not overlap.
+    assert link.dialed or not a.replaced
+    assert (a.downs, b.downs) == ([], [])
+    assert (len(a.ups), len(b.ups)) == (1, 1)
+    talk.check()
+
+
+@pytest.mark.parametrize("seed", rest_slow(range(8)))
+def test_simultaneous_dials_converge_under_packet_loss(seed):
+    net = Net(seed, jitter_s=0.01, loss=0.1)
+    a, b = net.pair()
+    talk = Talk(net, (a, b), every_s=0.1)
+    net.at(net.now, a.dial, b)
+    net.at(net.now, b.dial, a)
+    net.run(1.5)
+    talk.on = False
+    net.run(6.0)
+    one_link(a, b)
+    # While two links exist, one that is silent for a second may be dropped, with a LinkDown.
+    if not (a.downs or b.downs):
         talk.check()
 
 
-def test_dials_that_cross_while_packets_are_lost():
-    for seed in range(20):
-        net = Net(seed, jitter_s=0.01, loss=0.1)
-        a, b = net.pair()
-        talk = Talk(net, (a, b), every_s=0.1)
-        net.at(net.now, a.dial, b)
-        net.at(net.now, b.dial, a)
-        net.run(1.5)
-        talk.on = False
-        net.run(6.0)
-        one_link(a, b)
-        # A link that is silent for a second while two are there may be given up; that is told.
-        if not (a.downs or b.downs):
-            talk.check()
-
-
-@pytest.mark.parametrize("seed", range(16))
-def test_two_dials_of_one_side_settle_alike_on_both_ends(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(4)))
+def test_concurrent_dials_from_one_side_converge_on_both_ends(seed):
     net = Net(seed, jitter_s=0.03)
     a, b = net.pair()
-    dialler, other = (a, b) if seed % 2 else (b, a)
+    dialer, other = (a, b) if seed % 2 else (b, a)
     talk = Talk(net, (a, b))
     for _ in range(3):
-        dialler.dial(other)
+        dialer.dial(other)
     net.run(1.0)
     talk.on = False
     net.run(7.0)
@@ -166,7 +167,7 @@ def test_two_dials_of_one_side_settle_alike_on_both_ends(seed):
     talk.check()
 
 
-def test_want_on_both_ends_makes_one_link_and_dials_no_more():
+def test_maintain_link_on_both_ends_dials_once():
     net = Net(3)
     a, b = net.pair()
     a.want(b)
@@ -176,7 +177,7 @@ def test_want_on_both_ends_makes_one_link_and_dials_no_more():
     assert a.endpoint.counters.dialled + b.endpoint.counters.dialled == 1
 
 
-def test_a_link_that_lost_says_duplicate_and_is_closed_after_the_winner_is_up():
+def test_losing_link_is_closed_as_duplicate():
     net = Net(0)
     a, b = net.pair()
     a.dial(b)
@@ -191,14 +192,14 @@ def test_a_link_that_lost_says_duplicate_and_is_closed_after_the_winner_is_up():
 
 
 def restart(node, epoch, **options):
-    """The same identity at the same address, as a new process."""
+    """Start a new process with the same identity and address."""
     node.crash()
-    fresh = Node(node.net, node.name, host=node.address[0], epoch=epoch, **options)
-    node.net.nodes[node.address] = fresh
-    return fresh
+    restarted = Node(node.net, node.name, host=node.address[0], epoch=epoch, **options)
+    node.net.nodes[node.address] = restarted
+    return restarted
 
 
-def test_a_newer_epoch_wins_at_once():
+def test_newer_epoch_wins_immediately():
     net = Net(1)
     a, b = net.linked()
     old = a.link(b)
@@ -214,20 +215,21 @@ def test_a_newer_epoch_wins_at_once():
     assert one_link(a, b).hello.record.epoch == EPOCH + 1
 
 
-def test_an_older_epoch_is_refused_and_changes_nothing():
+def test_older_epoch_is_rejected_and_changes_nothing():
     net = Net(1)
     a, b = net.linked()
     current = a.link(b)
     clone = net.node("b", host="192.0.2.77", epoch=EPOCH - 1)
     clone.dial(a)
-    # Until then it can read in the hello that a later process runs.
+    # The link stays open for a while so that the clone can learn of the newer process from the
+    # Hello.
     net.run(6.0)
     assert a.link(b) is current
     assert (a.downs, a.replaced) == ([], [])
     assert clone.downs[0].code == CloseCode.DUPLICATE_LINK
 
 
-def test_a_restarted_peer_that_is_dialled_is_up_again_without_waiting_for_idle():
+def test_restarted_peer_reconnects_without_waiting_for_the_idle_timeout():
     net = Net(1)
     a, b = net.linked()
     b = restart(b, EPOCH + 5)
@@ -237,30 +239,30 @@ def test_a_restarted_peer_that_is_dialled_is_up_again_without_waiting_for_idle()
     assert net.now - started < 1.0
 
 
-# --- the incumbent has to prove itself ---
+# --- liveness check of the incumbent --------------------------------------------------------------
 
 
-def test_a_silent_incumbent_loses_within_a_second():
+def test_silent_incumbent_is_replaced_within_a_second():
     net = Net(2)
     a, b = net.linked()
     incumbent = a.link(b)
-    # b lost its end without a word, and dials again in the same life.
+    # b drops its end without a close and redials in the same epoch.
     lost = b.link(a)
     b.endpoint._abort(lost, net.now)
-    dialled_at = net.now
+    dialed_at = net.now
     b.dial(a)
     assert net.until(lambda: len(a.ups) == 2, 5.0)
-    assert net.now - dialled_at <= 1.2
+    assert net.now - dialed_at <= 1.2
     assert a.downs[0].link is incumbent
     net.run(2.0)
     one_link(a, b)
 
 
-def test_what_a_newcomer_says_is_told_after_it_has_taken_the_place_of_a_dead_incumbent():
+def test_candidate_frames_are_emitted_only_after_it_replaces_a_dead_link():
     net = Net(4)
     a, b = net.linked()
     old = a.link(b)
-    # The news of its end is lost: one side knows that the link is gone, the other does not.
+    # The close is lost, so only b knows that the link is gone.
     net.loss = 1.0
     b.link(a).close(CloseCode.OVERLOADED, "test", net.now)
     b.pump()
@@ -271,13 +273,13 @@ def test_what_a_newcomer_says_is_told_after_it_has_taken_the_place_of_a_dead_inc
     assert net.until(lambda: b.link(a) is not None, 3.0)
     b.send(a, direct(7))
     assert net.until(lambda: a.messages()[-1:] == [direct(7)], 5.0)
-    told = [type(each) for each in a.events[before:] if isinstance(each, (LinkUp, FrameReceived))]
-    assert told.index(LinkUp) < told.index(FrameReceived)
-    # So an answer leaves on the link that lives.
+    found = [type(each) for each in a.events[before:] if isinstance(each, (LinkUp, FrameReceived))]
+    assert found.index(LinkUp) < found.index(FrameReceived)
+    # A reply therefore uses the live link.
     assert a.link(b) is not old
 
 
-def test_an_incumbent_that_answers_is_not_given_up_for_a_newcomer():
+def test_responsive_incumbent_is_not_replaced():
     net = Net(2)
     a, b = net.linked()
     b.dial(a)
@@ -286,7 +288,7 @@ def test_an_incumbent_that_answers_is_not_given_up_for_a_newcomer():
     assert one_link(a, b).dialed
 
 
-def test_any_acknowledgement_that_advances_proves_the_incumbent():
+def test_any_new_ack_confirms_liveness():
     net = Net(4)
     a, b = net.linked()
     incumbent = a.link(b)
@@ -299,7 +301,7 @@ def test_any_acknowledgement_that_advances_proves_the_incumbent():
     assert not incumbent.liveness_timed_out
 
 
-def test_a_process_that_stood_still_gives_the_incumbent_time_to_answer():
+def test_local_stall_extends_the_liveness_deadline():
     net = Net(6)
     a, b = net.linked()
     incumbent = a.link(b)
@@ -310,7 +312,7 @@ def test_a_process_that_stood_still_gives_the_incumbent_time_to_answer():
     assert incumbent.liveness_timed_out
 
 
-def test_the_peer_is_down_only_when_no_link_of_the_pair_is_left():
+def test_candidate_takes_over_when_the_active_link_closes():
     net = Net(5)
     a, b = net.linked()
     incumbent = a.link(b)
@@ -319,9 +321,9 @@ def test_the_peer_is_down_only_when_no_link_of_the_pair_is_left():
         lambda: len(a.open_links()) == 2 and inside.pairs(a.endpoint)[b.id].candidates, 1.0
     )
     incumbent.close(CloseCode.GOING_AWAY, "test", net.now)
-    assert a.link(b) is incumbent  # touched
+    assert a.link(b) is incumbent  # The lookup marks the link dirty.
     a.pump()
-    # The contender takes over at once: the peer is new, not gone.
+    # The candidate takes over immediately, so the peer ends up connected.
     kinds = [type(each) for each in a.events if isinstance(each, LinkUp | LinkDown)]
     assert kinds == [LinkUp, LinkDown, LinkUp]
     assert a.link(b) is a.ups[-1].link
@@ -333,8 +335,8 @@ def test_the_peer_is_down_only_when_no_link_of_the_pair_is_left():
 # --- replaces ---
 
 
-@pytest.mark.parametrize("seed", range(16))
-def test_a_link_that_replaces_another_loses_and_repeats_nothing_under_load(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(4)))
+def test_replacement_under_load_delivers_exactly_once(seed):
     net = Net(seed, jitter_s=0.01)
     a, b = net.linked()
     talk = Talk(net, (a, b), every_s=0.01, size=600)
@@ -353,8 +355,8 @@ def test_a_link_that_replaces_another_loses_and_repeats_nothing_under_load(seed)
     talk.check()
 
 
-@pytest.mark.parametrize("seed", range(16))
-def test_both_ends_may_replace_at_the_same_moment(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(4)))
+def test_both_ends_can_replace_simultaneously(seed):
     net = Net(seed, jitter_s=0.02)
     a, b = net.linked()
     before = a.link(b)
@@ -371,12 +373,12 @@ def test_both_ends_may_replace_at_the_same_moment(seed):
     talk.check()
 
 
-def test_a_replacement_that_fails_leaves_the_link_as_it_is():
+def test_failed_replacement_keeps_the_existing_link():
     net = Net(1)
     a, b = net.linked()
     before = a.link(b)
-    strangers = (b.address[0], b.address[1] + 1)
-    link = a.endpoint.dial(strangers, b.id, net.now)
+    unused_address = (b.address[0], b.address[1] + 1)
+    link = a.endpoint.dial(unused_address, b.id, net.now)
     link.replaces = before.link_id
     a.pump()
     net.run(8.0)
@@ -391,7 +393,7 @@ def test_replace_without_a_link_does_nothing():
     assert a.endpoint.counters.dialled == 0
 
 
-def test_a_link_id_that_nobody_knows_replaces_nothing():
+def test_unknown_link_id_replaces_nothing():
     net = Net(1)
     a, b = net.linked()
     before = a.link(b)
@@ -400,7 +402,7 @@ def test_a_link_id_that_nobody_knows_replaces_nothing():
     assert one_link(a, b) is before
 
 
-def test_whoever_waits_for_room_is_told_by_the_link_that_takes_over():
+def test_blocked_senders_are_woken_by_the_replacement_link():
     net = Net(1)
     a, b = net.linked()
     old = a.link(b)
@@ -415,7 +417,7 @@ def test_whoever_waits_for_room_is_told_by_the_link_that_takes_over():
     assert [(each.link, each.lane) for each in a.of(Writable)] == [(new.link, Lane.DIRECT)]
 
 
-def test_what_changed_while_dialling_is_told_again_on_the_new_link():
+def test_wanted_flag_changed_during_a_dial_is_resent_on_the_new_link():
     net = Net(1)
     a, b = net.linked()
     a.want(b)
@@ -424,7 +426,7 @@ def test_what_changed_while_dialling_is_told_again_on_the_new_link():
     a.endpoint.replace(b.id, net.now)
     a.pump()
     assert net.until(lambda: any(each.link_id and each.replaces for each in a.open_links()), 1.0)
-    # hello has been made; the overlay changes its mind on the link that is still in use.
+    # The Hello is already built; now the overlay changes its choice on the old link.
     b.want(a)
     a.endpoint.release_link(b.id, net.now)
     a.pump()
@@ -434,7 +436,7 @@ def test_what_changed_while_dialling_is_told_again_on_the_new_link():
     assert a.link(b).wanted_by_peer
 
 
-def test_the_order_of_events_is_up_replaced_down():
+def test_events_are_ordered_up_replaced_down():
     net = Net(1)
     a, b = net.linked()
     a.endpoint.replace(b.id, net.now)

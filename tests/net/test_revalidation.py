@@ -1,4 +1,4 @@
-"""Links that would not be made now are cut: what they brought and nobody took is dropped."""
+"""Revalidation closes links that would now be rejected, and drops their unread frames."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.rigs.virtual_net import Net, direct
 
 
 def linked(**rules):
-    """(net, a, b): a link, with one message of b's that a has received and nobody has taken."""
+    """Return (net, a, b) with a link on which a has one unread message from b."""
     net = Net(7)
     a, b = net.linked()
     net.run(0.5)
@@ -33,7 +33,7 @@ def linked(**rules):
     ],
     ids=["revoked", "not admitted"],
 )
-def test_what_a_revoked_peer_brought_reaches_nobody(rules, code, kind):
+def test_unread_frames_of_a_revoked_peer_are_dropped(rules, code, kind):
     net, a, b = linked(**rules)
     a.endpoint.revalidate_links(net.now)
     events = a.endpoint.poll()
@@ -46,7 +46,7 @@ def test_what_a_revoked_peer_brought_reaches_nobody(rules, code, kind):
     assert [each.code for each in b.downs] == [code]
 
 
-def test_links_that_would_be_made_again_stay():
+def test_links_that_pass_revalidation_stay_open():
     net, a, b = linked(is_revoked=lambda path, peer: False, admit=lambda peer, key_id: True)
     a.endpoint.revalidate_links(net.now)
     assert a.endpoint.link(b.id) is not None

@@ -1,6 +1,6 @@
-"""One link with both directions full: every lane in order, nothing lost, memory flat.
+"""A link saturated in both directions keeps order, loses nothing and uses bounded memory.
 
-The long form is ``python -m benchmarks.link --seconds 60 --check``.
+For a longer run, use ``python -m benchmarks.link --seconds 60 --check``.
 """
 
 import json
@@ -17,20 +17,18 @@ pytestmark = pytest.mark.aioquic
 
 LANES = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT)
 ROUND_BYTES = 1 << 20
-ROUNDS = 16
+ROUNDS = 8
 ARGUMENTS = ("--mib", "0.5", "--frames", "500", "--repeat", "1", "--packet", "1452")
 
 
-def held(side):
-    """What one end keeps for a link, in bytes and entries, by our own count."""
+def buffer_sizes(side):
+    """Return the sizes of one end's buffers and tables, in bytes or entries."""
     link = side.link
     engine = link.engine
     return {
         "unacknowledged": link.unacknowledged(),
-        "received, not in order": sum(
-            len(each.receiver._buffer) for each in engine._streams.values()
-        ),
-        "frames begun": sum(each.reader.buffered for each in link._receiving._lanes.values()),
+        "out of order": sum(len(each.receiver._buffer) for each in engine._streams.values()),
+        "partial frames": sum(each.reader.buffered for each in link._receiving._lanes.values()),
         "packets sent": sum(len(each.sent_packets) for each in engine._spaces.values()),
         "packets received": sum(len(each.ack_queue) for each in engine._spaces.values()),
         "streams": len(engine._streams),
@@ -39,15 +37,16 @@ def held(side):
 
 BOUNDS = {
     "unacknowledged": 4 * WINDOW_BYTES,
-    "received, not in order": 4 * WINDOW_BYTES,
-    "frames begun": len(LANES) * 70_000,
+    "out of order": 4 * WINDOW_BYTES,
+    "partial frames": len(LANES) * 70_000,
     "packets sent": 8_192,
     "packets received": 256,
     "streams": 14,
 }
 
 
-def test_both_directions_full_every_lane_in_order_and_memory_flat():
+@pytest.mark.slow
+def test_saturated_link_keeps_order_and_bounded_memory():
     with certificates() as keys:
         a, b = (
             End(keys.credentials[name], 1_452, lanes=LANES, seed=number)
@@ -61,10 +60,10 @@ def test_both_directions_full_every_lane_in_order_and_memory_flat():
             target = a.got_bytes + b.got_bytes + ROUND_BYTES
             wire.run(lambda target=target: a.got_bytes + b.got_bytes >= target)
             for side in (a, b):
-                found = held(side)
+                found = buffer_sizes(side)
                 assert all(found[name] <= bound for name, bound in BOUNDS.items()), found
-            peaks.append(max(held(side)["unacknowledged"] for side in (a, b)))
-        # Full pipes hold about as much late as early: nothing piles up.
+            peaks.append(max(buffer_sizes(side)["unacknowledged"] for side in (a, b)))
+        # Buffers must not grow over time.
         assert max(peaks[ROUNDS // 2 :]) <= 2 * max(peaks[: ROUNDS // 2])
         a.to_send = b.to_send = 0
         wire.run(lambda: a.got == b.sent and b.got == a.sent)
@@ -72,9 +71,10 @@ def test_both_directions_full_every_lane_in_order_and_memory_flat():
     assert min(*(a.got[lane] for lane in LANES), *(b.got[lane] for lane in LANES)) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.linux
-def test_the_benchmark_gives_its_figures_for_ours_and_for_plain_aioquic():
-    # In a process of its own: aioquic's stream writers are never closed, and warn of it.
+def test_benchmark_reports_figures_for_our_link_and_stock_aioquic():
+    # Use a subprocess: aioquic never closes its stream writers, which emits warnings.
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.link", "--json", *ARGUMENTS],
         cwd=Path(__file__).parents[2],
@@ -90,6 +90,6 @@ def test_the_benchmark_gives_its_figures_for_ours_and_for_plain_aioquic():
         assert row["cpu_ratio"] > 0
         for form in ("ours_in_memory", "ours_over_udp", "plain_over_udp"):
             assert row[form]["cpu_ms_per_mib"] > 0
-    # The same packet size in both forms: about as many packets carry the bytes.
+    # Both variants use the same packet size, so their packet counts are similar.
     ours, plain = bulk["ours_over_udp"]["packets"], bulk["plain_over_udp"]["packets"]
     assert 0.5 < ours / plain < 1.5

@@ -1,4 +1,4 @@
-"""The socket: batches, addresses, errors with their fix, and a bounded queue."""
+"""The UDP socket: batching, addresses, bind errors and the bounded send queue."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.aioquic
 
 
 class Inbox:
-    """What a socket handed over, batch by batch."""
+    """Records the batches that a socket delivers."""
 
     def __init__(self):
         self.batches = []
@@ -43,7 +43,7 @@ class Inbox:
 
 
 @pytest.fixture
-def make():
+def bind_socket():
     opened = []
 
     def bind(host="127.0.0.1", port=0):
@@ -58,16 +58,16 @@ def make():
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-async def test_datagrams_arrive_with_the_senders_address(make, host):
-    (a, _), (b, inbox) = make(host), make(host)
+async def test_datagrams_arrive_with_the_senders_address(bind_socket, host):
+    (a, _), (b, inbox) = bind_socket(host), bind_socket(host)
     a.send([(b"one", b.address), (b"two", b.address)])
     got = await inbox.wait(2)
     assert got == [(b"one", a.address), (b"two", a.address)]
     assert a.is_loopback
 
 
-async def test_one_wake_up_hands_over_many_datagrams_together_and_a_bounded_number(make):
-    (a, _), (b, inbox) = make(), make()
+async def test_wakeup_delivers_a_bounded_batch_of_datagrams(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
     a.send([(bytes([number]), b.address) for number in range(200)])
     got = await inbox.wait(200)
     assert [data[0] for data, _ in got] == list(range(200))
@@ -76,8 +76,8 @@ async def test_one_wake_up_hands_over_many_datagrams_together_and_a_bounded_numb
 
 
 @pytest.mark.linux
-async def test_datagrams_of_any_size_keep_their_borders(make):
-    (a, _), (b, inbox) = make(), make()
+async def test_datagram_boundaries_are_preserved_for_any_size(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
     sizes = [1, 1200, 1200, 1200, 300, 16_000, 16_000, 5, 1452, 1452, 1453, 60_000, 1452]
     a.send([(bytes([number]) * size, b.address) for number, size in enumerate(sizes)])
     got = await inbox.wait(len(sizes))
@@ -86,37 +86,37 @@ async def test_datagrams_of_any_size_keep_their_borders(make):
     ]
 
 
-async def test_datagrams_for_several_addresses_keep_their_order_each(make):
-    (a, _), (b, first), (c, second) = make(), make(), make()
+async def test_order_is_preserved_per_destination(bind_socket):
+    (a, _), (b, first), (c, second) = bind_socket(), bind_socket(), bind_socket()
     a.send([(bytes([number]) * 1200, (b, c)[number % 2].address) for number in range(40)])
     assert [data[0] for data, _ in await first.wait(20)] == list(range(0, 40, 2))
     assert [data[0] for data, _ in await second.wait(20)] == list(range(1, 40, 2))
 
 
-async def test_an_address_in_use_is_told_with_the_fix(make):
-    bound, _ = make()
+async def test_address_in_use_error_suggests_a_fix(bind_socket):
+    bound, _ = bind_socket()
     with pytest.raises(LinkError, match=r"in use by another process; .*another port"):
         UdpSocket.bind(*bound.address, Inbox())
 
 
-async def test_an_address_that_is_not_ours_is_told(make):
+async def test_binding_a_foreign_address_fails_with_the_address(bind_socket):
     with pytest.raises(LinkError, match=r"192\.0\.2\.1"):
         UdpSocket.bind("192.0.2.1", 0, Inbox())
 
 
-async def test_what_cannot_be_sent_is_dropped_and_the_rest_leaves(make):
-    (a, _), (b, inbox) = make(), make()
+async def test_unsendable_datagram_is_dropped_and_the_rest_are_sent(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
     closed = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     closed.bind(("127.0.0.1", 0))
-    nobody = closed.getsockname()
+    closed_address = closed.getsockname()
     closed.close()
-    a.send([(bytes(70_000), b.address), (b"x", nobody), (b"kept", b.address)])
+    a.send([(bytes(70_000), b.address), (b"x", closed_address), (b"kept", b.address)])
     a.send([(b"too", b.address)])
     assert [data for data, _ in await inbox.wait(2)] == [b"kept", b"too"]
     assert a.dropped >= 1
 
 
-class Full:
+class FullSocket:
     """A socket whose kernel buffer is full until `open` is set."""
 
     def __init__(self, real):
@@ -137,9 +137,9 @@ class Full:
         return self._real.sendmsg(*arguments)
 
 
-async def test_a_full_kernel_buffer_keeps_a_bounded_queue_in_order(make):
-    (a, _), (b, inbox) = make(), make()
-    full = a._socket = Full(a._socket)
+async def test_full_kernel_buffer_queues_a_bounded_number_in_order(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
+    full = a._socket = FullSocket(a._socket)
     datagrams = [(number.to_bytes(4, "big"), b.address) for number in range(1500)]
     a.send(datagrams[:10])
     a.send(datagrams[10:])
@@ -152,12 +152,12 @@ async def test_a_full_kernel_buffer_keeps_a_bounded_queue_in_order(make):
     assert (await inbox.wait(udp.UNSENT_MAX + 1))[-1][0] == b"next"
 
 
-async def test_close_frees_the_address_and_may_be_repeated(make):
-    bound, _ = make()
+async def test_close_frees_the_address_and_is_idempotent(bind_socket):
+    bound, _ = bind_socket()
     where = bound.address
     bound.close()
     bound.close()
-    again, _ = make(*where)
+    again, _ = bind_socket(*where)
     assert again.address == where
 
 
@@ -187,14 +187,15 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.linux
-async def test_a_packet_that_is_too_large_for_its_path_is_lost_and_never_cut_into_fragments():
-    """One by one and in runs, IPv4 and IPv6, where 1,400 bytes pass."""
+async def test_oversized_packet_is_dropped_instead_of_fragmented():
+    """Covers single and batched sends, over IPv4 and IPv6, with an MTU of 1,400 bytes."""
     namespace = ["unshare", "--net", "--map-root-user"]
     try:
         subprocess.run([*namespace, "ip", "link"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip("no network namespace can be made here")
+        pytest.skip("cannot create a network namespace")
     done = subprocess.run(
         [*namespace, sys.executable, "-c", OVERSIZED], capture_output=True, text=True, check=True
     )
@@ -203,18 +204,18 @@ async def test_a_packet_that_is_too_large_for_its_path_is_lost_and_never_cut_int
 
 @pytest.mark.linux
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", ""])
-async def test_the_kernel_may_not_cut_packets_for_either_family(make, host):
-    bound = make(host)[0]._socket
+async def test_fragmentation_is_disabled_for_both_families(bind_socket, host):
+    bound = bind_socket(host)[0]._socket
     levels = [(socket.IPPROTO_IP, 10)]  # IP_MTU_DISCOVER
     if bound.family is socket.AF_INET6:
         levels.append((socket.IPPROTO_IPV6, 23))
     assert [bound.getsockopt(*each) for each in levels] == [3] * len(levels)  # PMTUDISC_PROBE
 
 
-async def test_a_system_without_that_option_binds_all_the_same(make, monkeypatch):
+async def test_bind_succeeds_without_the_dont_fragment_option(bind_socket, monkeypatch):
     monkeypatch.setattr(system, "_IP_DONT_FRAGMENT", (9_999, 1))
     monkeypatch.setattr(system, "_IPV6_DONT_FRAGMENT", (9_999, 1))
-    (a, _), (b, inbox) = make("::1"), make("::1")
+    (a, _), (b, inbox) = bind_socket("::1"), bind_socket("::1")
     a.send([(b"x", b.address)])
     assert await inbox.wait(1)
 
@@ -229,7 +230,7 @@ async def test_a_system_without_that_option_binds_all_the_same(make, monkeypatch
         ("[fe80::1%eth0]:65535", ("fe80::1%eth0", 65_535)),
     ],
 )
-def test_addresses_that_are_understood(text, address):
+def test_valid_addresses_are_parsed(text, address):
     assert parse_address(text) == address
 
 
@@ -237,25 +238,29 @@ def test_addresses_that_are_understood(text, address):
     "text",
     ["", "7946", "host", "host:", "host:port", "host:-1", "host:65536", "::1:7946", "h:٣", "h:1 "],
 )
-def test_addresses_that_are_refused_with_an_example(text):
+def test_invalid_addresses_are_rejected(text):
     with pytest.raises(ConfigError):
         parse_address(text)
 
 
-async def test_a_wildcard_ipv6_socket_takes_ipv4_and_names_it_as_ipv4(make):
-    (a, _), (b, inbox) = make("127.0.0.1"), make("::")
+async def test_dual_stack_socket_reports_ipv4_senders_as_ipv4(bind_socket):
+    (a, _), (b, inbox) = bind_socket("127.0.0.1"), bind_socket("::")
     a.send([(b"over IPv4", ("127.0.0.1", b.address[1]))])
     assert await inbox.wait(1) == [(b"over IPv4", a.address)]
 
 
-async def test_an_ipv6_socket_answers_an_ipv4_address(make):
-    (a, inbox), (b, _) = make("127.0.0.1"), make("::")
+async def test_dual_stack_socket_sends_to_an_ipv4_address(bind_socket):
+    (a, inbox), (b, _) = bind_socket("127.0.0.1"), bind_socket("::")
     b.send([(b"back", a.address)])
     assert await inbox.wait(1) == [(b"back", ("127.0.0.1", b.address[1]))]
 
 
-async def test_without_a_host_both_families_arrive_and_are_answered(make):
-    (old, from_old), (new, from_new), (b, inbox) = make("127.0.0.1"), make("::1"), make("")
+async def test_empty_host_binds_both_families(bind_socket):
+    (old, from_old), (new, from_new), (b, inbox) = (
+        bind_socket("127.0.0.1"),
+        bind_socket("::1"),
+        bind_socket(""),
+    )
     port = b.address[1]
     old.send([(b"over IPv4", ("127.0.0.1", port))])
     new.send([(b"over IPv6", ("::1", port))])
@@ -265,16 +270,16 @@ async def test_without_a_host_both_families_arrive_and_are_answered(make):
     assert await from_new.wait(1) == [(b"back", ("::1", port))]
 
 
-async def test_without_a_host_it_is_ipv4_alone_on_a_machine_that_has_no_ipv6(make, monkeypatch):
+async def test_empty_host_binds_ipv4_if_ipv6_is_unavailable(bind_socket, monkeypatch):
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
-    (a, _), (b, inbox) = make("127.0.0.1"), make("")
+    (a, _), (b, inbox) = bind_socket("127.0.0.1"), bind_socket("")
     a.send([(b"x", ("127.0.0.1", b.address[1]))])
     assert await inbox.wait(1) == [(b"x", a.address)]
     assert b.address[0] == "0.0.0.0"
 
 
 @pytest.mark.parametrize(
-    ("host", "bound", "leads"),
+    ("host", "bound", "reaches"),
     [
         ("127.0.0.1", "127.0.0.1", True),
         ("127.0.0.2", "127.0.0.1", False),
@@ -283,19 +288,19 @@ async def test_without_a_host_it_is_ipv4_alone_on_a_machine_that_has_no_ipv6(mak
         ("::1", "::", True),
         ("::1", "0.0.0.0", False),
         ("0.0.0.0", "::", True),
-        # Of no machine: these are for examples.
+        # Documentation addresses, which no machine has.
         ("203.0.113.1", "::", False),
         ("2001:db8::1", "::", False),
     ],
 )
-def test_an_address_leads_to_the_socket_that_takes_what_is_sent_there(host, bound, leads):
-    assert reaches_socket((host, 7946), (bound, 7946)) is leads
+def test_reaches_socket_matches_the_bound_address_and_port(host, bound, reaches):
+    assert reaches_socket((host, 7946), (bound, 7946)) is reaches
     assert not reaches_socket((host, 7946), (bound, 7947))
 
 
-def test_the_address_of_an_interface_leads_to_a_socket_on_all_of_them():
+def test_interface_address_reaches_a_wildcard_socket():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
-        # Without a network it is that of loopback.
+        # Without a network, this falls back to the loopback address.
         with contextlib.suppress(OSError):
             out.connect(("203.0.113.1", 9))
         own = out.getsockname()[0].replace("0.0.0.0", "127.0.0.1")
@@ -304,15 +309,15 @@ def test_the_address_of_an_interface_leads_to_a_socket_on_all_of_them():
 
 
 @pytest.mark.parametrize("host", ["not an address", "nul\0", "127.0.0.1\0", "999.1.1.1"])
-async def test_a_host_that_is_no_address_is_a_link_error(host):
+async def test_invalid_host_is_a_link_error(host):
     with pytest.raises(LinkError):
         UdpSocket.bind(host, 0, Inbox())
 
 
-async def test_an_address_that_is_none_is_dropped_and_never_raises(make):
-    (a, _), (b, inbox) = make(), make()
-    for nonsense in (("", -1), ("nul\0", 1), ("127.0.0.1", 70_000), ("127.0.0.1", "x")):
-        a.send([(b"lost", nonsense)])
+async def test_send_to_an_invalid_address_is_dropped_without_raising(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
+    for invalid in (("", -1), ("nul\0", 1), ("127.0.0.1", 70_000), ("127.0.0.1", "x")):
+        a.send([(b"lost", invalid)])
     assert a.dropped == 4
     a.send([(b"kept", b.address)])
     assert await inbox.wait(1) == [(b"kept", a.address)]
@@ -332,12 +337,12 @@ async def test_an_address_that_is_none_is_dropped_and_never_raises(make):
         ("x" * 5_000, None),
     ],
 )
-def test_what_peers_say_is_an_address_only_in_numbers(text, address):
+def test_addresses_from_peers_must_be_numeric(text, address):
     assert numeric_address(text) == address
 
 
-async def test_a_run_of_one_size_and_a_shorter_last_arrives_as_it_was_cut(make):
-    (a, _), (b, inbox) = make(), make()
+async def test_gso_batch_with_a_short_last_segment_arrives_intact(bind_socket):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
     sent = [bytes((number,)) * 1_200 for number in range(60)] + [b"short", b"x" * 700, b"y" * 900]
     a.send([(data, b.address) for data in sent])
     got = await inbox.wait(len(sent))
@@ -346,13 +351,13 @@ async def test_a_run_of_one_size_and_a_shorter_last_arrives_as_it_was_cut(make):
     assert a.dropped == 0
 
 
-async def test_a_path_that_takes_no_segments_gets_datagrams_one_by_one(make, monkeypatch):
-    (a, _), (b, inbox) = make(), make()
+async def test_failed_gso_falls_back_to_single_datagrams(bind_socket, monkeypatch):
+    (a, _), (b, inbox) = bind_socket(), bind_socket()
 
-    def refuse(*_):
+    def fail(*_):
         raise OSError(errno.EINVAL, "no segments here")
 
-    monkeypatch.setattr(a, "_send_batch", refuse)
+    monkeypatch.setattr(a, "_send_batch", fail)
     sent = [bytes((number,)) * 1_200 for number in range(10)]
     a.send([(data, b.address) for data in sent])
     assert [data for data, _ in await inbox.wait(10)] == sent
@@ -361,8 +366,8 @@ async def test_a_path_that_takes_no_segments_gets_datagrams_one_by_one(make, mon
 
 @pytest.mark.parametrize(("host", "fits"), [("127.0.0.1", 1_472), ("::1", 1_452)])
 @pytest.mark.linux
-async def test_packets_on_loopback_are_no_larger_than_its_mtu(make, monkeypatch, host, fits):
-    bound, _ = make(host)
+async def test_loopback_packets_fit_the_interface_mtu(bind_socket, monkeypatch, host, fits):
+    bound, _ = bind_socket(host)
     mtu = int(Path("/sys/class/net/lo/mtu").read_text())
     monkeypatch.setattr(udp, "LOOPBACK_BYTES", 60_000)
     assert udp.loopback_bytes(bound.address) == min(60_000, mtu - 1_500 + fits)

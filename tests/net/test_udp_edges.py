@@ -1,4 +1,4 @@
-"""The socket when the kernel says no: errors, a full buffer, systems that grant less."""
+"""The UDP socket under kernel errors, full buffers and restrictive systems."""
 
 import asyncio
 import errno
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.aioquic
 TO = ("127.0.0.1", 9)
 
 
-class Kernel:
-    """Stands before a real socket. errors: what receiving raises first. full: takes nothing."""
+class FakeKernel:
+    """Wraps a real socket. Receives raise `errors` first, and sends block while `full` is set."""
 
     def __init__(self, real):
         self._real = real
@@ -54,13 +54,13 @@ class Kernel:
 
 @pytest.fixture
 def bind():
-    """Bind a socket of the loop; returns it, its batches, and the kernel before it."""
+    """Return a function that binds a socket and returns (socket, received batches, fake kernel)."""
     bound = []
 
     def make():
         batches = []
         one = UdpSocket.bind("127.0.0.1", 0, batches.append)
-        kernel = one._socket = Kernel(one._socket)
+        kernel = one._socket = FakeKernel(one._socket)
         bound.append(one)
         return one, batches, kernel
 
@@ -69,8 +69,8 @@ def bind():
         each.close()
 
 
-async def test_an_error_of_an_earlier_send_does_not_end_the_batch(bind):
-    """Anybody can forge the ICMP message behind it (RFC 9000, section 14.2.1)."""
+async def test_icmp_error_does_not_end_the_receive_batch(bind):
+    """ICMP messages are unauthenticated (RFC 9000, section 14.2.1)."""
     one, batches, kernel = bind()
     kernel.errors = [ConnectionRefusedError(), OSError(113, "no route")]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
@@ -80,7 +80,7 @@ async def test_an_error_of_an_earlier_send_does_not_end_the_batch(bind):
         assert batches == [[(b"x", other.getsockname())]]
 
 
-async def test_errors_for_ever_do_not_hold_the_loop(bind):
+async def test_endless_receive_errors_do_not_block_the_loop(bind):
     one, batches, kernel = bind()
 
     class Endless(list):
@@ -102,7 +102,7 @@ async def test_no_batch_is_empty(bind):
     assert batches == []
 
 
-async def test_nothing_overtakes_what_waits(bind):
+async def test_new_datagrams_do_not_overtake_queued_ones(bind):
     one, _, kernel = bind()
     kernel.full = True
     one.send([(b"a", TO)])
@@ -113,7 +113,7 @@ async def test_nothing_overtakes_what_waits(bind):
     assert kernel.sent == [b"a", b"b"]
 
 
-async def test_a_buffer_that_fills_up_again_keeps_the_rest(bind):
+async def test_queue_is_kept_while_the_buffer_stays_full(bind):
     one, _, kernel = bind()
     kernel.full = True
     one.send([(b"a", TO), (b"b", TO)])
@@ -121,17 +121,17 @@ async def test_a_buffer_that_fills_up_again_keeps_the_rest(bind):
     assert (kernel.sent, len(one._unsent), one.dropped) == ([], 2, 0)
 
 
-async def test_waiting_ends_with_the_queue(bind):
+async def test_writer_is_removed_when_the_queue_is_empty(bind):
     one, _, kernel = bind()
     kernel.full = True
     one.send([(b"a", TO)])
     kernel.full = False
     one._on_writable()
-    # remove_writer tells whether there was one.
+    # remove_writer() returns whether a writer was registered.
     assert not asyncio.get_running_loop().remove_writer(kernel.fileno())
 
 
-async def test_a_system_that_grants_no_large_buffers_is_no_error(monkeypatch):
+async def test_bind_succeeds_if_large_buffers_are_denied(monkeypatch):
     class Small(socket.socket):
         def setsockopt(self, level, option, *value):
             if option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
@@ -145,7 +145,7 @@ async def test_a_system_that_grants_no_large_buffers_is_no_error(monkeypatch):
 
 
 @pytest.mark.parametrize("host", ["a\0b", "x" * 80 + "..y", "300.1.1.1", "192.0.2.1"])
-async def test_a_bind_that_fails_leaves_no_socket_open(host, monkeypatch):
+async def test_failed_bind_leaves_no_socket_open(host, monkeypatch):
     opened = []
 
     class Watched(socket.socket):
@@ -156,32 +156,32 @@ async def test_a_bind_that_fails_leaves_no_socket_open(host, monkeypatch):
     monkeypatch.setattr(socket, "socket", Watched)
     with pytest.raises(LinkError):
         UdpSocket.bind(host, 0, lambda _: None)
-    # The name is looked up on the same socket: no other is made.
+    # Name resolution must not create a second socket.
     assert [each.fileno() for each in opened] == [-1]
 
 
 @pytest.mark.parametrize("digits", [6, 5_000])
-def test_a_port_of_any_length_is_refused_as_what_it_is(digits):
-    """int() itself raises above 4,300 digits, and does not say what an address looks like."""
+def test_overlong_port_is_reported_as_an_invalid_address(digits):
+    """Above 4,300 digits int() raises its own error, which does not explain the format."""
     with pytest.raises(ConfigError, match="is not host:port") as raised:
         parse_address("h:" + "9" * digits)
     assert len(str(raised.value)) < 500
 
 
-def test_zeros_before_a_port_are_no_port():
+def test_port_with_leading_zeros_is_rejected():
     with pytest.raises(ConfigError):
         parse_address("h:000001")
 
 
-# --- runs of datagrams in one system call ---------------------------------------------------------
+# --- generic segmentation offload (GSO) -----------------------------------------------------------
 
 
-class Offloading(Kernel):
-    """Refuses a run with an error number, and notes how each datagram left."""
+class GsoKernel(FakeKernel):
+    """Fails batched sends with the errno in `error`, and records the size of each send."""
 
     def __init__(self, real):
         super().__init__(real)
-        self.refuse = None
+        self.error = None
         self.calls = []
 
     def sendto(self, data, address):
@@ -189,8 +189,8 @@ class Offloading(Kernel):
         return super().sendto(data, address)
 
     def sendmsg(self, buffers, *arguments):
-        if self.refuse is not None:
-            raise OSError(self.refuse, "refused")
+        if self.error is not None:
+            raise OSError(self.error, "refused")
         self.calls.append(len(buffers))
         return super().sendmsg(buffers, *arguments)
 
@@ -198,41 +198,37 @@ class Offloading(Kernel):
 @pytest.fixture
 async def offloading(bind):
     one, _, kernel = bind()
-    one._socket = Offloading(kernel._real)
+    one._socket = GsoKernel(kernel._real)
     one._has_gso = True
     return one
 
 
-RUN = [(bytes(1_200), TO)] * 4
+BATCH = [(bytes(1_200), TO)] * 4
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO, errno.EMSGSIZE])
-async def test_a_run_that_the_path_does_not_take_leaves_one_by_one_and_the_next_is_tried(
-    offloading, number
-):
-    offloading._socket.refuse = number
-    offloading.send(RUN)
+async def test_unsupported_gso_batch_is_sent_singly_and_gso_stays_enabled(offloading, number):
+    offloading._socket.error = number
+    offloading.send(BATCH)
     assert offloading._socket.calls == [1, 1, 1, 1]
-    offloading._socket.refuse = None
-    offloading.send(RUN)
+    offloading._socket.error = None
+    offloading.send(BATCH)
     assert offloading._socket.calls == [1, 1, 1, 1, 4]
     assert offloading.dropped == 0
 
 
 @pytest.mark.parametrize("number", [errno.ENETUNREACH, errno.EACCES, errno.EPERM])
-async def test_a_route_that_fails_costs_its_own_datagrams_and_no_other_link_its_speed(
-    offloading, number
-):
-    offloading._socket.refuse = number
-    offloading.send(RUN)
+async def test_routing_error_drops_the_batch_and_keeps_gso_enabled(offloading, number):
+    offloading._socket.error = number
+    offloading.send(BATCH)
     assert (offloading._socket.calls, offloading.dropped) == ([], 4)
-    offloading._socket.refuse = None
-    offloading.send(RUN)
+    offloading._socket.error = None
+    offloading.send(BATCH)
     assert offloading._socket.calls == [4]
 
 
-async def test_an_address_of_the_other_family_costs_no_other_link_its_speed():
-    """Any member may write one into its record."""
+async def test_wrong_address_family_keeps_gso_enabled():
+    """Any member can advertise such an address in its record."""
     one = UdpSocket.bind("127.0.0.1", 0, lambda _: None)
     before = one._has_gso
     one.send([(bytes(1_200), ("2001:db8::1", 7946))] * 2)
@@ -240,8 +236,8 @@ async def test_an_address_of_the_other_family_costs_no_other_link_its_speed():
     one.close()
 
 
-async def test_the_order_is_kept_when_a_run_leaves_one_by_one(offloading):
-    offloading._socket.refuse = errno.EIO
+async def test_gso_fallback_preserves_order(offloading):
+    offloading._socket.error = errno.EIO
     datagrams = [(bytes([number]) * 100, TO) for number in range(6)]
     offloading.send(datagrams)
     assert offloading._socket.sent == [data for data, _ in datagrams]

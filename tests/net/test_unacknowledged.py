@@ -1,4 +1,4 @@
-"""A peer that acknowledges too little, or too much, in virtual time."""
+"""Peers that withhold ACKs or acknowledge packets they never received, in virtual time."""
 
 import gc
 import tracemalloc
@@ -22,8 +22,8 @@ def live():
     return (net, *net.linked())
 
 
-def assert_unhurt(net, a, b):
-    """The link to the good peer is up and carries messages."""
+def assert_unaffected(net, a, b):
+    """Assert that the link to the honest peer is up and carries messages."""
     got = len(b.messages(Direct))
     a.send(b, direct(got))
     a.pump()
@@ -32,8 +32,9 @@ def assert_unhurt(net, a, b):
     assert [each for each in (*a.downs, *b.downs) if each.peer in (a.id, b.id)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("acknowledged", [0, 300])
-def test_a_peer_that_acknowledges_nothing_or_one_in_300_is_cut_with_little_kept(live, acknowledged):
+def test_peer_that_withholds_acks_is_disconnected_with_bounded_memory(live, acknowledged):
     net, a, b = live
     evil = EvilNode(net, a).up()
     link = evil.link()
@@ -58,11 +59,11 @@ def test_a_peer_that_acknowledges_nothing_or_one_in_300_is_cut_with_little_kept(
     tracemalloc.stop()
     assert link.state is not LinkState.UP
     assert peak - before < 2 << 20
-    assert_unhurt(net, a, b)
+    assert_unaffected(net, a, b)
 
 
-def test_an_optimistic_ack_earns_no_byte_beyond_the_application_budget(live):
-    """Acknowledging what was not received keeps QUIC's window open; only credit opens ours."""
+def test_optimistic_acks_cannot_exceed_the_lane_window(live):
+    """Optimistic ACKs keep QUIC's window open, but only credit opens the lane window."""
     net, a, b = live
     evil = EvilNode(net, a).up()
     link = evil.link()
@@ -79,7 +80,7 @@ def test_an_optimistic_ack_earns_no_byte_beyond_the_application_budget(live):
         link.send(Direct(DirectKind.MESSAGE, seq, bytes(16_384)))
     a.pump()
     for _ in range(400):
-        # Everything that was sent until now, seen or not.
+        # Acknowledge everything sent so far, received or not.
         last = link.engine.path().sent - 1
         evil.send(ack_frame(last, first=last))
         a.pump()
@@ -90,4 +91,4 @@ def test_an_optimistic_ack_earns_no_byte_beyond_the_application_budget(live):
     evil.send(ack_frame((link.engine.path().sent - 1) + 1))
     net.run(1.0)
     assert link.state is not LinkState.UP
-    assert_unhurt(net, a, b)
+    assert_unaffected(net, a, b)

@@ -1,4 +1,4 @@
-"""Which wire version a link speaks, of those that its two ends know."""
+"""Wire version negotiation."""
 
 import attrs
 import pytest
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.aioquic
 OLD = Versions(1, (0,))
 
 
-def met(ours, theirs):
+def connect(ours, theirs):
     net = Net()
     a, b = (
         net.node(name, settings=NetSettings(rate_limits=False, versions=versions))
@@ -34,28 +34,28 @@ def met(ours, theirs):
         (Versions(1, (3, 1, 5)), Versions(2, (4, 2)), (3, 2)),
     ],
 )
-def test_the_highest_common_major_is_spoken_in_the_older_minor(ours, theirs, spoken):
+def test_highest_common_major_and_lower_minor_are_negotiated(ours, theirs, spoken):
     for one, other in ((ours, theirs), (theirs, ours)):
-        a, b, _ = met(one, other)
+        a, b, _ = connect(one, other)
         assert a.link(b).version == b.link(a).version == spoken
 
 
 @pytest.mark.parametrize("theirs", [Versions(2, (0,)), Versions(3, (1, 0))])
-def test_without_a_common_major_the_link_is_refused_and_the_reason_names_both_ranges(theirs):
+def test_no_common_major_closes_the_link_and_names_both_ranges(theirs):
     for one, other in ((OLD, theirs), (theirs, OLD)):
-        a, b, link = met(one, other)
+        a, b, link = connect(one, other)
         assert a.link(b) is b.link(a) is None
         assert link.close_code == CloseCode.VERSION
         assert link.close_reason == f"wire {other} here, {one} there"
 
 
-def test_a_range_is_said_in_words():
+def test_version_range_is_formatted_for_humans():
     assert str(OLD) == "1.0"
     assert str(Versions(1, (4, 0, 2))) == "1.4 to 3.2"
 
 
-def test_who_speaks_one_major_says_what_version_1_0_said():
-    a, b, _ = met(OLD, Versions(1, (0, 0)))
+def test_hello_with_one_major_matches_wire_1_0():
+    a, b, _ = connect(OLD, Versions(1, (0, 0)))
     assert b.link(a).hello.minors == b""
     assert a.link(b).hello.versions == Versions(1, (0, 0))
     assert attrs.evolve(a.link(b).hello, minors=b"").versions == OLD

@@ -1,4 +1,4 @@
-"""Which packet engine tests of links run on; tests/net/conftest.py sets it."""
+"""Selects the packet engine under test; tests/net/conftest.py sets `under_test`."""
 
 import contextlib
 from importlib.util import find_spec
@@ -16,7 +16,7 @@ under_test = "aioquic"
 
 
 def chooser():
-    """For `engine.dial` and `engine.accept`."""
+    """Return the `choose` argument for `engine.dial` and `engine.accept`."""
     if under_test == "aioquic":
         return None
     return lambda *_: PathSettings("qh3", 1_200, 1_452)
@@ -24,7 +24,7 @@ def chooser():
 
 @contextlib.contextmanager
 def core():
-    """Connections that are made within are carried by the core in Rust."""
+    """Use the qh3 engine for connections created inside the block."""
     global under_test
     before, under_test = under_test, "qh3"
     yield

@@ -1,8 +1,8 @@
-"""An evil peer: stock aioquic objects with patches, and packets made by hand.
+"""A malicious QUIC peer, built from patched aioquic objects and handcrafted packets.
 
-Shares no code with plumtree_quic. `Evil` is a QUIC connection whose TLS messages a test may
-rewrite and which can put any frames into a packet; `Initials` are the keys that anybody on the
-path has. `Pair` is the wire between two connections: in memory, in virtual time.
+It shares no code with plumtree_quic. `Evil` is a connection that lets a test rewrite TLS messages
+and send arbitrary frames. `Initials` builds packets with the Initial keys, which any on-path
+attacker can derive. `Pair` connects two connections in memory, in virtual time.
 """
 
 import contextlib
@@ -34,11 +34,11 @@ _MUTE = logging.getLogger("evil")
 _MUTE.disabled = True
 
 
-# --- an evil connection ---------------------------------------------------------------------------
+# --- malicious connection -------------------------------------------------------------------------
 
 
 class EvilContext(tls.Context):
-    """aioquic's own context; while it works, functions of aioquic.tls are replaced by `patches`."""
+    """A TLS context that applies `patches` to aioquic.tls while it handles a message."""
 
     patches: dict
 
@@ -49,7 +49,7 @@ class EvilContext(tls.Context):
 
 @contextlib.contextmanager
 def patched(patches):
-    """Functions of aioquic.tls by name; each patch gets the original first."""
+    """Patch functions of aioquic.tls by name. Each patch is passed the original first."""
     originals = {name: getattr(tls, name) for name in patches}
 
     def replace(name):
@@ -65,11 +65,14 @@ def patched(patches):
 
 
 class Evil(QuicConnection):
-    """A stock peer that believes anybody and sends whatever a test wants.
+    """A stock aioquic peer that verifies nothing and sends whatever the test wants.
 
-    cert: a tests.rigs.pki.Cert, or None for no certificate at all. asks: an acceptor asks for the
-    dialler's certificate. arm(context): changes the TLS context before its first message.
-    patches: see EvilContext. Further arguments are QuicConfiguration's.
+    Args:
+        cert: a tests.rigs.pki.Cert, or None to send no certificate.
+        asks: whether an acceptor requests a client certificate.
+        arm: a hook that modifies the TLS context before the first message.
+        patches: see EvilContext.
+        configuration: passed to QuicConfiguration.
     """
 
     def __init__(
@@ -107,7 +110,7 @@ class Evil(QuicConnection):
             ),
             **roles,
         )
-        # Its own lines are not what a test of our logs wants to see.
+        # Keep this peer's log records out of tests that inspect ours.
         self._logger.logger = _MUTE
 
     def _initialize(self, peer_cid):
@@ -125,7 +128,7 @@ class Evil(QuicConnection):
 
     @property
     def close_code(self):
-        """What ended this connection, or None: 0x100 + the alert that the other side sent."""
+        """The error code that closed the connection, or None. A TLS alert is 0x100 + its number."""
         return None if self._close_event is None else self._close_event.error_code
 
     @property
@@ -159,7 +162,7 @@ class Evil(QuicConnection):
 
 
 class RawDer:
-    """Stands in for a certificate in a list that is sent: any bytes."""
+    """A fake certificate that serializes to arbitrary bytes."""
 
     def __init__(self, der):
         self.der = der
@@ -169,7 +172,7 @@ class RawDer:
 
 
 class Signer:
-    """Stands in for a private key: signs with another one, or not at all."""
+    """A fake private key that delegates signing to a function."""
 
     def __init__(self, sign):
         self._sign = sign
@@ -179,7 +182,7 @@ class Signer:
 
 
 def lists(*ders):
-    """arm: send exactly these certificates."""
+    """Return an `arm` hook that sends exactly these certificates."""
 
     def arm(context):
         context.certificate = RawDer(ders[0])
@@ -189,7 +192,7 @@ def lists(*ders):
 
 
 def signs_with(key, scheme):
-    """arm: sign with `key` under `scheme`, whatever the certificate says."""
+    """Return an `arm` hook that signs with `key` and `scheme`, regardless of the certificate."""
 
     def arm(context):
         context._signature_algorithms_for_private_key = lambda: [scheme]
@@ -199,7 +202,7 @@ def signs_with(key, scheme):
 
 
 def junk_signer(scheme=0x0403):
-    """arm: offer a scheme that everybody takes, and a signature that is none."""
+    """Return an `arm` hook that sends an invalid signature under a supported scheme."""
     return signs_with(Signer(lambda data, *params: b"\0" * 70), scheme)
 
 
@@ -211,7 +214,7 @@ SCHEMES = {
 
 
 class PublicOnly:
-    """A key pair without its private half, for certificates that nobody could use."""
+    """A fake key pair without a private key, for certificates that never sign."""
 
     def __init__(self, public_key):
         self._public_key = public_key
@@ -221,11 +224,11 @@ class PublicOnly:
 
 
 def huge_rsa(bits):
-    """An RSA public key of that size, in no time: nobody knows its factors."""
+    """Return an RSA public key of `bits` bits without the cost of generating primes."""
     return PublicOnly(rsa.RSAPublicNumbers(65537, (1 << (bits - 1)) | 0x10001).public_key())
 
 
-# --- what anybody on the path can make ------------------------------------------------------------
+# --- packets that an on-path attacker can forge ---------------------------------------------------
 
 _SALT_V1 = bytes.fromhex("38762cf7f55934b34d179ae6a4c80cadccbb7f0a")
 
@@ -237,9 +240,9 @@ def _expand(secret, label, length):
 
 
 class Initials:
-    """Initial packets of one side, made by hand (RFC 9001, section 5.2). Keys are public.
+    """Builds one side's Initial packets, whose keys are public (RFC 9001, section 5.2).
 
-    cid: the destination connection ID of the dialler's first Initial (after Retry: the new one).
+    cid: the destination connection ID of the dialer's first Initial, or the new one after a Retry.
     """
 
     def __init__(self, cid, *, from_dialler):
@@ -316,30 +319,30 @@ def datagram_frame(data):
 
 
 def header_of(datagram):
-    """The first packet's header, as aioquic reads it."""
+    """Parse the header of the first packet in `datagram`."""
     return pull_quic_header(Buffer(data=datagram), host_cid_length=CID_BYTES)
 
 
-# --- the wire between two connections -------------------------------------------------------------
+# --- in-memory transport --------------------------------------------------------------------------
 
 
 class Pair:
-    """Two sans-IO connections and the time between them.
+    """Two sans-I/O connections that exchange datagrams in virtual time.
 
-    make_acceptor(cid) is called with the first Initial's destination connection ID. `on_wire`
-    gets (from_dialler, datagram) and returns the datagrams that arrive in its place.
+    `make_acceptor(cid)` receives the destination connection ID of the first Initial.
+    `on_wire(from_dialler, datagram)` returns the datagrams to deliver instead.
     """
 
-    def __init__(self, dialler, make_acceptor, *, on_wire=None, latency_s=0.005):
-        self.dialler, self.acceptor = dialler, None
+    def __init__(self, dialer, make_acceptor, *, on_wire=None, latency_s=0.005):
+        self.dialer, self.acceptor = dialer, None
         self._make_acceptor = make_acceptor
         self._on_wire = on_wire or (lambda from_dialler, datagram: [datagram])
         self._latency_s = latency_s
         self.now = 100.0
-        self.dialler_address = DIALLER
-        self.events = {"dialler": [], "acceptor": []}
-        self.sent = {"dialler": [], "acceptor": []}
-        dialler.connect(ACCEPTOR, self.now)
+        self.dialer_address = DIALLER
+        self.events = {"dialer": [], "acceptor": []}
+        self.sent = {"dialer": [], "acceptor": []}
+        dialer.connect(ACCEPTOR, self.now)
 
     def step(self, rounds=1):
         for _ in range(rounds):
@@ -350,21 +353,21 @@ class Pair:
         return self
 
     def run(self, seconds):
-        """Until so much virtual time has passed, jumping from timer to timer when idle."""
+        """Advance virtual time, skipping to the next timer when idle."""
         end = self.now + seconds
         while self.now < end:
             before = sum(map(len, self.sent.values()))
             self.step()
             if sum(map(len, self.sent.values())) == before:
                 timers = [
-                    each.get_timer() for each in (self.dialler, self.acceptor) if each is not None
+                    each.get_timer() for each in (self.dialer, self.acceptor) if each is not None
                 ]
                 due = [each for each in timers if each is not None]
                 self.now = min([end, *[max(each, self.now) for each in due]])
         return self
 
     def _side(self, name):
-        return self.dialler if name == "dialler" else self.acceptor
+        return self.dialer if name == "dialer" else self.acceptor
 
     def _transmit(self, name):
         side = self._side(name)
@@ -375,16 +378,16 @@ class Pair:
             side.handle_timer(self.now)
         for datagram, _address in side.datagrams_to_send(self.now):
             self.sent[name].append(datagram)
-            for each in self._on_wire(name == "dialler", datagram):
-                self.deliver(each, to="acceptor" if name == "dialler" else "dialler")
+            for each in self._on_wire(name == "dialer", datagram):
+                self.deliver(each, to="acceptor" if name == "dialer" else "dialer")
 
     def deliver(self, datagram, *, to, source=None):
         if to == "acceptor":
             if self.acceptor is None:
                 self.acceptor = self._make_acceptor(header_of(datagram).destination_cid)
-            self.acceptor.receive_datagram(datagram, source or self.dialler_address, self.now)
+            self.acceptor.receive_datagram(datagram, source or self.dialer_address, self.now)
         else:
-            self.dialler.receive_datagram(datagram, source or ACCEPTOR, self.now)
+            self.dialer.receive_datagram(datagram, source or ACCEPTOR, self.now)
 
     def _collect(self):
         for name, found in self.events.items():
@@ -392,12 +395,12 @@ class Pair:
             while side is not None and (event := side.next_event()) is not None:
                 found.append(event)
                 if hasattr(event, "engine"):
-                    # Another engine carries the packets from now on.
+                    # The handshake handed the connection over to another packet engine.
                     side = event.engine
                     setattr(self, name, side)
 
     def kinds(self, name):
-        """Names of the events of one side so far."""
+        """Return the type names of one side's events."""
         return [type(each).__name__ for each in self.events[name]]
 
 
@@ -405,7 +408,7 @@ class Pair:
 
 
 def parameters(**changes):
-    """arm: announce other QUIC transport parameters, by aioquic's field names."""
+    """Return an `arm` hook that overrides transport parameters, by aioquic's field names."""
 
     def arm(context):
         kind, data = context.handshake_extensions[0]

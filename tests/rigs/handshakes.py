@@ -1,4 +1,4 @@
-"""Handshakes of our engine, with itself or with an evil peer, in memory and in virtual time."""
+"""In-memory handshakes in virtual time: our engine against itself or against a malicious peer."""
 
 import attrs
 
@@ -13,7 +13,7 @@ PKI = Pki("test")
 
 
 def credentials(name, pki=PKI, **options):
-    """Credentials of a good node of `pki`."""
+    """Return valid credentials issued by `pki`."""
     cert = pki.node(name, **options)
     return QuicConfig.from_pem(cert=cert.cert_pem, key=cert.key_pem, ca=pki.ca_pem).credentials
 
@@ -41,21 +41,21 @@ def our_acceptor(creds=B, settings=SETTINGS, **options):
 
 
 def good_pair(**options):
-    """Two of our own engines, handshake complete and confirmed on both sides."""
+    """Return two of our engines with the handshake confirmed on both sides."""
     pair = Pair(our_dialler(), our_acceptor(), **options).step(10)
-    assert pair.dialler.peer_id == B.node_id
+    assert pair.dialer.peer_id == B.node_id
     assert pair.acceptor.peer_id == A.node_id
     return pair
 
 
 def handshake_of(side):
-    """The connection of aioquic that has made the handshake, whichever engine carries packets."""
+    """Return the aioquic connection that ran the handshake, whichever packet engine took over."""
     return getattr(side, "_handshake", side)
 
 
 @attrs.frozen
 class Outcome:
-    """How one handshake between our side and an evil one went."""
+    """The result of a handshake between our engine and a malicious peer."""
 
     pair: Pair
     ours: engine.AioquicEngine
@@ -67,24 +67,24 @@ class Outcome:
 
     @property
     def alert(self):
-        """The alert that the evil side read on the wire."""
+        """The TLS alert that the malicious peer received."""
         return self.evil.alert
 
     @property
     def step(self):
-        """The step of the check that failed on our side."""
+        """The step of our certificate check that failed."""
         return self.ours.failure.step if self.ours.failure is not None else None
 
-    def assert_refused(self, alert, step=None):
+    def assert_rejected(self, alert, step=None):
         assert self.alert == alert, (self.alert, self.evil.close_reason, self.ours.failure)
         if step is not None:
             assert self.step == step, self.ours.failure
         assert self.ours.peer_id is None
         assert self.ours.ended
-        name = "dialler" if self.ours is self.pair.dialler else "acceptor"
+        name = "dialer" if self.ours is self.pair.dialer else "acceptor"
         assert "HandshakeCompleted" not in self.pair.kinds(name)
         assert "StreamDataReceived" not in self.pair.kinds(name)
-        # The reason on the wire is fixed, short and plain.
+        # Close reasons are short ASCII constants.
         assert len(self.evil.close_reason) <= 32
         assert self.evil.close_reason.isascii()
 
@@ -96,24 +96,25 @@ class Outcome:
 
 
 def meet(cert, *, evil_is, ours=None, pair_options=None, **evil):
-    """Let our side meet an evil one with that certificate.
+    """Run a handshake with a malicious peer that presents `cert`.
 
-    evil_is: "dialler" or "acceptor". ours: our credentials. Further arguments go to
-    HandshakePolicy (admit, is_revoked, wall) and to Evil.
+    `evil_is` is its role, "dialer" or "acceptor", and `ours` are our credentials. `admit`,
+    `is_revoked` and `wall_clock` go to HandshakePolicy, other arguments to Evil.
     """
-    options = {name: evil.pop(name) for name in ("admit", "is_revoked", "wall") if name in evil}
-    if evil_is == "dialler":
+    policy_options = ("admit", "is_revoked", "wall_clock")
+    options = {name: evil.pop(name) for name in policy_options if name in evil}
+    if evil_is != "acceptor":
         pair = Pair(
             Evil(cert, dials=True, **evil),
             our_acceptor(ours or B, **options),
             **(pair_options or {}),
         )
         pair.step(12)
-        return Outcome(pair, pair.acceptor, pair.dialler)
+        return Outcome(pair, pair.acceptor, pair.dialer)
     pair = Pair(
         our_dialler(ours or A, expected=evil.pop("expected", None), **options),
         lambda cid: Evil(cert, dials=False, original_cid=cid, **evil),
         **(pair_options or {}),
     )
     pair.step(12)
-    return Outcome(pair, pair.dialler, pair.acceptor)
+    return Outcome(pair, pair.dialer, pair.acceptor)

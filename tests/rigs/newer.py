@@ -1,8 +1,8 @@
-"""A node of later wire versions: the next minor of 1, and 2.0. It says more than ours has room for.
+"""A node that speaks future wire versions: the next minor version of 1, and 2.0.
 
-``python -m tests.rigs.newer node ...`` is `plumtree-quic node ...` as such a node. Whatever
-docs/wire.md lets a newer minor do, it does: it appends fields to frames and inside what is signed,
-and sends datagrams of a type that nobody knows. What it has to say in version 2 is the same.
+``python -m tests.rigs.newer node ...`` runs `plumtree-quic node ...` as such a node. It uses every
+extension that docs/wire.md allows a newer minor version: it appends fields to frames and to signed
+headers, and sends datagrams of an unknown type. Its version 2 has the same frames.
 """
 
 import sys
@@ -17,28 +17,28 @@ from plumtree_quic.wire import bundles, signed
 from plumtree_quic.wire.values import pack
 
 VERSIONS = Versions(wire.MAJOR, (wire.MINOR + 1, 0))
-MORE = ("of a later version", 7, (b"x", None))
+EXTRA_FIELDS = ("of a later version", 7, (b"x", None))
 UNKNOWN_DATAGRAM = b"\x7e of a later version"
 # Hello, Goodbye, GraftRefused, CoverageWanted, Coverage, Rows, Records: arrays of fields.
 ARRAYS = (0x01, 0x05, 0x13, 0x15, 0x16, 0x44, 0x46)
 GRAFT = 0x11
-# Fields that may be left out, by type: how many there are without them, and what stands for them.
+# By frame type: the field count without the optional field, and that field's default.
 OPTIONAL = {0x01: (10, b""), 0x15: (7, 0)}
 RECORD_FIELDS, BUNDLE_FIELDS = 12, 13
 
 
 def longer(body):
-    """A frame with fields that our version does not have."""
+    """Append unknown fields to a frame."""
     kind = body[0]
     if kind not in (*ARRAYS, GRAFT):
         return body
     fields = msgpack.unpackb(body[1:], use_list=False)
     if kind == GRAFT:
-        fields = tuple((*entry, *MORE) for entry in fields)
+        fields = tuple((*entry, *EXTRA_FIELDS) for entry in fields)
     else:
-        # Behind the last one that there may be.
-        count, nothing = OPTIONAL.get(kind, (0, None))
-        fields = (*fields, *((nothing,) if len(fields) == count else ()), *MORE)
+        # Append after the optional field.
+        count, default = OPTIONAL.get(kind, (0, None))
+        fields = (*fields, *((default,) if len(fields) == count else ()), *EXTRA_FIELDS)
     return bytes((kind,)) + msgpack.packb(fields)
 
 
@@ -49,18 +49,18 @@ class Encoder(wire.LinkEncoder):
 
 
 def longer_signed(fields):
-    """The same for the headers that are signed: a record's and a bundle's."""
+    """Append unknown fields to the signed header of a record or a bundle."""
     if isinstance(fields, tuple) and fields:
         if len(fields) == RECORD_FIELDS and str(fields[0]).startswith("spiffe://"):
-            return (*fields, *MORE)
+            return (*fields, *EXTRA_FIELDS)
         if len(fields) >= BUNDLE_FIELDS and isinstance(fields[4], tuple):
             previous = () if len(fields) > BUNDLE_FIELDS else (None, None)
-            return (*fields, *previous, *MORE)
+            return (*fields, *previous, *EXTRA_FIELDS)
     return fields
 
 
 def become_newer():
-    """From now on this process speaks the later version."""
+    """Patch this process to speak the future versions."""
     send_datagram = Link.send_datagram
 
     def send_both(link, message, expires_at):

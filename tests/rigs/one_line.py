@@ -1,7 +1,7 @@
-"""Flows that share one line, packet by packet in virtual time: no encryption, no endpoints.
+"""A packet-level simulation of flows that share a bottleneck, without encryption or endpoints.
 
-Loss recovery, pacing and congestion control are the real ones, so a minute of 20 Mbit/s takes some
-seconds of CPU. Everything random comes from a seed.
+Loss recovery, pacing and congestion control are real, so a virtual minute at 20 Mbit/s takes
+several CPU seconds. All randomness is seeded.
 """
 
 import heapq
@@ -22,11 +22,13 @@ ACK_RANGES = 24
 
 
 class Line:
-    """A line of `rate` bytes a second (0: no limit) behind a queue of `queue` bytes.
+    """A bottleneck of `rate` bytes per second (0: unlimited) behind a queue of `queue` bytes.
 
-    latency_s: one way; up to jitter_s is added at random, in equal parts by each of `hops`, so
-    packets overtake one another.
-    loss: probability for each packet of a flow; acknowledgements are never lost.
+    Args:
+        latency_s: one-way delay.
+        jitter_s: maximum random extra delay, which reorders packets. Each of `hops` contributes an
+            equal part.
+        loss: probability per data packet; ACKs are never lost.
     """
 
     def __init__(self, *, latency_s=0.05, rate=0, queue=0, loss=0.0, jitter_s=0.0, hops=1, seed=1):
@@ -41,7 +43,7 @@ class Line:
 
     @property
     def queue_s(self):
-        """How long a packet would wait now."""
+        """The current queueing delay."""
         return max(0.0, self._free_at - self.now)
 
     def at(self, when, call, *args):
@@ -56,7 +58,7 @@ class Line:
         self.now = end
 
     def carry(self, call, *args):
-        """Bring one full packet to the other end, or lose it."""
+        """Deliver or drop one full-size packet."""
         leaves_at = self.now
         if self.rate:
             if self.queue_s * self.rate > self.queue:
@@ -66,8 +68,8 @@ class Line:
         if self._rng.random() >= self.loss:
             self.at(leaves_at + self._delay_s(), call, *args)
 
-    def answer(self, call, *args):
-        """Bring an acknowledgement back."""
+    def carry_ack(self, call, *args):
+        """Deliver an ACK in the reverse direction."""
         self.at(self.now + self._delay_s(), call, *args)
 
     def _delay_s(self):
@@ -78,7 +80,9 @@ class Line:
 class Flow:
     """A sender that always has data, and its receiver.
 
-    window_bytes: what flow control lets it have on its way. recovery: ours or aioquic's own.
+    Args:
+        window_bytes: the flow-control limit on bytes in flight.
+        recovery: our recovery class or aioquic's.
     """
 
     def __init__(self, line, algorithm, *, window_bytes=1 << 20, recovery=Recovery):
@@ -184,7 +188,7 @@ class Flow:
     def _acknowledge(self):
         self._unacknowledged, self._ack_at = 0, None
         ranges = RangeSet(list(self._received))
-        self.line.answer(self._on_ack, ranges, self.line.now - self._newest_at)
+        self.line.carry_ack(self._on_ack, ranges, self.line.now - self._newest_at)
 
     def _on_ack(self, ranges, delay_s):
         self.loss.on_ack_received(
@@ -194,7 +198,9 @@ class Flow:
 
 
 def rates(line, flows, seconds, *, after_s=0.0):
-    """Bytes a second that each flow delivers during `seconds`, once `after_s` have passed."""
+    """Return each flow's throughput in bytes per second over `seconds`, after a warm-up of
+    `after_s`.
+    """
     line.run(after_s)
     before = [flow.delivered for flow in flows]
     line.run(seconds)

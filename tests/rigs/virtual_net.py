@@ -1,7 +1,7 @@
-"""A network of endpoints in virtual time: latency, loss, reordering, corruption, all from a seed.
+"""A seeded network of endpoints in virtual time, with latency, loss, reordering and corruption.
 
-Real endpoints, links and handshakes; only the clock and the wire are made up. Certificates are
-made once a process, for they cost more than everything else here.
+Endpoints, links and handshakes are real; only the clock and the network are simulated. Certificates
+are cached per process because they are the most expensive part.
 """
 
 import datetime
@@ -36,7 +36,7 @@ PKI = Pki("test")
 
 @functools.cache
 def credentials(name, cluster="default"):
-    """Credentials of a good node; the same ones for the same name."""
+    """Return valid credentials, cached by name."""
     cert = PKI.node(name)
     return QuicConfig.from_pem(
         cert=cert.cert_pem, key=cert.key_pem, ca=PKI.ca_pem, cluster=cluster
@@ -44,14 +44,14 @@ def credentials(name, cluster="default"):
 
 
 def credentials_of(cert, pki=PKI):
-    """Credentials from a certificate that a test made."""
+    """Return credentials for a certificate that the test issued."""
     return QuicConfig.from_pem(cert=cert.cert_pem, key=cert.key_pem, ca=pki.ca_pem).credentials
 
 
 class Node:
-    """One endpoint with an address, and what it has told.
+    """An endpoint with an address and the events it has emitted.
 
-    wall_offset_s: how far its wall clock is from the real one, plus virtual time.
+    wall_offset_s: the skew of its wall clock, which otherwise follows virtual time.
     """
 
     def __init__(self, net, name, *, host=None, epoch=EPOCH, creds=None, settings=None, **options):
@@ -106,7 +106,7 @@ class Node:
         return self.endpoint.link(other.id)
 
     def send(self, other, message):
-        """As the driver does it: on the link that sends go to now; False without one."""
+        """Send on the active link, as the driver does. Return False if there is none."""
         link = self.link(other)
         if link is None:
             return False
@@ -114,7 +114,7 @@ class Node:
         return True
 
     def pump(self):
-        """Let out what the endpoint has to send, and arm its timer."""
+        """Transmit pending datagrams, collect events and arm the timer."""
         if not self.up:
             return
         now = self.net.now
@@ -125,7 +125,7 @@ class Node:
         due = self.endpoint.next_deadline()
         if due is not None and (self.timer_at is None or due < self.timer_at):
             self.timer_at = due
-            # A real clock has moved on when a timer fires; aioquic's loss timer relies on that.
+            # A real timer fires slightly late, and aioquic's loss timer relies on that.
             self.net.at(max(due, now) + 1e-6, self._fire, due)
 
     def _fire(self, due):
@@ -141,10 +141,10 @@ class Node:
             self.pump()
 
     def crash(self):
-        """Vanish: nothing comes out, nothing goes in."""
+        """Stop sending and receiving, without closing anything."""
         self.up = False
 
-    # --- what was told ---
+    # --- recorded events --------------------------------------------------------------------------
 
     def of(self, kind):
         return [each for each in self.events if isinstance(each, kind)]
@@ -172,7 +172,7 @@ class Node:
         return [each for each in self.of(SecurityEvent) if each.kind == kind]
 
     def open_links(self):
-        """Links of any kind that have not ended."""
+        """Return all links that are not closing or closed."""
         return [
             each
             for each in self.endpoint._links
@@ -180,26 +180,30 @@ class Node:
         ]
 
     def tables(self):
-        """Sizes of everything that a connection could leave behind."""
+        """Return the size of every table that a connection could leak into."""
         endpoint = self.endpoint
         return {
             "cids": len(endpoint._by_cid),
             "links": len(endpoint._links),
             "half_open": len(inside.strangers(endpoint)._half_open),
             "per_address": len(inside.strangers(endpoint)._per_host),
-            "pairs": len(inside.pairs(endpoint)),
-            "touched": len(endpoint._dirty),
+            "peers": len(inside.pairs(endpoint)),
+            "dirty": len(endpoint._dirty),
             "timers": len(endpoint._timers._heap),
             "outgoing": len(endpoint._outgoing),
         }
 
 
 class Net:
-    """The wire and the clock. Same seed and same calls: same order of everything.
+    """The network and the clock. Deterministic for a given seed and sequence of calls.
 
-    latency_s: one way; jitter_s is added at random, so packets overtake one another. loss and
-    corruption: probability for each datagram; burst: how many in a row a loss takes.
-    path(source, destination, data) may return False to drop a datagram: cuts, path MTU.
+    Args:
+        latency_s: one-way delay.
+        jitter_s: maximum random extra delay, which reorders packets.
+        loss, corruption: probability per datagram.
+        burst: the number of consecutive datagrams dropped by one loss.
+        path: `path(source, destination, data)` returns False to drop a datagram, which simulates a
+            partition or a path MTU.
     """
 
     def __init__(
@@ -225,11 +229,11 @@ class Net:
         return node
 
     def pair(self, **options):
-        """Nodes a and b; a's NodeId is the smaller."""
+        """Return nodes a and b; a has the smaller NodeId."""
         return self.node("a", **options), self.node("b", **options)
 
     def linked(self, **options):
-        """Nodes a and b with a link that a has dialled, idle."""
+        """Return nodes a and b with an idle link that a dialed."""
         a, b = self.pair(**options)
         a.dial(b)
         self.run(0.5)
@@ -256,21 +260,21 @@ class Net:
     def _is_lost(self, source, destination, data):
         if self.path is not None and self.path(source, destination, data) is False:
             return True
-        way = (source.address, destination.address)
-        if self._losing.get(way, 0):
-            self._losing[way] -= 1
+        route = (source.address, destination.address)
+        if self._losing.get(route, 0):
+            self._losing[route] -= 1
             return True
         if self.loss and self.rng.random() < self.loss / self.burst:
-            self._losing[way] = self.burst - 1
+            self._losing[route] = self.burst - 1
             return True
         return False
 
     def inject(self, data, to, source=("198.51.100.9", 9)):
-        """A datagram from nowhere."""
+        """Deliver a datagram with a spoofed source address."""
         to.deliver(data, source)
 
     def run(self, seconds):
-        """Let so much virtual time pass."""
+        """Advance virtual time."""
         end = self.now + seconds
         steps = 0
         while self._queue and self._queue[0][0] <= end:
@@ -278,12 +282,12 @@ class Net:
             self.now = max(self.now, when)
             call(*args)
             steps += 1
-            assert steps < 2_000_000, "the network does not come to rest"
+            assert steps < 2_000_000, "the network never becomes idle"
         self.now = end
         return self
 
     def until(self, condition, seconds, step_s=0.05):
-        """Run until `condition()`, at most so long; returns whether it came true."""
+        """Run until `condition()` is true. Return False on timeout."""
         end = self.now + seconds
         while not condition():
             if self.now >= end:
@@ -293,5 +297,5 @@ class Net:
 
 
 def direct(number, size=0):
-    """A numbered message on the direct lane."""
+    """Return a numbered message for the direct lane."""
     return Direct(DirectKind.MESSAGE, number, number.to_bytes(4, "big").ljust(size, b"."))

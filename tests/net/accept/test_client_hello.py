@@ -1,5 +1,7 @@
-"""A ClientHello takes two datagrams. Retry, the amplification limit and the half-open limits hold
-in whatever order they come, and when a HelloRetryRequest asks for another one.
+"""A ClientHello spans two datagrams.
+
+Retry, the amplification limit and the half-open limits hold in any arrival order, and after a
+HelloRetryRequest.
 """
 
 import itertools
@@ -16,7 +18,7 @@ from tests.rigs.handshakes import credentials, our_acceptor
 from tests.rigs.virtual_net import PKI, Net
 
 CERT = PKI.node("evil")
-WANTS_RETRY = offers(RETRY_GROUPS["dialler"])
+WANTS_RETRY = offers(RETRY_GROUPS["dialer"])
 # Which of the two datagrams arrive, in order.
 ORDERS = [(0, 1), (1, 0), (0,), (1,), (), (0, 0, 1, 1), (1, 1, 0, 1, 0)]
 
@@ -42,20 +44,20 @@ class Dialer:
         return replies
 
     def exchange(self):
-        """Send a flight, take the replies, and return the next flight."""
-        return self.take(self.send(self.flight()))
+        """Send a flight, process the replies, and return the next flight."""
+        return self.receive_replies(self.send(self.flight()))
 
-    def take(self, replies):
+    def receive_replies(self, replies):
         for reply in replies:
             self.quic.receive_datagram(reply, self.target.address, self.target.net.now)
         return self.flight()
 
 
-def disturb(net, source, first, order):
+def reorder(net, source, first, order):
     """Let datagrams `first` and `first + 1` of `source` arrive in `order`."""
     carry, numbers, held = net.carry, itertools.count(), []
 
-    def disturbed(node, data, address):
+    def reordering_carry(node, data, address):
         if node is not source or next(numbers) not in (first, first + 1):
             carry(node, data, address)
             return
@@ -63,7 +65,7 @@ def disturb(net, source, first, order):
         for index in order if len(held) == 2 else ():
             carry(node, held[index], address)
 
-    net.carry = disturbed
+    net.carry = reordering_carry
     return held
 
 
@@ -79,7 +81,7 @@ def size(datagrams):
 def test_reordered_lost_and_duplicated_fragments_make_one_link(has_token, order):
     net = Net()
     a, b = net.pair()
-    held = disturb(net, a, 2 * has_token, order)
+    held = reorder(net, a, 2 * has_token, order)
     a.dial(b)
     net.run(1.0)
     assert [bool(header_of(each).token) for each in held] == [has_token] * 2
@@ -89,12 +91,12 @@ def test_reordered_lost_and_duplicated_fragments_make_one_link(has_token, order)
 
 
 @pytest.mark.parametrize("order", ORDERS, ids=str)
-def test_reordered_lost_and_duplicated_fragments_of_a_second_client_hello_make_one_link(order):
+def test_fragments_of_a_second_client_hello_make_one_link_in_any_order(order):
     net = Net()
     b = net.node("b")
     evil = EvilNode(net, b, arm=WANTS_RETRY)
-    # The first ClientHello, one datagram, has left. It is sent once more, with the token.
-    held = disturb(net, evil, 1, order)
+    # The first ClientHello, a single datagram, is already sent. It is resent with the token.
+    held = reorder(net, evil, 1, order)
     net.run(1.0)
     assert [header_of(each).packet_type for each in held] == [QuicPacketType.INITIAL] * 2
     assert evil.evil.tls.hello_retry_requested
@@ -102,19 +104,19 @@ def test_reordered_lost_and_duplicated_fragments_of_a_second_client_hello_make_o
     assert b.endpoint.counters.accepted == 1
 
 
-def test_a_clean_handshake_counts_no_filtered_or_lost_packets():
+def test_clean_handshake_counts_no_filtered_or_lost_packets():
     a, b = Net().linked()
     assert a.endpoint.counters.filtered == b.endpoint.counters.filtered == 0
     assert a.link(b).path().lost == b.link(a).path().lost == 0
 
 
-def test_the_second_retry_does_not_make_a_long_path_look_short():
+def test_second_retry_does_not_make_a_long_path_look_short():
     net = Net(latency_s=0.05)
     a, b = net.linked(settings=NetSettings(engine="auto"))
     assert a.link(b).engine.name == b.link(a).engine.name == "aioquic"
 
 
-def test_fragments_that_meet_the_half_open_limit_spend_no_handshake_budget():
+def test_fragments_over_the_half_open_limit_spend_no_handshake_budget():
     net = Net()
     b = net.node("b", settings=NetSettings(half_open_max=2))
     first, second = (Dialer(b, (STRANGER[0], port)) for port in (1, 2))
@@ -132,7 +134,7 @@ def test_fragments_that_meet_the_half_open_limit_spend_no_handshake_budget():
 
 
 @pytest.mark.parametrize("order", ORDERS, ids=str)
-def test_fragments_without_a_token_get_a_small_retry_each_and_make_no_state(order):
+def test_fragments_without_a_token_get_a_small_retry_and_no_state(order):
     b = Net().node("b")
     before, dialer = b.tables(), Dialer(b)
     hello = dialer.flight()
@@ -153,7 +155,7 @@ def test_no_hello_retry_request_is_sent_before_the_address_is_validated():
 
 
 @pytest.mark.parametrize("has_token", [False, True])
-def test_an_initial_in_a_short_datagram_gets_no_reply_and_makes_no_state(has_token):
+def test_undersized_initial_gets_no_reply_and_no_state(has_token):
     net = Net()
     b = net.node("b")
     cid, token = proved(net, b, STRANGER) if has_token else (None, b"")
@@ -164,12 +166,12 @@ def test_an_initial_in_a_short_datagram_gets_no_reply_and_makes_no_state(has_tok
 
 
 @pytest.mark.parametrize("arm", [None, WANTS_RETRY], ids=["first", "second"])
-def test_a_client_hello_cannot_be_completed_from_another_address(arm):
+def test_client_hello_cannot_be_completed_from_another_address(arm):
     b = Net().node("b")
     dialer, victim = Dialer(b, arm=arm), ("203.0.113.9", 53)
     hello = dialer.exchange()
     if arm is not None:
-        hello = dialer.take(dialer.send(hello))
+        hello = dialer.receive_replies(dialer.send(hello))
     start, end = hello
     dialer.send([start])
     assert dialer.send([end, start, end], victim) == []
@@ -181,23 +183,23 @@ def test_a_client_hello_cannot_be_completed_from_another_address(arm):
 
 @pytest.mark.parametrize("arm", [None, WANTS_RETRY], ids=["one hello", "two hellos"])
 @pytest.mark.filterwarnings("ignore:.*too large to sign with")
-def test_without_a_retry_an_engine_sends_at_most_three_times_what_came(arm):
+def test_engine_without_a_retry_obeys_the_amplification_limit(arm):
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(14_000))
     ours = credentials("long", extensions=[(padding, False)])
     pair = Pair(Evil(CERT, dials=True, arm=arm), our_acceptor(ours))
-    came, sent, now = [], [], pair.now
+    received, sent, now = [], [], pair.now
     while pair.acceptor is None or not pair.acceptor.key_exchange:
         for data in sent:
-            pair.dialler.receive_datagram(data, ACCEPTOR, now)
-        for data, _ in pair.dialler.datagrams_to_send(now):
-            came.append(data)
+            pair.dialer.receive_datagram(data, ACCEPTOR, now)
+        for data, _ in pair.dialer.datagrams_to_send(now):
+            received.append(data)
             pair.deliver(data, to="acceptor", source=DIALLER)
         sent += [data for data, _ in pair.acceptor.datagrams_to_send(now)]
     while not pair.acceptor.ended:
         now = pair.acceptor.get_timer() + 1e-6
         pair.acceptor.handle_timer(now)
         sent += [data for data, _ in pair.acceptor.datagrams_to_send(now)]
-    assert 2 * size(came) < size(sent) <= 3 * size(came)
+    assert 2 * size(received) < size(sent) <= 3 * size(received)
 
 
 # --- half-open connections ---
@@ -227,11 +229,11 @@ def test_stalled_handshakes_count_as_half_open_and_expire(stall):
     assert b.endpoint.counters.hard_dropped == 0
 
 
-def test_a_second_client_hello_does_not_extend_the_handshake_deadline():
+def test_second_client_hello_does_not_extend_the_handshake_deadline():
     net = Net()
     b = net.node("b")
     dialer = Dialer(b, arm=WANTS_RETRY)
-    second_hello = dialer.take(dialer.send(dialer.exchange()))
+    second_hello = dialer.receive_replies(dialer.send(dialer.exchange()))
     b.pump()
     net.run(b.settings.handshake_s - 0.1)
     dialer.send(second_hello)
@@ -242,7 +244,7 @@ def test_a_second_client_hello_does_not_extend_the_handshake_deadline():
     assert b.tables()["half_open"] == 0
 
 
-def test_a_late_fragment_cannot_reuse_the_token_of_an_expired_handshake():
+def test_late_fragment_cannot_reuse_the_token_of_an_expired_handshake():
     net = Net()
     b = net.node("b")
     dialer = Dialer(b)

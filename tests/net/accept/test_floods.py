@@ -1,7 +1,7 @@
-"""Floods against an endpoint: by strangers, by the path, by an authenticated peer that is evil.
+"""Floods from unauthenticated peers, on-path attackers and malicious members, in virtual time.
 
-Each flood is many times as large as the bound that it tests, and still ends within seconds;
-`scripts/soak floods` makes some 50 times larger (PLUMTREE_FLOOD_SCALE=50). Time is virtual.
+Each flood is many times the size of the limit it tests. `scripts/soak floods` scales some of them
+by 50 (PLUMTREE_FLOOD_SCALE=50).
 """
 
 import logging
@@ -32,6 +32,7 @@ from tests.rigs.evil_quic import (
     new_cid_frame,
     retire_cid_frame,
 )
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, PKI, Net, direct
 
 SCALE = int(os.environ.get("PLUMTREE_FLOOD_SCALE", "1"))
@@ -44,7 +45,7 @@ SPOOFED = Initials(b"spoofed!", from_dialler=True).packet(
 
 @pytest.fixture
 def live():
-    """(net, a, b): two nodes with a link. `live_and_well` shows that nothing has hurt it."""
+    """Return (net, a, b): two nodes with a link that must survive the flood."""
     net = Net(7)
     return (net, *net.linked())
 
@@ -59,7 +60,7 @@ def live_and_well(net, a, b):
 
 
 class EvilNode:
-    """A stock QUIC peer with a good certificate in the network, which dials `target`."""
+    """A stock QUIC peer with a valid certificate that dials `target` on the virtual network."""
 
     def __init__(self, net, target, *, host="203.0.113.1", port=5000, name="evil", **options):
         self.net, self.target = net, target
@@ -93,7 +94,7 @@ class EvilNode:
             self.pump()
 
     def up(self):
-        """Finish the handshake and greet, as a good peer would."""
+        """Complete the handshake and the Hello exchange like an honest peer."""
         self.net.run(0.2)
         node_id = self.link().peer
         record = wire.build_record(
@@ -122,14 +123,14 @@ class EvilNode:
         )
 
     def send(self, frames, *, source=None, number=None):
-        """One 1-RTT packet with these frames."""
+        """Send one 1-RTT packet with these frames."""
         self.net.inject(
             self.evil.packet(frames, number=number), self.target, source or self.address
         )
 
 
 def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, cid=None):
-    """An Initial of a stranger; returns its keys for more of the same."""
+    """Send an unauthenticated Initial, and return its keys for further packets."""
     cid = cid if cid is not None else os.urandom(8)
     keys = Initials(cid, from_dialler=True)
     data = keys.packet(
@@ -145,7 +146,7 @@ def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, ci
 
 
 def proved(net, target, source):
-    """(cid, token): what a stranger that really is at `source` has after its first Initial."""
+    """Complete a Retry from `source`, and return (cid, token)."""
     out = []
     original = net.carry
     net.carry = lambda node, data, address: out.append(data) if address == source else None
@@ -157,14 +158,14 @@ def proved(net, target, source):
 
 
 def random_frames(rng):
-    """A frame type that QUIC has, or nearly, and random bytes."""
+    """Return a mostly valid QUIC frame type followed by random bytes."""
     return bytes([rng.randrange(0x32)]) + rng.randbytes(rng.randrange(60))
 
 
-# --- strangers --------------------------------------------------------------------------------
+# --- unauthenticated peers ------------------------------------------------------------------------
 
 
-def test_spoofed_initials_make_nothing_but_retries_and_not_too_many(live):
+def test_spoofed_initials_cause_only_rate_limited_retries(live):
     net, a, b = live
     before, retries = b.tables(), b.endpoint.counters.retries
     for number in range(8_000):
@@ -172,7 +173,7 @@ def test_spoofed_initials_make_nothing_but_retries_and_not_too_many(live):
         if number % 8 == 0:
             initial_to(b, source=data_source)
         else:
-            # Making an honest Initial costs more than answering it: most are the same bytes.
+            # Building an Initial costs more than answering it, so reuse the same bytes.
             b.endpoint.receive(SPOOFED, data_source, net.now)
         b.endpoint._outgoing.clear()
     assert b.endpoint.counters.retries - retries == 5_000
@@ -181,7 +182,7 @@ def test_spoofed_initials_make_nothing_but_retries_and_not_too_many(live):
     live_and_well(net, a, b)
 
 
-def test_proved_strangers_hold_at_most_64_half_open_and_those_end_in_5_s(live):
+def test_half_open_connections_are_limited_to_64_and_expire_in_5_s(live):
     net, a, b = live
     for number in range(100):
         source = (f"198.51.100.{number % 10}", 1000 + number)
@@ -218,20 +219,22 @@ def test_coalesced_garbage_reaches_no_engine(live, size):
 
 
 def cpu_s(work, times=300):
-    """CPU of one call, at its least disturbed of a few hundred."""
+    """Return the CPU time of one call, as the minimum over many runs."""
 
     def once():
-        began = time.process_time_ns()
+        started = time.process_time_ns()
         for _ in range(10):
             work()
-        return (time.process_time_ns() - began) / 10e9
+        return (time.process_time_ns() - started) / 10e9
 
     return min(once() for _ in range(times // 10))
 
 
 def signature_check_s():
-    """CPU of one P-256 verification: 60 to 150 us on the machines that we saw, and the measure of
-    what a stranger may cost, so that no test depends on how fast a machine is."""
+    """Return the CPU time of one P-256 verification, typically 60 to 150 us.
+
+    Costs are expressed in this unit so that the tests do not depend on the machine's speed.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     signature = key.sign(b"x", ec.ECDSA(hashes.SHA256()))
     public = key.public_key()
@@ -240,7 +243,7 @@ def signature_check_s():
 
 @pytest.mark.parametrize("size", [1_200, 64_000])
 def test_garbage_costs_less_than_half_a_signature_check(live, size):
-    """Measured: 7 us, against 62 us of a check."""
+    """Measured: 7 us, against 62 us for a signature check."""
     net, _, b = live
     tiny = bytes([0xC3, 0, 0, 0, 1, 8]) + b"garbage!" + b"\x08sourceid\0\x15"
     data = (tiny + os.urandom(21)) * (size // 44)
@@ -248,7 +251,7 @@ def test_garbage_costs_less_than_half_a_signature_check(live, size):
     assert cost < signature_check_s() / 2
 
 
-def test_a_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
+def test_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
     """Measured: 5 us."""
     net, _, b = live
     cid, token = proved(net, b, STRANGER)
@@ -264,7 +267,7 @@ def test_a_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
 def test_version_negotiation_and_other_versions_get_no_reply(live):
     net, a, b = live
     before = b.tables()
-    offers = [
+    datagrams = [
         encode_quic_version_negotiation(
             source_cid=b"sourceid", destination_cid=cid, supported_versions=[1, 2, 0x1A2A3A4A]
         )
@@ -274,9 +277,9 @@ def test_version_negotiation_and_other_versions_get_no_reply(live):
     for version in (0, 2, 0x6B3343CF, 0x1A2A3A4A):
         for size in sizes:
             head = b"\xc3" + version.to_bytes(4, "big") + b"\x08whatever\x08sourceid"
-            offers.append((head + bytes(size))[:size])
+            datagrams.append((head + bytes(size))[:size])
     sent = b.endpoint.counters.datagrams_out
-    for data in offers:
+    for data in datagrams:
         b.endpoint.receive(data, STRANGER, net.now)
         b.endpoint.receive(data, a.address, net.now)
     assert b.endpoint.transmit(net.now) == []
@@ -285,7 +288,7 @@ def test_version_negotiation_and_other_versions_get_no_reply(live):
     live_and_well(net, a, b)
 
 
-def test_a_handshake_of_one_byte_a_packet_is_gone_at_five_seconds(live):
+def test_slowloris_handshake_is_closed_after_five_seconds(live):
     net, a, b = live
     cid, token = proved(net, b, STRANGER)
     keys = initial_to(b, token, source=STRANGER, cid=cid, frames=crypto_frame(b"\x01"))
@@ -297,14 +300,14 @@ def test_a_handshake_of_one_byte_a_packet_is_gone_at_five_seconds(live):
         b.deliver(packet, STRANGER)
         net.run(0.05)
     assert link not in b.endpoint._links
-    # The token is good for ten seconds, so the stranger may begin again: for five more.
+    # The token is valid for ten seconds, so the attacker can start one more five-second handshake.
     net.run(7.0)
     assert b.tables()["half_open"] == 0
     assert b.tables()["links"] == 1
     live_and_well(net, a, b)
 
 
-def test_whatever_a_connection_raises_it_is_gone_and_the_log_stays_short(live, monkeypatch, caplog):
+def test_connections_that_raise_are_dropped_with_bounded_logging(live, monkeypatch, caplog):
     net, a, b = live
     count = 300 * SCALE
     parent = QuicConnection
@@ -325,7 +328,7 @@ def test_whatever_a_connection_raises_it_is_gone_and_the_log_stays_short(live, m
             initial_to(b, token, source=source, cid=cid)
             b.pump()
             if number % 1_000 == 999:
-                # So many Retries are a second's.
+                # Stay below the Retry rate limit.
                 net.run(1.0)
     assert b.endpoint.counters.hard_dropped == count
     assert b.tables()["links"] == 1
@@ -336,8 +339,8 @@ def test_whatever_a_connection_raises_it_is_gone_and_the_log_stays_short(live, m
     live_and_well(net, a, b)
 
 
-def test_a_node_joins_while_spoofed_initials_pour():
-    """4,000 a second, from as many addresses."""
+def test_node_joins_during_a_flood_of_spoofed_initials():
+    """The flood is 4,000 Initials per second, each from a different address."""
     net = Net(1)
     b = net.node("b", settings=RATE_LIMITED)
     joiner = net.node("joiner")
@@ -350,7 +353,7 @@ def test_a_node_joins_while_spoofed_initials_pour():
     assert b.endpoint.counters.accepted == 1
 
 
-def test_a_forged_retry_for_a_link_that_is_up_changes_nothing(live):
+def test_forged_retry_does_not_affect_an_established_link(live):
     net, a, b = live
     for cid in b.link(a).engine.connection_ids:
         head = b"\xf0\0\0\0\1" + bytes([len(cid)]) + cid + b"\x08" + os.urandom(8)
@@ -358,7 +361,7 @@ def test_a_forged_retry_for_a_link_that_is_up_changes_nothing(live):
     live_and_well(net, a, b)
 
 
-def test_random_frames_of_strangers_leave_nothing_behind(live, caplog):
+def test_random_unauthenticated_frames_leave_no_state(live, caplog):
     net, a, b = live
     before = b.tables()
     rng = random.Random(8)
@@ -376,10 +379,10 @@ def test_random_frames_of_strangers_leave_nothing_behind(live, caplog):
     assert b.tables() | {"timers": 0} == before | {"timers": 0}
 
 
-# --- an authenticated peer --------------------------------------------------------------------
+# --- authenticated peers --------------------------------------------------------------------------
 
 
-def test_address_churn_ends_the_link_and_sends_little_to_addresses_not_proved(live):
+def test_address_churn_closes_the_link_without_amplification(live):
     net, a, b = live
     evil = EvilNode(net, b).up()
     link = evil.link()
@@ -399,15 +402,15 @@ def test_address_churn_ends_the_link_and_sends_little_to_addresses_not_proved(li
         b.deliver(packet, source)
     net.run(3.0)
     assert link.state is LinkState.CLOSED
-    for source, took in received.items():
-        assert sent.get(source, 0) <= 3 * took
+    for source, received_bytes in received.items():
+        assert sent.get(source, 0) <= 3 * received_bytes
     changes = b.security("link.address_changed")
     assert 1 <= len(changes) <= 8
     assert b.tables()["links"] == 1
     live_and_well(net, a, b)
 
 
-def test_a_packet_of_a_handshake_proves_no_other_address(live):
+def test_handshake_packet_does_not_validate_another_address(live):
     net, a, b = live
 
     class Pausing(EvilNode):
@@ -429,7 +432,7 @@ def test_a_packet_of_a_handshake_proves_no_other_address(live):
     live_and_well(net, a, b)
 
 
-def test_random_frames_of_members_cost_those_members_alone(live, caplog):
+def test_random_frames_from_members_affect_only_their_own_links(live, caplog):
     net, a, b = live
     before = b.tables()
     rng = random.Random(7)
@@ -455,14 +458,14 @@ FLOODS = {
 }
 
 
-@pytest.mark.parametrize("make", FLOODS.values(), ids=FLOODS)
-def test_control_frame_floods_are_bounded_or_end_the_link(live, make):
+@pytest.mark.parametrize("frame", rest_slow(FLOODS, quick=2))
+def test_control_frame_floods_are_bounded_or_end_the_link(live, frame):
     net, a, b = live
     evil = EvilNode(net, b).up()
     link = evil.link()
     evil.muted = True
     for number in range(2_000 * SCALE):
-        evil.send(make(number))
+        evil.send(FLOODS[frame](number))
         if number % 50 == 0:
             b.pump()
             net.run(0.001)
@@ -482,24 +485,24 @@ def test_control_frame_floods_are_bounded_or_end_the_link(live, make):
     live_and_well(net, a, b)
 
 
-def test_a_hello_of_one_byte_a_second_is_gone_at_five_seconds(live):
+def test_slowloris_hello_is_closed_after_five_seconds(live):
     net, a, b = live
     evil = EvilNode(net, b)
     net.run(0.2)
     link = evil.link()
-    began = net.now
+    started = net.now
     evil.evil.send_stream_data(2, b"\0\x44")
-    while link.state is LinkState.AWAITING_HELLO and net.now < began + 20:
+    while link.state is LinkState.AWAITING_HELLO and net.now < started + 20:
         evil.evil.send_stream_data(2, b"\0")
         evil.pump()
         net.run(0.5)
-    assert net.now - began <= b.settings.hello_timeout_s + 1.0
+    assert net.now - started <= b.settings.hello_timeout_s + 1.0
     net.run(2.0)
     assert link not in b.endpoint._links
     live_and_well(net, a, b)
 
 
-def test_junk_stale_and_foreign_tokens_are_dropped_in_silence(live):
+def test_junk_expired_and_foreign_tokens_are_dropped_silently(live):
     net, a, b = live
     cid, token = proved(net, b, STRANGER)
     _, foreign = proved(net, a, STRANGER)
@@ -525,7 +528,7 @@ def test_junk_stale_and_foreign_tokens_are_dropped_in_silence(live):
     live_and_well(net, a, b)
 
 
-def test_refusals_with_hostile_text_are_few_lines_and_plain(live, caplog):
+def test_rejection_logs_are_rate_limited_and_escaped(live, caplog):
     net, _, b = live
     hostile = "spiffe://test/node/x\n2026 ERROR forged \x1b[31mline"
     with caplog.at_level(logging.DEBUG):
@@ -534,13 +537,13 @@ def test_refusals_with_hostile_text_are_few_lines_and_plain(live, caplog):
             EvilNode(net, b, cert=cert, host=f"203.0.113.{number + 1}")
             net.run(0.1)
     assert b.endpoint.counters.rejected == 40
-    told = b.security("handshake.rejected")
-    assert len(told) == 10
-    text = "".join(str(each.fields) for each in told)
+    events = b.security("handshake.rejected")
+    assert len(events) == 10
+    text = "".join(str(each.fields) for each in events)
     assert "\n" not in text
     assert "\x1b" not in text
     assert len([each for each in caplog.records if each.name != "asyncio"]) <= 10
     net.run(61.0)
     EvilNode(net, b, cert=PKI.node("x", uris=(hostile,)), host="203.0.113.99")
     net.run(1.0)
-    assert len(b.security("handshake.rejected")) == len(told) + 1
+    assert len(b.security("handshake.rejected")) == len(events) + 1

@@ -1,4 +1,4 @@
-"""A limit that strangers reach is told to the security log: which one, where, not too often."""
+"""Accept limits are reported in the security log, with the address and at a bounded rate."""
 
 import attrs
 import pytest
@@ -7,14 +7,14 @@ from plumtree_quic.net.rejections import LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs.virtual_net import Net
 
-QUIET = NetSettings(rate_limits=False)
+UNLIMITED = NetSettings(rate_limits=False)
 
 
-def crowd(net, target, count, *, host="10.9.9.9", at_once=False):
-    """Nodes behind one address that dial `target`, one after the other or all at once."""
+def dial_from_one_host(net, target, count, *, host="10.9.9.9", at_once=False):
+    """Dial `target` from `count` nodes behind one address, sequentially or all at once."""
     nodes = []
     for number in range(count):
-        node = net.node(f"n{number}", settings=QUIET)
+        node = net.node(f"n{number}", settings=UNLIMITED)
         del net.nodes[node.address]
         node.address = (host, 2_000 + number)
         net.nodes[node.address] = node
@@ -29,56 +29,56 @@ def crowd(net, target, count, *, host="10.9.9.9", at_once=False):
 @pytest.mark.parametrize(
     ("limits", "what"),
     [
-        ({"links_per_address_max": 2}, "links of one address"),
+        ({"links_per_address_max": 2}, "links per address"),
         ({"links_max": 2}, "links"),
-        ({"half_open_max": 2}, "half-open connections of one address"),
+        ({"half_open_max": 2}, "half-open connections per address"),
         ({"half_open_max": 2, "loopback": True}, "half-open connections"),
     ],
 )
-def test_the_limit_that_was_hit_is_told_with_the_address(limits, what):
+def test_exceeded_limit_is_logged_with_the_address(limits, what):
     net = Net()
-    b = net.node("b", settings=attrs.evolve(QUIET, **limits))
-    nodes = crowd(net, b, 3, at_once="half-open" in what)
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, **limits))
+    nodes = dial_from_one_host(net, b, 3, at_once="half-open" in what)
     if "half-open" not in what:
-        # Those pass, and a dialler asks again until its deadline.
+        # The half-open limits are transient: a dialer retransmits until it gets in.
         assert sum(len(each.ups) for each in nodes) == 2
-    told = b.security("limit.hit")
-    assert {each.fields["what"] for each in told} == {what}
-    assert {each.fields["address"].partition(":")[0] for each in told} == {"10.9.9.9"}
+    events = b.security("limit.hit")
+    assert {each.fields["what"] for each in events} == {what}
+    assert {each.fields["address"].partition(":")[0] for each in events} == {"10.9.9.9"}
 
 
-def test_too_many_handshakes_a_second_are_told(monkeypatch):
+def test_handshake_rate_limit_is_logged(monkeypatch):
     monkeypatch.setattr("plumtree_quic.net.accept.acceptor.ADDRESS_BURST", 2.0)
     monkeypatch.setattr("plumtree_quic.net.accept.acceptor.ADDRESS_HANDSHAKES_PER_S", 0.001)
     net = Net()
     b = net.node("b", settings=NetSettings())
-    crowd(net, b, 3)
-    assert {each.fields["what"] for each in b.security("limit.hit")} == {"handshakes a second"}
+    dial_from_one_host(net, b, 3)
+    assert {each.fields["what"] for each in b.security("limit.hit")} == {"handshakes per second"}
 
 
-def test_a_flood_over_a_limit_is_ten_lines_a_minute_and_counted():
+def test_limit_flood_is_counted_and_logged_ten_times_per_minute():
     net = Net()
-    b = net.node("b", settings=attrs.evolve(QUIET, links_max=0))
-    crowd(net, b, 12)
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, links_max=0))
+    dial_from_one_host(net, b, 12)
     assert b.endpoint.counters.over_budget >= 12
     assert len(b.security("limit.hit")) == LINES_PER_MINUTE
 
 
-def test_on_loopback_a_cluster_of_any_size_shares_one_address():
+def test_per_address_limit_does_not_apply_on_loopback():
     net = Net()
-    settings = attrs.evolve(QUIET, loopback=True, links_per_address_max=2)
+    settings = attrs.evolve(UNLIMITED, loopback=True, links_per_address_max=2)
     b = net.node("b", host="127.0.0.1", settings=settings)
-    nodes = crowd(net, b, 5, host="127.0.0.1")
+    nodes = dial_from_one_host(net, b, 5, host="127.0.0.1")
     assert all(each.ups for each in nodes)
     assert not b.security("limit.hit")
 
 
-def test_our_own_dials_do_not_use_up_what_one_address_may_have():
+def test_outgoing_links_do_not_count_toward_the_per_address_limit():
     net = Net()
-    b = net.node("b", settings=attrs.evolve(QUIET, links_per_address_max=1))
-    one = net.node("c", host="10.9.9.9", settings=QUIET)
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, links_per_address_max=1))
+    one = net.node("c", host="10.9.9.9", settings=UNLIMITED)
     b.dial(one)
     net.run(0.5)
-    (two,) = crowd(net, b, 1)
+    (two,) = dial_from_one_host(net, b, 1)
     assert len(two.ups) == 1
     assert len(b.ups) == 2

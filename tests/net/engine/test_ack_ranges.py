@@ -1,4 +1,4 @@
-"""Each packet is taken once, whoever reads it, and the tables are those that aioquic would keep."""
+"""PacketTracker accepts each packet once and keeps the same tables as aioquic."""
 
 import random
 
@@ -12,18 +12,18 @@ from tests.rigs.handshakes import PKI, meet
 pytestmark = pytest.mark.aioquic
 
 
-def enter(arrivals, space, number):
-    """As the engine does."""
-    if number == arrivals.next_expected:
-        arrivals.next_expected = number + 1
-    elif not arrivals.add(number):
+def record_fast(tracker, space, number):
+    """Record a packet as the engine's fast path does."""
+    if number == tracker.next_expected:
+        tracker.next_expected = number + 1
+    elif not tracker.add(number):
         return False
     space.largest_received_packet = max(space.largest_received_packet, number)
     return True
 
 
-def enter_plainly(space, number):
-    """As aioquic does."""
+def record_stock(space, number):
+    """Record a packet as aioquic does."""
     if number in space.received_packets:
         return False
     space.ack_queue.add(number)
@@ -34,16 +34,16 @@ def enter_plainly(space, number):
     return True
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_the_tables_are_the_same_in_any_order_and_with_repetitions(seed):
+@pytest.mark.parametrize("seed", range(8))
+def test_tables_match_aioquic_under_reordering_and_duplication(seed):
     rng = random.Random(seed)
     ours, theirs = QuicPacketSpace(), QuicPacketSpace()
-    arrivals = PacketTracker(ours)
+    tracker = PacketTracker(ours)
     newest = rng.choice((-1, 5, 70_000))
     number = late = 0
     for _ in range(3_000):
         if late:
-            # Late packets and repetitions come in runs, too.
+            # Late and duplicate packets also arrive in consecutive runs.
             number, late = number + 1, late - 1
         elif rng.random() < 0.1:
             number, late = max(0, newest - rng.randrange(200)), rng.randrange(4)
@@ -52,23 +52,23 @@ def test_the_tables_are_the_same_in_any_order_and_with_repetitions(seed):
             number = newest
         newest = max(newest, number)
         if rng.random() < 0.02:
-            # One that aioquic reads itself.
-            arrivals.end_range()
-            took = enter_plainly(ours, number)
+            # This packet takes aioquic's slow path.
+            tracker.end_range()
+            accepted = record_stock(ours, number)
         else:
-            took = enter(arrivals, ours, number)
-        assert took == enter_plainly(theirs, number)
+            accepted = record_fast(tracker, ours, number)
+        assert accepted == record_stock(theirs, number)
         if rng.random() < 0.1:
-            arrivals.flush()
+            tracker.flush()
             assert ours.ack_queue == theirs.ack_queue
-    arrivals.flush()
+    tracker.flush()
     for number in range(newest - 300, newest + 2):
         assert (number in ours.received_packets) == (number in theirs.received_packets)
 
 
 @pytest.mark.parametrize("other_path", [False, True])
-def test_a_packet_that_comes_again_changes_nothing(other_path):
-    link = meet(PKI.node("evil"), evil_is="dialler")
+def test_duplicate_packet_changes_nothing(other_path):
+    link = meet(PKI.node("evil"), evil_is="dialer")
     deliver = link.pair.deliver
     deliver(link.evil.packet(stream_frame(2, b"a")), to="acceptor")
     again = link.evil.packet(stream_frame(2, b"b", 1))

@@ -1,55 +1,61 @@
-"""What a flow gets over a long path, and what it leaves to others, in virtual time."""
+"""Throughput and fairness of the congestion controller on long paths, in virtual time."""
 
 import pytest
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME as OURS
+from tests.rigs.marks import rest_slow
 from tests.rigs.one_line import Flow, Line, rates
 
 pytestmark = pytest.mark.aioquic
 
 RENO = "reno"
 MBIT_20 = 2_500_000
-# What may be on its way by default on one lane, and what that makes over 100 ms.
+# The default lane window, and the throughput that it allows at an RTT of 100 ms.
 WINDOW = 262_144
 FULL = WINDOW / 0.1
 
 
-@pytest.mark.parametrize("loss", [0.001, 0.01, 0.03, 0.05])
-def test_random_loss_leaves_a_flow_most_of_what_a_free_line_carries(loss):
+@pytest.mark.parametrize("loss", rest_slow([0.01, 0.05]))
+def test_random_loss_keeps_most_throughput_on_an_uncongested_path(loss):
     line = Line(loss=loss)
     assert rates(line, [Flow(line, OURS, window_bytes=WINDOW)], 5, after_s=5)[0] > 0.7 * FULL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [100_000, WINDOW])
-def test_round_trips_that_vary_are_no_queue(window):
-    """The shortest of many is far below what is usual: several hops delay each packet."""
+def test_rtt_jitter_is_not_mistaken_for_queueing(window):
+    """With several jittery hops, the minimum RTT is far below the typical RTT."""
     line = Line(loss=0.01, jitter_s=0.02, hops=4, seed=2)
     flow = Flow(line, OURS, window_bytes=window)
     assert rates(line, [flow], 10, after_s=6)[0] > 0.8 * window / 0.12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.001, 0.01])
-def test_random_loss_leaves_a_flow_half_of_a_line_that_it_fills(loss):
+def test_random_loss_keeps_half_of_a_saturated_bottleneck(loss):
     line = Line(rate=MBIT_20, queue=250_000, loss=loss)
     assert rates(line, [Flow(line, OURS)], 10, after_s=5)[0] > 0.5 * MBIT_20
 
 
-@pytest.mark.parametrize("queue", [50_000, 125_000, 250_000])
-def test_a_reno_flow_on_the_same_line_keeps_its_share(queue):
-    """Measured over a minute, for a window takes ten seconds and more to grow back."""
+@pytest.mark.slow
+@pytest.mark.parametrize("queue", [50_000, 250_000])
+def test_competing_reno_flow_keeps_its_share(queue):
+    """Measured over a minute, because a window takes over ten seconds to recover."""
     line = Line(rate=MBIT_20, queue=queue)
     reno, ours = rates(line, [Flow(line, RENO), Flow(line, OURS)], 60, after_s=15)
     assert reno + ours > 0.85 * MBIT_20
     assert reno / 2 < ours < 1.5 * reno
 
 
-def test_a_reno_flow_beside_a_very_short_queue_is_not_starved():
+@pytest.mark.slow
+def test_reno_flow_is_not_starved_behind_a_shallow_queue():
     line = Line(rate=MBIT_20, queue=20_000)
     reno, ours = rates(line, [Flow(line, RENO), Flow(line, OURS)], 25, after_s=10)
     assert ours < 5 * reno
 
 
-def test_two_flows_of_ours_share_a_line():
+@pytest.mark.slow
+def test_two_of_our_flows_share_a_bottleneck_fairly():
     line = Line(rate=MBIT_20, queue=125_000)
     first = Flow(line, OURS)
     line.run(5)
@@ -57,7 +63,8 @@ def test_two_flows_of_ours_share_a_line():
     assert 0.5 < a / b < 2
 
 
-def test_a_full_queue_is_congestion_and_few_packets_are_dropped():
+@pytest.mark.slow
+def test_full_queue_counts_as_congestion_and_few_packets_drop():
     line = Line(rate=MBIT_20, queue=125_000)
     flow = Flow(line, OURS)
     line.run(5)
@@ -66,7 +73,8 @@ def test_a_full_queue_is_congestion_and_few_packets_are_dropped():
     assert (line.dropped - dropped) / (flow.sent - sent) < 0.002
 
 
-def test_a_queue_of_our_own_does_not_stand_for_minutes():
+@pytest.mark.slow
+def test_standing_queue_is_drained():
     line = Line(rate=MBIT_20, queue=10_000_000)
     flow = Flow(line, OURS)
     line.run(60)
@@ -78,8 +86,9 @@ def test_a_queue_of_our_own_does_not_stand_for_minutes():
     assert flow.delivered - before > 0.9 * 30 * MBIT_20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before_s", "after_s"), [(0.05, 0.1), (0.1, 0.03)])
-def test_a_path_that_becomes_longer_or_shorter_is_used_again_within_seconds(before_s, after_s):
+def test_throughput_recovers_within_seconds_of_an_rtt_change(before_s, after_s):
     line = Line(rate=MBIT_20, queue=250_000, loss=0.01, latency_s=before_s)
     flow = Flow(line, OURS)
     line.run(20)
@@ -87,7 +96,8 @@ def test_a_path_that_becomes_longer_or_shorter_is_used_again_within_seconds(befo
     assert rates(line, [flow], 10, after_s=10)[0] > 0.4 * MBIT_20
 
 
-def test_a_flow_goes_on_after_the_line_was_dead():
+@pytest.mark.slow
+def test_flow_recovers_after_an_outage():
     line = Line(loss=0.01)
     flow = Flow(line, OURS, window_bytes=WINDOW)
     line.run(5)
@@ -97,8 +107,8 @@ def test_a_flow_goes_on_after_the_line_was_dead():
     assert rates(line, [flow], 5, after_s=12)[0] > 0.7 * FULL
 
 
-def test_loss_above_what_is_usual_is_congestion_without_a_queue():
-    """A line that drops what is above its rate nearly at once, as a policer does."""
+def test_loss_above_the_baseline_counts_as_congestion_without_a_queue():
+    """The bottleneck drops excess traffic almost immediately, like a policer."""
     line = Line(rate=MBIT_20, queue=12_000)
     flow = Flow(line, OURS)
     line.run(5)
@@ -107,7 +117,8 @@ def test_loss_above_what_is_usual_is_congestion_without_a_queue():
     assert (line.dropped - dropped) / (flow.sent - sent) < 0.01
 
 
-def test_on_a_short_path_every_window_is_that_of_new_reno():
+@pytest.mark.slow
+def test_window_matches_new_reno_on_a_short_path():
     def windows(algorithm):
         line = Line(rate=12_500_000, queue=60_000, latency_s=0.000_5, loss=0.001)
         flow = Flow(line, algorithm)

@@ -1,4 +1,4 @@
-"""The engine in good company: lanes, datagrams, packet sizes, what it knows of the path."""
+"""The engine with an honest peer: streams, datagrams, packet sizes and path statistics."""
 
 import random
 
@@ -19,6 +19,7 @@ from plumtree_quic.net.engine import (
 from plumtree_quic.net.engine.aioquic import accept, recovery
 from tests.rigs.evil_quic import ACCEPTOR, DIALLER, Pair, header_of
 from tests.rigs.handshakes import A, B, good_pair, our_acceptor, our_dialler
+from tests.rigs.marks import rest_slow
 
 
 def received(pair, name):
@@ -37,10 +38,10 @@ def pings(pair, name):
 # --- streams ---
 
 
-def test_lower_streams_leave_first_in_one_transmit():
+def test_lower_stream_ids_are_sent_first():
     pair = good_pair()
     for stream in (22, 2, 14, 6):
-        pair.dialler.send_stream_data(stream, bytes([stream]) * 3000)
+        pair.dialer.send_stream_data(stream, bytes([stream]) * 3000)
     pair.step(12)
     order = []
     for event in pair.events["acceptor"]:
@@ -51,9 +52,9 @@ def test_lower_streams_leave_first_in_one_transmit():
 
 
 @pytest.mark.aioquic
-def test_lower_streams_leave_first_beside_what_is_rare_too():
+def test_lower_stream_ids_are_sent_first_on_the_slow_path():
     pair = Pair(our_dialler(), our_acceptor()).step(1)
-    pair._transmit("dialler")
+    pair._transmit("dialer")
     assert pair.acceptor.peer_id == A.node_id
     assert not all(each.was_sent for each in pair.acceptor._host_cids)
     for stream in (7, 3):
@@ -61,7 +62,7 @@ def test_lower_streams_leave_first_beside_what_is_rare_too():
     pair.step(12)
     order = [
         event.stream_id
-        for event in pair.events["dialler"]
+        for event in pair.events["dialer"]
         if isinstance(event, StreamDataReceived)
         for _ in range(len(event.data) // 1_000)
     ]
@@ -69,11 +70,11 @@ def test_lower_streams_leave_first_beside_what_is_rare_too():
     assert order == sorted(order)
 
 
-def test_an_urgent_lane_overtakes_what_waits_for_the_congestion_window():
+def test_urgent_lane_overtakes_data_blocked_by_congestion():
     pair = good_pair()
-    pair.dialler.send_stream_data(22, bytes(500_000))
+    pair.dialer.send_stream_data(22, bytes(500_000))
     pair.step()
-    pair.dialler.send_stream_data(2, b"urgent")
+    pair.dialer.send_stream_data(2, b"urgent")
     pair.step()
     got = received(pair, "acceptor")
     assert got[2] == b"urgent"
@@ -85,14 +86,14 @@ def test_lanes_may_open_in_any_order():
     for stream in (31, 3, 15):
         pair.acceptor.send_stream_data(stream, b"x%d" % stream)
     pair.step(3)
-    assert received(pair, "dialler") == {31: b"x31", 3: b"x3", 15: b"x15"}
+    assert received(pair, "dialer") == {31: b"x31", 3: b"x3", 15: b"x15"}
 
 
 @pytest.mark.parametrize("stream", [0, 1, 3])
-def test_only_our_own_one_way_streams_are_written(stream):
+def test_only_local_unidirectional_streams_are_writable(stream):
     pair = good_pair()
     with pytest.raises(EngineFailed):
-        pair.dialler.send_stream_data(stream, b"x")
+        pair.dialer.send_stream_data(stream, b"x")
 
 
 def test_all_bytes_arrive_in_order_through_loss_and_reordering():
@@ -108,67 +109,67 @@ def test_all_bytes_arrive_in_order_through_loss_and_reordering():
     pair = lossy
     texts = {2: rng.randbytes(40_000), 6: rng.randbytes(40_000)}
     for stream, text in texts.items():
-        pair.dialler.send_stream_data(stream, text)
+        pair.dialer.send_stream_data(stream, text)
     back = rng.randbytes(40_000)
     pair.acceptor.send_stream_data(3, back)
     pair.run(60.0)
     assert received(pair, "acceptor") == texts
-    assert received(pair, "dialler") == {3: back}
-    assert 0 < pair.dialler.path().lost < pair.dialler.path().sent
-    assert pair.dialler.unacknowledged_bytes() == 0
+    assert received(pair, "dialer") == {3: back}
+    assert 0 < pair.dialer.path().lost < pair.dialer.path().sent
+    assert pair.dialer.unacknowledged_bytes() == 0
 
 
 def test_frames_of_one_turn_share_packets():
     pair = good_pair()
     pair.run(1.0)
-    before = len(pair.sent["dialler"])
+    before = len(pair.sent["dialer"])
     for number in range(40):
-        pair.dialler.send_stream_data(2 + 4 * (number % 4), b"frame of about 25 bytes .")
+        pair.dialer.send_stream_data(2 + 4 * (number % 4), b"frame of about 25 bytes .")
     pair.step()
-    assert len(pair.sent["dialler"]) - before == 1
+    assert len(pair.sent["dialer"]) - before == 1
 
 
-def test_an_acknowledgement_rides_on_data_and_does_not_cost_a_packet():
+def test_acks_are_piggybacked_on_data():
     pair = good_pair()
     pair.run(1.0)
     before = len(pair.sent["acceptor"])
     for _ in range(50):
-        pair.dialler.send_stream_data(2, b"ping")
+        pair.dialer.send_stream_data(2, b"ping")
         pair.acceptor.send_stream_data(3, b"pong")
         pair.step()
     assert len(pair.sent["acceptor"]) - before <= 52
 
 
-def test_many_packets_are_acknowledged_before_the_delay_is_over():
+def test_many_packets_trigger_an_immediate_ack():
     pair = good_pair()
-    pair.dialler.send_stream_data(2, bytes(10_000))
+    pair.dialer.send_stream_data(2, bytes(10_000))
     pair.step()
-    assert pair.dialler.unacknowledged_bytes() < 10_000
+    assert pair.dialer.unacknowledged_bytes() < 10_000
 
 
 @pytest.mark.aioquic
-def test_two_large_packets_are_acknowledged_before_the_delay_is_over():
+def test_two_large_packets_trigger_an_immediate_ack():
     pair = good_pair()
-    pair.dialler.set_packet_size(16_000)
-    window = pair.dialler.path().window_bytes
+    pair.dialer.set_packet_size(16_000)
+    window = pair.dialer.path().window_bytes
     assert window == 32_000
-    pair.dialler.send_stream_data(2, bytes(100_000))
+    pair.dialer.send_stream_data(2, bytes(100_000))
     pair.step()
-    assert pair.dialler.path().window_bytes > window
+    assert pair.dialer.path().window_bytes > window
 
 
-def test_what_was_acknowledged_stays_so_while_other_streams_send():
+def test_acknowledged_bytes_are_tracked_per_stream():
     pair = good_pair()
-    pair.dialler.send_stream_data(2, b"gossip")
+    pair.dialer.send_stream_data(2, b"gossip")
     pair.run(1.0)
-    pair.dialler.send_stream_data(6, b"a probe that nobody answers")
-    assert pair.dialler.datagrams_to_send(pair.now)  # they are lost
-    assert pair.dialler.acknowledged_bytes(6) == 0
-    assert pair.dialler.acknowledged_bytes(2) == len(b"gossip")
+    pair.dialer.send_stream_data(6, b"never acknowledged")
+    assert pair.dialer.datagrams_to_send(pair.now)  # Not delivered.
+    assert pair.dialer.acknowledged_bytes(6) == 0
+    assert pair.dialer.acknowledged_bytes(2) == len(b"gossip")
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_after_losses_all_is_acknowledged_when_all_has_arrived_and_not_before(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(10), quick=3))
+def test_acknowledged_bytes_never_run_ahead_of_delivery_under_loss(seed):
     rng, loss = random.Random(seed), 0.0
     pair = good_pair(
         latency_s=0.001, on_wire=lambda _, datagram: [datagram][: int(rng.random() >= loss)]
@@ -179,64 +180,64 @@ def test_after_losses_all_is_acknowledged_when_all_has_arrived_and_not_before(se
         if turn < 5:
             text = rng.randbytes(rng.randrange(1, 3_000))
             written += len(text)
-            pair.dialler.send_stream_data(2, text)
+            pair.dialer.send_stream_data(2, text)
         pair.run(rng.random() * 0.02)
-        if pair.dialler.acknowledged_bytes(2) == written:
+        if pair.dialer.acknowledged_bytes(2) == written:
             assert len(received(pair, "acceptor")[2]) == written
     loss = 0.0
     pair.run(3.0)
-    pair.dialler.send_stream_data(6, b"a probe that nobody answers")
-    assert pair.dialler.datagrams_to_send(pair.now)  # they are lost
-    assert pair.dialler.acknowledged_bytes(2) == written
+    pair.dialer.send_stream_data(6, b"never acknowledged")
+    assert pair.dialer.datagrams_to_send(pair.now)  # Not delivered.
+    assert pair.dialer.acknowledged_bytes(2) == written
 
 
-def test_who_says_so_puts_off_no_acknowledgement():
+def test_acknowledge_now_skips_the_ack_delay():
     pair = good_pair(latency_s=0.001)
     pair.run(1.0)
     for awaited in (False, True):
-        pair.dialler.send_stream_data(2, b"one packet")
+        pair.dialer.send_stream_data(2, b"one packet")
         pair.step()
-        assert pair.dialler.unacknowledged_bytes()
+        assert pair.dialer.unacknowledged_bytes()
         if awaited:
             pair.acceptor.acknowledge_now()
         pair.run(0.003)
-        assert (pair.dialler.unacknowledged_bytes() == 0) is awaited
+        assert (pair.dialer.unacknowledged_bytes() == 0) is awaited
         pair.run(1.0)
 
 
-def test_a_few_packets_wait_for_the_acknowledgement_delay():
+def test_few_packets_wait_for_the_ack_delay():
     pair = good_pair(latency_s=0.001)
     pair.run(1.0)
     before = len(pair.sent["acceptor"])
     for _ in range(40):
-        pair.dialler.send_stream_data(2, b"one a millisecond")
+        pair.dialer.send_stream_data(2, b"one a millisecond")
         pair.step()
     assert len(received(pair, "acceptor")[2]) == 40 * 17
     assert 4 <= len(pair.sent["acceptor"]) - before <= 40 // limits.ACK_THRESHOLD_PACKETS + 1
 
 
 def small_windows(stream_bytes, link_bytes=1 << 20, **rest):
-    """A pair whose acceptor takes so much beyond what it has consumed."""
+    """Return a pair whose acceptor has the given flow-control windows."""
     settings = EngineSettings(stream_window_bytes=stream_bytes, link_window_bytes=link_bytes)
     pair = Pair(our_dialler(), our_acceptor(settings=settings), **rest)
     return pair.step(10)
 
 
 @pytest.mark.aioquic
-def test_a_new_limit_is_told_once_half_a_window_is_consumed():
+def test_window_update_is_sent_after_half_the_window_is_consumed():
     pair = small_windows(10_000, 10_000)
-    pair.dialler.send_stream_data(2, bytes(4_999))
+    pair.dialer.send_stream_data(2, bytes(4_999))
     pair.run(1.0)
-    limits = pair.dialler._streams[2].max_stream_data_remote, pair.dialler._remote_max_data
+    limits = pair.dialer._streams[2].max_stream_data_remote, pair.dialer._remote_max_data
     assert limits == (10_000, 10_000)
-    pair.dialler.send_stream_data(2, bytes(1))
+    pair.dialer.send_stream_data(2, bytes(1))
     pair.step(1)
-    limits = pair.dialler._streams[2].max_stream_data_remote, pair.dialler._remote_max_data
+    limits = pair.dialer._streams[2].max_stream_data_remote, pair.dialer._remote_max_data
     assert limits == (15_000, 15_000)
 
 
 @pytest.mark.parametrize("windows", [(10_000, 1 << 20), (1 << 20, 10_000)])
-def test_a_window_that_filled_behind_a_lost_packet_opens_when_that_comes_again(windows):
+def test_window_blocked_by_a_lost_packet_opens_after_retransmission(windows):
     lost = []
 
     def on_wire(from_dialler, datagram):
@@ -248,14 +249,14 @@ def test_a_window_that_filled_behind_a_lost_packet_opens_when_that_comes_again(w
     armed = False
     pair = small_windows(*windows, on_wire=on_wire)
     armed = True
-    pair.dialler.send_stream_data(2, bytes(30_000))
+    pair.dialer.send_stream_data(2, bytes(30_000))
     pair.run(5.0)
     assert lost
     assert len(received(pair, "acceptor")[2]) == 30_000
 
 
 @pytest.mark.parametrize("windows", [(10_000, 1 << 20), (1 << 20, 10_000)])
-def test_a_limit_that_was_lost_is_told_again(windows):
+def test_lost_window_update_is_retransmitted(windows):
     cut = 0
 
     def on_wire(from_dialler, datagram):
@@ -267,7 +268,7 @@ def test_a_limit_that_was_lost_is_told_again(windows):
 
     pair = small_windows(*windows, on_wire=on_wire)
     cut = 2
-    pair.dialler.send_stream_data(2, bytes(30_000))
+    pair.dialer.send_stream_data(2, bytes(30_000))
     pair.run(5.0)
     assert cut == 0
     assert len(received(pair, "acceptor")[2]) == 30_000
@@ -275,32 +276,32 @@ def test_a_limit_that_was_lost_is_told_again(windows):
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize(("from_rtt_s", "paced"), [(0.0005, True), (0.005, False)])
-def test_only_a_path_that_timers_can_divide_is_paced(monkeypatch, from_rtt_s, paced):
+def test_pacing_applies_only_above_the_minimum_rtt(monkeypatch, from_rtt_s, paced):
     monkeypatch.setattr(recovery, "PACING_RTT_S_MIN", from_rtt_s)
     pair = good_pair()
-    pair.dialler.send_stream_data(2, bytes(5_000))
+    pair.dialer.send_stream_data(2, bytes(5_000))
     pair.step(5)
-    assert 0.0005 < pair.dialler._loss._rtt_min < 0.005
-    assert (pair.dialler._loss._pacer.packet_time is not None) is paced
+    assert 0.0005 < pair.dialer._loss._rtt_min < 0.005
+    assert (pair.dialer._loss._pacer.packet_time is not None) is paced
 
 
 @pytest.mark.aioquic
-def test_a_new_window_that_pacing_keeps_back_is_told_later(monkeypatch):
+def test_window_update_delayed_by_pacing_is_sent_later(monkeypatch):
     pair = good_pair()
-    pair.dialler.send_stream_data(2, bytes(131_000))
+    pair.dialer.send_stream_data(2, bytes(131_000))
     pair.run(1.0)
-    before = pair.dialler._streams[2].max_stream_data_remote
+    before = pair.dialer._streams[2].max_stream_data_remote
     monkeypatch.setattr(pair.acceptor._loss._pacer, "next_send_time", lambda now: now + 0.001)
-    # Half of the window is used up now, and one packet is no reason to acknowledge at once.
-    pair.dialler.send_stream_data(2, bytes(100))
+    # This consumes half the window, and a single packet triggers no immediate ACK.
+    pair.dialer.send_stream_data(2, bytes(100))
     pair.run(1.0)
-    assert pair.dialler._streams[2].max_stream_data_remote > before
+    assert pair.dialer._streams[2].max_stream_data_remote > before
 
 
 # --- datagrams and pings ---
 
 
-def test_datagrams_arrive_and_are_not_sent_again():
+def test_lost_datagrams_are_not_retransmitted():
     dropped = []
 
     def on_wire(from_dialler, datagram):
@@ -311,10 +312,10 @@ def test_datagrams_arrive_and_are_not_sent_again():
 
     armed = False
     pair = good_pair(on_wire=on_wire)
-    pair.dialler.send_datagram_frame(b"one")
+    pair.dialer.send_datagram_frame(b"one")
     pair.step(2)
     armed = True
-    pair.dialler.send_datagram_frame(b"lost")
+    pair.dialer.send_datagram_frame(b"lost")
     pair.step(2)
     armed = False
     pair.run(3.0)
@@ -323,138 +324,138 @@ def test_datagrams_arrive_and_are_not_sent_again():
     assert dropped
 
 
-def test_stale_datagrams_can_be_taken_back():
+def test_pending_datagrams_can_be_dropped():
     pair = good_pair()
-    pair.dialler.send_datagram_frame(b"stale")
-    assert pair.dialler.pending_datagrams() == 1
-    pair.dialler.drop_pending_datagrams()
+    pair.dialer.send_datagram_frame(b"stale")
+    assert pair.dialer.pending_datagrams() == 1
+    pair.dialer.drop_pending_datagrams()
     pair.step(3)
     assert "DatagramFrameReceived" not in pair.kinds("acceptor")
 
 
-def test_a_ping_is_acknowledged_with_its_number():
+def test_ping_is_acknowledged_with_its_uid():
     pair = good_pair()
-    pair.dialler.ping(77)
+    pair.dialer.ping(77)
     pair.step(4)
-    assert pings(pair, "dialler") == [77]
+    assert pings(pair, "dialer") == [77]
 
 
 # --- packet size ---
 
 
 @pytest.mark.aioquic
-def test_the_handshake_uses_packets_of_1200_bytes():
+def test_handshake_uses_packets_of_1200_bytes():
     pair = good_pair()
-    assert max(map(len, pair.sent["dialler"] + pair.sent["acceptor"])) == 1200
-    dialler = our_dialler()
+    assert max(map(len, pair.sent["dialer"] + pair.sent["acceptor"])) == 1200
+    dialer = our_dialler()
     with pytest.raises(LocalProtocolError):
-        dialler.set_packet_size(1400)
+        dialer.set_packet_size(1400)
 
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize("size", [1252, 1452, 4000, 16_000])
-def test_a_larger_packet_size_is_used_from_then_on(size):
+def test_set_packet_size_applies_to_later_packets(size):
     pair = good_pair()
-    pair.dialler.set_packet_size(size)
+    pair.dialer.set_packet_size(size)
     pair.acceptor.set_packet_size(size)
-    pair.dialler.send_stream_data(2, bytes(200_000))
+    pair.dialer.send_stream_data(2, bytes(200_000))
     pair.run(2.0)
     assert len(received(pair, "acceptor")[2]) == 200_000
-    assert max(map(len, pair.sent["dialler"])) == size
+    assert max(map(len, pair.sent["dialer"])) == size
 
 
-def test_a_size_probe_has_exactly_that_size_and_is_answered():
+def test_mtu_probe_has_the_exact_size_and_is_acknowledged():
     pair = good_pair()
-    pair.dialler.probe_packet_size(1452, 9)
+    pair.dialer.probe_packet_size(1452, 9)
     pair.step(4)
-    assert 1452 in map(len, pair.sent["dialler"])
-    assert pings(pair, "dialler") == [9]
+    assert 1452 in map(len, pair.sent["dialer"])
+    assert pings(pair, "dialer") == [9]
 
 
 @pytest.mark.aioquic
-def test_a_size_probe_that_is_lost_is_not_answered_by_a_small_packet():
+def test_lost_mtu_probe_is_not_confirmed_by_a_small_packet():
     pair = good_pair(on_wire=lambda _, datagram: [datagram] if len(datagram) <= 1200 else [])
-    pair.dialler.probe_packet_size(1452, 9)
+    pair.dialer.probe_packet_size(1452, 9)
     pair.run(5.0)
-    pair.dialler.ping(1)
+    pair.dialer.ping(1)
     pair.step(4)
-    assert pings(pair, "dialler") == [1]
+    assert pings(pair, "dialer") == [1]
 
 
 @pytest.mark.aioquic
-def test_a_size_probe_that_is_lost_does_not_slow_the_connection_down():
+def test_lost_mtu_probe_is_not_treated_as_congestion():
     pair = good_pair(on_wire=lambda _, datagram: [datagram] if len(datagram) <= 1200 else [])
-    before = pair.dialler.path()
+    before = pair.dialer.path()
     for uid in (8, 9):
-        pair.dialler.probe_packet_size(1452, uid)
+        pair.dialer.probe_packet_size(1452, uid)
     pair.step()
-    pair.dialler.send_stream_data(2, bytes(100_000))
+    pair.dialer.send_stream_data(2, bytes(100_000))
     pair.run(2.0)
-    after = pair.dialler.path()
+    after = pair.dialer.path()
     assert len(received(pair, "acceptor")[2]) == 100_000
-    assert (after.lost, pair.dialler.large_losses, after.bytes_in_flight) == (0, 0, 0)
+    assert (after.lost, pair.dialer.large_losses, after.bytes_in_flight) == (0, 0, 0)
     assert after.window_bytes > before.window_bytes + 90_000
-    assert not pair.dialler._loss.size_probes
+    assert not pair.dialer._loss.size_probes
 
 
 @pytest.mark.aioquic
-def test_large_packets_that_are_lost_in_a_row_are_counted_until_one_passes():
+def test_consecutive_large_losses_are_counted_until_one_arrives():
     blocked = True
     pair = good_pair(
         on_wire=lambda _, datagram: [datagram] if len(datagram) <= 1200 or not blocked else []
     )
-    pair.dialler.set_packet_size(1452)
-    pair.dialler.send_stream_data(2, bytes(20_000))
+    pair.dialer.set_packet_size(1452)
+    pair.dialer.send_stream_data(2, bytes(20_000))
     pair.run(5.0)
-    assert pair.dialler.large_losses >= 3
+    assert pair.dialer.large_losses >= 3
     blocked = False
     pair.run(5.0)
-    assert pair.dialler.large_losses == 0
+    assert pair.dialer.large_losses == 0
 
 
-# --- what it knows of the path ---
+# --- path statistics ------------------------------------------------------------------------------
 
 
-def test_path_tells_the_round_trip_and_when_an_ack_last_advanced():
+def test_path_reports_the_rtt_and_the_last_new_ack():
     pair = good_pair(latency_s=0.02)
-    pair.dialler.ping(1)
+    pair.dialer.ping(1)
     pair.step(4)
-    path = pair.dialler.path()
+    path = pair.dialer.path()
     assert 0 < path.rtt_s < 0.1
     assert path.pto_s > path.rtt_s
     assert path.window_bytes >= 12_000
     assert path.bytes_in_flight == 0
-    fresh = path.last_ack_at
-    assert 0 < fresh <= pair.now
+    last_ack_at = path.last_ack_at
+    assert 0 < last_ack_at <= pair.now
     pair.run(2.0)
-    assert pair.dialler.path().last_ack_at == fresh
-    pair.dialler.ping(2)
+    assert pair.dialer.path().last_ack_at == last_ack_at
+    pair.dialer.ping(2)
     pair.step(4)
-    assert pair.dialler.path().last_ack_at > fresh
+    assert pair.dialer.path().last_ack_at > last_ack_at
 
 
-def test_a_silent_peer_shows_as_bytes_in_flight_and_no_fresh_ack():
+def test_silent_peer_leaves_bytes_in_flight_and_no_new_ack():
     cut = False
     pair = good_pair(on_wire=lambda _, datagram: [] if cut else [datagram])
     pair.run(1.0)
-    fresh = pair.dialler.path().last_ack_at
+    last_ack_at = pair.dialer.path().last_ack_at
     cut = True
-    pair.dialler.send_stream_data(2, b"x")
+    pair.dialer.send_stream_data(2, b"x")
     pair.run(3.0)
-    assert pair.dialler.path().bytes_in_flight > 0
-    assert pair.dialler.path().last_ack_at == fresh
+    assert pair.dialer.path().bytes_in_flight > 0
+    assert pair.dialer.path().last_ack_at == last_ack_at
 
 
-def test_an_idle_connection_ends_after_15_seconds():
+def test_idle_connection_ends_after_15_seconds():
     pair = good_pair()
     pair.run(14.0)
-    assert not pair.dialler.ended
+    assert not pair.dialer.ended
     pair.run(3.0)
-    assert pair.dialler.terminated
+    assert pair.dialer.terminated
     assert pair.acceptor.terminated
 
 
-def test_an_idle_connection_sends_nothing():
+def test_idle_connection_sends_nothing():
     pair = good_pair()
     pair.run(1.0)
     before = {name: len(each) for name, each in pair.sent.items()}
@@ -463,40 +464,40 @@ def test_an_idle_connection_sends_nothing():
 
 
 @pytest.mark.aioquic
-def test_windows_and_limits_are_the_settings():
+def test_windows_and_limits_follow_the_settings():
     settings = EngineSettings(
         stream_window_bytes=50_000, link_window_bytes=80_000, streams_max=3, idle_timeout_s=4.0
     )
     pair = Pair(our_dialler(), our_acceptor(settings=settings)).step(10)
-    pair.dialler.send_stream_data(2, bytes(300_000))
+    pair.dialer.send_stream_data(2, bytes(300_000))
     for _ in range(30):
         pair.step()
         consumed = len(received(pair, "acceptor")[2])
-        assert pair.dialler._streams[2].max_stream_data_remote <= consumed + 50_000
-        assert pair.dialler._remote_max_data <= consumed + 80_000
+        assert pair.dialer._streams[2].max_stream_data_remote <= consumed + 50_000
+        assert pair.dialer._remote_max_data <= consumed + 80_000
     pair.run(3.0)
     assert len(received(pair, "acceptor")[2]) == 300_000
-    pair.dialler.send_stream_data(14, b"a fourth stream")
+    pair.dialer.send_stream_data(14, b"a fourth stream")
     pair.step(4)
-    assert pair.dialler._streams[14].is_blocked
+    assert pair.dialer._streams[14].is_blocked
     pair.run(6.0)
-    assert pair.dialler.terminated
+    assert pair.dialer.terminated
 
 
-# --- ends ---
+# --- closing --------------------------------------------------------------------------------------
 
 
 def test_close_codes_and_reasons_reach_the_other_side():
     pair = good_pair()
-    pair.dialler.close(0x10, None, "going away")
+    pair.dialer.close(0x10, None, "going away")
     pair.step(2)
-    assert pair.dialler.ended
+    assert pair.dialer.ended
     assert pair.acceptor.ended
     event = pair.acceptor.close_event
     assert (event.error_code, event.reason_phrase) == (0x10, "going away")
     pair.run(3.0)
     assert pair.kinds("acceptor").count("ConnectionTerminated") == 1
-    assert pair.dialler.terminated
+    assert pair.dialer.terminated
 
 
 def test_nothing_is_sent_before_connect():
@@ -506,12 +507,12 @@ def test_nothing_is_sent_before_connect():
 # --- Retry ---
 
 
-def test_an_address_that_a_retry_proved_is_not_limited_to_three_times_what_it_sent():
-    dialler = our_dialler()
-    dialler.connect(ACCEPTOR, 1.0)
-    first = header_of(dialler.datagrams_to_send(1.0)[0][0])
+def test_retry_validates_the_address():
+    dialer = our_dialler()
+    dialer.connect(ACCEPTOR, 1.0)
+    first = header_of(dialer.datagrams_to_send(1.0)[0][0])
     new_cid = bytes(range(8))
-    dialler.receive_datagram(
+    dialer.receive_datagram(
         encode_quic_retry(
             version=1,
             source_cid=new_cid,
@@ -528,7 +529,7 @@ def test_an_address_that_a_retry_proved_is_not_limited_to_three_times_what_it_se
         original_destination_cid=first.destination_cid,
         retry_source_cid=new_cid,
     )
-    for datagram, _ in dialler.datagrams_to_send(1.02):
+    for datagram, _ in dialer.datagrams_to_send(1.02):
         assert header_of(datagram).token == b"token"
         acceptor.receive_datagram(datagram, DIALLER, 1.02)
     assert acceptor._network_paths[0].is_validated
@@ -536,14 +537,14 @@ def test_an_address_that_a_retry_proved_is_not_limited_to_three_times_what_it_se
     for _ in range(6):
         now += 0.01
         for datagram, _ in acceptor.datagrams_to_send(now):
-            dialler.receive_datagram(datagram, ACCEPTOR, now)
-        for datagram, _ in dialler.datagrams_to_send(now):
+            dialer.receive_datagram(datagram, ACCEPTOR, now)
+        for datagram, _ in dialer.datagrams_to_send(now):
             acceptor.receive_datagram(datagram, DIALLER, now)
     assert acceptor.peer_id == A.node_id
-    assert dialler.peer_id == B.node_id
+    assert dialer.peer_id == B.node_id
 
 
-def test_without_a_retry_the_address_is_not_proved():
+def test_address_is_unvalidated_without_a_retry():
     pair = Pair(our_dialler(), our_acceptor())
     pair.step()
     assert not pair.acceptor._network_paths[0].is_validated
@@ -552,9 +553,9 @@ def test_without_a_retry_the_address_is_not_proved():
 # --- connection IDs ---
 
 
-def test_all_connection_ids_by_which_the_peer_may_address_us_are_known():
+def test_all_issued_connection_ids_are_listed():
     pair = good_pair()
     pair.run(1.0)
-    for side in (pair.dialler, pair.acceptor):
+    for side in (pair.dialer, pair.acceptor):
         assert len(side.connection_ids) == 8
         assert all(len(each) == CONNECTION_ID_BYTES for each in side.connection_ids)

@@ -1,4 +1,4 @@
-"""Frames that are read without aioquic's handlers leave what those would have left."""
+"""The fast read path leaves the same state as aioquic's frame handlers."""
 
 import itertools
 import random
@@ -8,12 +8,13 @@ import pytest
 from plumtree_quic.net.engine.aioquic import engine
 from tests.rigs.evil_quic import ack_frame, stream_frame
 from tests.rigs.handshakes import PKI, meet
+from tests.rigs.marks import rest_slow
 
 pytestmark = pytest.mark.aioquic
 
 
-def usual_payload(rng, ours, offsets):
-    """Some frames, nearly all of them the usual ones, and now and then one that is not right."""
+def typical_payload(rng, ours, offsets):
+    """Return mostly in-order STREAM frames, with occasional gaps, overlaps and other frames."""
     frames = []
     for _ in range(rng.randrange(1, 4)):
         stream = rng.choice((2, 2, 2, 6, 10))
@@ -34,7 +35,7 @@ def usual_payload(rng, ours, offsets):
 
 
 def bad_payload(rng, ours):
-    """A frame that ends the connection, or that is cut off."""
+    """Return a frame that is truncated or closes the connection."""
     frame = rng.choice(
         (
             ack_frame(ours + 5),
@@ -50,7 +51,7 @@ def bad_payload(rng, ours):
 
 
 def state(link):
-    """What one packet may change."""
+    """Return the state that a packet can change."""
     ours, space = link.ours, link.ours.space
     streams = {
         number: (each.receiver._buffer_start, each.receiver.highest_offset)
@@ -68,30 +69,30 @@ def state(link):
     )
 
 
-@pytest.mark.parametrize("seed", range(25))
-def test_every_payload_is_taken_as_aioquic_takes_it(seed, monkeypatch):
+@pytest.mark.parametrize("seed", rest_slow(range(25), quick=5))
+def test_fast_path_processes_payloads_like_aioquic(seed, monkeypatch):
     read = engine.read_frames
-    links = [meet(PKI.node("evil"), evil_is="dialler") for _ in range(2)]
-    plain = links[1].ours
+    links = [meet(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
+    stock = links[1].ours
     monkeypatch.setattr(
-        engine, "read_frames", lambda on, *rest: (0, False) if on is plain else read(on, *rest)
+        engine, "read_frames", lambda on, *rest: (0, False) if on is stock else read(on, *rest)
     )
     rng, offsets = random.Random(seed), {}
-    came = [{}, {}]
+    received = [{}, {}]
     for turn in range(60):
         ours = min(link.ours._packet_number for link in links) - 1
-        frames = bad_payload(rng, ours) if turn == 59 else usual_payload(rng, ours, offsets)
-        for link, got in zip(links, came, strict=True):
+        frames = bad_payload(rng, ours) if turn == 59 else typical_payload(rng, ours, offsets)
+        for link, got in zip(links, received, strict=True):
             link.pair.deliver(link.evil.packet(frames), to="acceptor")
             while (event := link.ours.next_event()) is not None:
                 got[event.stream_id] = got.get(event.stream_id, b"") + event.data
         assert state(links[0]) == state(links[1]), (turn, frames)
-    assert came[0] == came[1]
-    assert came[0]
+    assert received[0] == received[1]
+    assert received[0]
 
 
-def test_bytes_that_come_together_are_one_event_and_streams_keep_their_order():
-    link = meet(PKI.node("evil"), evil_is="dialler")
+def test_consecutive_stream_data_is_coalesced_in_order():
+    link = meet(PKI.node("evil"), evil_is="dialer")
     link.pair.deliver(
         link.evil.packet(stream_frame(2, b"-") + stream_frame(6, b"-")), to="acceptor"
     )
@@ -109,14 +110,14 @@ def test_bytes_that_come_together_are_one_event_and_streams_keep_their_order():
     assert events == [(2, b"one two "), (6, b"other"), (2, b"three")]
 
 
-@pytest.mark.parametrize("seed", range(10))
-def test_packets_that_are_read_together_leave_what_each_by_itself_leaves(seed):
-    links = [meet(PKI.node("evil"), evil_is="dialler") for _ in range(2)]
+@pytest.mark.parametrize("seed", rest_slow(range(10), quick=3))
+def test_batch_leaves_the_same_state_as_single_packets(seed):
+    links = [meet(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
     rng, offsets = random.Random(seed), {}
-    came = [b"", b""]
+    received = [b"", b""]
     for turn in range(12):
         ours = min(link.ours._packet_number for link in links) - 1
-        payloads = [usual_payload(rng, ours, offsets) for _ in range(rng.randrange(1, 9))]
+        payloads = [typical_payload(rng, ours, offsets) for _ in range(rng.randrange(1, 9))]
         if turn == 11:
             payloads[-1:] = [bad_payload(rng, ours), b"\x3f", payloads[-1]]
         order = rng.choices(range(len(payloads)), k=len(payloads) + 2)
@@ -131,18 +132,18 @@ def test_packets_that_are_read_together_leave_what_each_by_itself_leaves(seed):
                         link.ours.receive_datagram(each, address, link.pair.now)
             link.ours._packet_tracker.flush()
             while (event := link.ours.next_event()) is not None:
-                came[not together] += bytes([event.stream_id]) * len(event.data) + event.data
+                received[not together] += bytes([event.stream_id]) * len(event.data) + event.data
         if turn == 11:
-            # What follows the end is nobody's.
+            # Packets after the close are irrelevant.
             assert state(links[0])[-1] == state(links[1])[-1] is not None
             break
         assert state(links[0]) == state(links[1])
-        assert came[0] == came[1]
+        assert received[0] == received[1]
 
 
 @pytest.mark.parametrize("size", [1, 9, 28])
-def test_a_packet_that_is_cut_off_behind_others_harms_nothing(size):
-    link = meet(PKI.node("evil"), evil_is="dialler")
+def test_truncated_packet_at_the_end_of_a_batch_is_harmless(size):
+    link = meet(PKI.node("evil"), evil_is="dialer")
     whole = [link.evil.packet(stream_frame(2, b"x", at)) for at in range(3)]
     run = b"".join(whole) + whole[0][:size]
     assert not link.ours.receive_batch(run, len(whole[0]), link.pair.now)

@@ -1,4 +1,4 @@
-"""Packets that are written without aioquic's builder are what aioquic would have written."""
+"""The fast write path produces the same packets as aioquic's packet builder."""
 
 import random
 
@@ -14,6 +14,7 @@ from plumtree_quic.net.engine.aioquic.fast_write import ack_frame
 from plumtree_quic.net.engine.aioquic.keys import PacketKeys
 from plumtree_quic.net.engine.aioquic.recovery import SentPacket
 from tests.rigs.handshakes import good_pair
+from tests.rigs.marks import rest_slow
 
 pytestmark = pytest.mark.aioquic
 
@@ -24,22 +25,22 @@ SUITES = (
 )
 
 
-class Other(AioquicEngine):
+class SlowPathEngine(AioquicEngine):
     """Writes every packet through aioquic's builder."""
 
     def _can_fast_write(self):
         return False
 
 
-def keys(made, suite):
-    for one in (made.send, made.recv):
+def keys(crypto, suite):
+    for one in (crypto.send, crypto.recv):
         one.setup(cipher_suite=suite, secret=bytes(range(48)), version=1)
-    return made
+    return crypto
 
 
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize("spin_bit", [False, True])
-def test_packets_sealed_together_are_those_that_aioquic_seals_one_by_one(suite, spin_bit):
+def test_batch_encryption_matches_aioquic(suite, spin_bit):
     ours, theirs = CryptoPair(), keys(CryptoPair(), suite)
     ours.__class__ = PacketKeys
     ours.initialize()
@@ -54,17 +55,17 @@ def test_packets_sealed_together_are_those_that_aioquic_seals_one_by_one(suite, 
         assert ours.decrypt_packet(packet, 9, number) == (header, payload, number)
 
 
-def test_a_packet_that_is_too_short_to_read_is_refused():
-    made = CryptoPair()
-    made.__class__ = PacketKeys
-    made.initialize()
-    keys(made, SUITES[0])
+def test_packet_too_short_to_decrypt_is_rejected():
+    crypto = CryptoPair()
+    crypto.__class__ = PacketKeys
+    crypto.initialize()
+    keys(crypto, SUITES[0])
     with pytest.raises(CryptoError):
-        made.decrypt_packet(bytes(28), 9, 0)
+        crypto.decrypt_packet(bytes(28), 9, 0)
 
 
 @pytest.mark.parametrize("count", [1, 2, 64])
-def test_an_acknowledgement_names_every_range(count):
+def test_ack_frame_encodes_every_range(count):
     rng = random.Random(count)
     received, at = RangeSet(), rng.randrange(100)
     for _ in range(count):
@@ -77,45 +78,47 @@ def test_an_acknowledgement_names_every_range(count):
     assert frame.eof()
 
 
-def talk(pair, *, seed, lose=0.0):
-    """Both sides write on three lanes; some packets are lost. What was written and what came."""
+def exchange(pair, *, seed, lose=0.0):
+    """Write on three lanes in both directions under loss. Return (written, received)."""
     rng = random.Random(seed)
     pair._on_wire = lambda _, datagram: [] if rng.random() < lose else [datagram]
-    written = {"dialler": {}, "acceptor": {}}
+    written = {"dialer": {}, "acceptor": {}}
     for _ in range(80):
-        for name, streams in (("dialler", (2, 6, 14)), ("acceptor", (3, 7, 15))):
+        for name, streams in (("dialer", (2, 6, 14)), ("acceptor", (3, 7, 15))):
             stream, text = rng.choice(streams), rng.randbytes(rng.choice((1, 50, 3_000, 20_000)))
             getattr(pair, name).send_stream_data(stream, text)
             written[name][stream] = written[name].get(stream, b"") + text
         pair.step(2)
     pair._on_wire = lambda _, datagram: [datagram]
     pair.run(5)
-    came = {"dialler": {}, "acceptor": {}}
-    for name, other in (("dialler", "acceptor"), ("acceptor", "dialler")):
+    received = {"dialer": {}, "acceptor": {}}
+    for name, other in (("dialer", "acceptor"), ("acceptor", "dialer")):
         for event in pair.events[other]:
             if hasattr(event, "data"):
-                came[name][event.stream_id] = came[name].get(event.stream_id, b"") + event.data
-    return written, came
+                received[name][event.stream_id] = (
+                    received[name].get(event.stream_id, b"") + event.data
+                )
+    return written, received
 
 
-@pytest.mark.parametrize("packet_bytes", [1_200, 1_452, 16_000])
+@pytest.mark.parametrize("packet_bytes", rest_slow([1_452, 1_200, 16_000]))
 @pytest.mark.parametrize("lose", [0.0, 0.1])
-@pytest.mark.parametrize("plain", ["", "dialler", "acceptor"])
-def test_whatever_is_written_comes_whole_and_in_order(packet_bytes, lose, plain, monkeypatch):
-    """Also when one side writes and reads every packet through aioquic."""
+@pytest.mark.parametrize("stock", ["", "dialer", "acceptor"])
+def test_written_data_arrives_complete_and_in_order(packet_bytes, lose, stock, monkeypatch):
+    """`stock` names a side that bypasses both fast paths."""
     pair = good_pair()
-    for name in ("dialler", "acceptor"):
+    for name in ("dialer", "acceptor"):
         getattr(pair, name).set_packet_size(packet_bytes)
-    if plain:
-        side = getattr(pair, plain)
-        side.__class__ = Other
+    if stock:
+        side = getattr(pair, stock)
+        side.__class__ = SlowPathEngine
         read = engine.read_frames
         monkeypatch.setattr(
             engine, "read_frames", lambda on, *rest: (0, False) if on is side else read(on, *rest)
         )
-    written, came = talk(pair, seed=packet_bytes, lose=lose)
-    assert came == written
-    for name in ("dialler", "acceptor"):
+    written, received = exchange(pair, seed=packet_bytes, lose=lose)
+    assert received == written
+    for name in ("dialer", "acceptor"):
         side = getattr(pair, name)
         assert not side.ended
         assert side.unacknowledged_bytes() == 0
@@ -123,9 +126,9 @@ def test_whatever_is_written_comes_whole_and_in_order(packet_bytes, lose, plain,
         assert max(map(len, pair.sent[name])) <= packet_bytes
 
 
-def test_the_window_of_the_path_bounds_what_leaves_at_once():
+def test_congestion_window_limits_a_flight():
     pair = good_pair()
-    side = pair.dialler
+    side = pair.dialer
     side.send_stream_data(2, bytes(200_000))
     window = side.path().window_bytes
     sent = side.datagrams_to_send(pair.now)
@@ -134,10 +137,10 @@ def test_the_window_of_the_path_bounds_what_leaves_at_once():
     assert all(type(each) is SentPacket for each in list(side.space.sent_packets.values())[-5:])
 
 
-def test_the_windows_that_the_peer_gives_bound_what_leaves():
+def test_flow_control_limits_a_flight():
     pair = good_pair()
-    side = pair.dialler
-    # Nobody reads there: events stay, and windows move on what came alone.
+    side = pair.dialer
+    # No packets are delivered, so the limit does not advance.
     side._remote_max_data = side._remote_max_data_used + 5_000
     side.send_stream_data(2, bytes(20_000))
     side.datagrams_to_send(pair.now)
@@ -146,10 +149,10 @@ def test_the_windows_that_the_peer_gives_bound_what_leaves():
 
 
 @pytest.mark.parametrize("begin", [0, 0x3F00, 0x4000, 0x3FFF_8000, 0x4000_0000])
-def test_offsets_of_every_length_are_written_right(begin):
-    """As if so much had crossed before."""
+def test_stream_offsets_of_every_varint_length_are_encoded(begin):
+    """Fast-forward both ends of the stream to offset `begin`."""
     pair = good_pair()
-    side, other = pair.dialler, pair.acceptor
+    side, other = pair.dialer, pair.acceptor
     side.send_stream_data(2, b"-")
     pair.step(4)
     sender, receiver = side._streams[2].sender, other._streams[2].receiver

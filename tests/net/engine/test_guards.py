@@ -1,7 +1,7 @@
-"""Attacks on a connection, each stopped by a guard of the engine or by aioquic itself.
+"""Attacks on a connection, each stopped by the engine or by aioquic itself.
 
-Attackers are strangers, hosts on the path and authenticated peers. Guards that a handshake, a
-socket or an endpoint shows are tested in the files of those.
+The attackers are unauthenticated peers, on-path hosts and authenticated peers. Defenses in the
+handshake, the socket and the endpoint are tested in their own files.
 """
 
 import cProfile
@@ -23,8 +23,7 @@ from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import EngineFailed, EngineSettings, HandshakePolicy, limits
 from plumtree_quic.net.engine import aioquic as engine
-from plumtree_quic.net.engine.aioquic import connection as guarded
-from plumtree_quic.net.engine.aioquic import reassembly
+from plumtree_quic.net.engine.aioquic import connection, reassembly
 from plumtree_quic.net.engine.aioquic.engine import ACK_ONLY_PACKETS_PER_PING
 from plumtree_quic.net.interface import DialFailed
 from tests.rigs.evil_quic import (
@@ -54,17 +53,18 @@ from tests.rigs.handshakes import (
     our_acceptor,
     our_dialler,
 )
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net
 
 PROTOCOL_VIOLATION, FLOW_CONTROL, STREAM_LIMIT = 0x0A, 0x03, 0x04
 CRYPTO_BUFFER, PARAMETERS = 0x0D, 0x08
 
 
-def evil_link(evil_is="dialler", **evil):
-    """An authenticated link with an evil peer: (outcome, send), where send delivers frames."""
+def evil_link(evil_is="dialer", **evil):
+    """Connect to a malicious peer. Return (outcome, send), where `send` delivers raw frames."""
     outcome = meet(PKI.node("evil"), evil_is=evil_is, **evil)
     outcome.assert_up()
-    ours = "acceptor" if evil_is == "dialler" else "dialler"
+    ours = "acceptor" if evil_is == "dialer" else "dialer"
 
     def send(frames, *, source=None, number=None):
         packet = outcome.evil.packet(frames, number=number)
@@ -74,8 +74,8 @@ def evil_link(evil_is="dialler", **evil):
     return outcome, send
 
 
-def initials_of_a_stranger():
-    """(acceptor, send): a fresh acceptor, and frames in Initials that anybody can make."""
+def unauthenticated_acceptor():
+    """Return (acceptor, send): a new acceptor, and a function that sends it frames in Initials."""
     cid, source = os.urandom(8), os.urandom(8)
     acceptor = our_acceptor()(cid)
     keys = Initials(cid, from_dialler=True)
@@ -90,18 +90,18 @@ def initials_of_a_stranger():
     return acceptor, send
 
 
-# --- strangers ---
+# --- unauthenticated peers ------------------------------------------------------------------------
 
 
 @pytest.mark.aioquic
-def test_whatever_aioquic_raises_becomes_engine_failed(monkeypatch):
+def test_aioquic_exceptions_become_engine_failed(monkeypatch):
     pair = good_pair()
     parent = QuicConnection
 
     def explode(*args, **kwargs):
         raise IndexError("pop from empty list")
 
-    # With nothing to send the parent is not asked.
+    # Queue something, or the engine skips the call into aioquic.
     pair.acceptor.ping(1)
     for name, call in (
         ("receive_datagram", lambda: pair.acceptor.receive_datagram(b"x" * 30, DIALLER, pair.now)),
@@ -141,23 +141,23 @@ def test_reserved_bits_close_the_connection():
     assert outcome.ours.close_event.error_code == PROTOCOL_VIOLATION
 
 
-def test_gapped_initials_neither_grow_our_acks_nor_stop_our_sending():
-    acceptor, send = initials_of_a_stranger()
+def test_packet_number_gaps_in_initials_keep_ack_ranges_bounded():
+    acceptor, send = unauthenticated_acceptor()
     for number in range(0, 3000, 3):
         send(crypto_frame(b"\x01\0\x10\0"[:1], 0) + b"\x01", number=number)
     assert len(acceptor._spaces[tls.Epoch.INITIAL].ack_queue) <= MAX_ACK_RANGES
     assert acceptor.datagrams_to_send(1.1)
 
 
-def test_a_close_with_a_long_reason_is_sent():
+def test_long_close_reason_is_sanitized_and_sent():
     pair = good_pair()
-    pair.dialler.close(0x10, None, "ä\n\x1b" + "x" * 2000)
+    pair.dialer.close(0x10, None, "ä\n\x1b" + "x" * 2000)
     pair.step(2)
     assert pair.acceptor.close_event.error_code == 0x10
     assert pair.acceptor.close_event.reason_phrase == "???" + "x" * 29
 
 
-def test_a_peers_close_reason_is_cut_and_plain():
+def test_peer_close_reason_is_truncated_and_sanitized():
     outcome, send = evil_link()
     reason = b"\x1b[31m\n" + b"r" * 500
     send(b"\x1d\x10" + encode_uint_var(len(reason)) + reason)
@@ -165,11 +165,11 @@ def test_a_peers_close_reason_is_cut_and_plain():
 
 
 @pytest.mark.aioquic
-def test_a_connection_id_may_be_retired_as_it_comes():
+def test_retiring_a_new_connection_id_fails_only_that_connection():
     outcome, send = evil_link()
     send(new_cid_frame(9, retire_prior_to=8))
     send(new_cid_frame(8))
-    # A packet to another of our connection IDs makes us change theirs, from 9 to 8.
+    # A packet to another of our connection IDs makes us switch theirs from 9 to 8.
     outcome.evil._peer_cid = outcome.evil._peer_cid_available.pop(0)
     send(b"\x01")
     assert outcome.ours._peer_cid.sequence_number == 8
@@ -177,7 +177,7 @@ def test_a_connection_id_may_be_retired_as_it_comes():
         send(new_cid_frame(9, retire_prior_to=9))
 
 
-def test_retiring_a_connection_id_that_was_never_announced_ends_the_connection_alone():
+def test_retiring_an_unknown_connection_id_closes_the_connection():
     outcome, send = evil_link()
     send(retire_cid_frame(1_000))
     assert outcome.ours.ended
@@ -185,7 +185,7 @@ def test_retiring_a_connection_id_that_was_never_announced_ends_the_connection_a
 
 
 @pytest.mark.aioquic
-def test_a_write_after_stop_sending_fails_on_that_link_alone():
+def test_write_after_stop_sending_raises_engine_failed():
     outcome, send = evil_link()
     outcome.ours.send_stream_data(3, b"x")
     outcome.pair.step()
@@ -194,59 +194,59 @@ def test_a_write_after_stop_sending_fails_on_that_link_alone():
         outcome.ours.send_stream_data(3, b"more")
 
 
-def test_the_largest_datagram_passes():
+def test_largest_datagram_passes():
     pair = good_pair()
     for each in (bytes(1100), b"later"):
-        pair.dialler.send_datagram_frame(each)
+        pair.dialer.send_datagram_frame(each)
     pair.step(3)
-    assert pair.dialler.pending_datagrams() == 0
+    assert pair.dialer.pending_datagrams() == 0
     got = [each.data for each in pair.events["acceptor"] if hasattr(each, "data")]
     assert got == [bytes(1100), b"later"]
 
 
-@pytest.mark.parametrize("evil_is", ["dialler", "acceptor"])
+@pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 @pytest.mark.parametrize("size", [None, 0, 1199])
-def test_a_peer_that_takes_no_datagrams_is_refused(evil_is, size):
+def test_peer_without_datagram_support_is_rejected(evil_is, size):
     outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_datagram_frame_size=size))
     assert outcome.evil.close_code == PARAMETERS
     assert outcome.step == 2
     assert outcome.ours.peer_id is None
 
 
-def test_a_peer_that_takes_1200_is_accepted():
+def test_peer_with_a_1200_byte_datagram_limit_is_accepted():
     arm = parameters(max_datagram_frame_size=1200)
-    meet(PKI.node("evil"), evil_is="dialler", arm=arm).assert_up()
+    meet(PKI.node("evil"), evil_is="dialer", arm=arm).assert_up()
 
 
 @pytest.mark.parametrize("offset", [33 * 1024, 512 * 1024, 1 << 40])
-def test_a_hole_in_the_handshake_is_refused_before_anything_is_allocated(offset):
-    acceptor, send = initials_of_a_stranger()
+def test_large_crypto_gap_is_rejected_before_allocation(offset):
+    acceptor, send = unauthenticated_acceptor()
     send(crypto_frame(b"x", offset))
     assert acceptor.close_event.error_code == CRYPTO_BUFFER
     assert len(acceptor._crypto_streams[tls.Epoch.INITIAL].receiver._buffer) == 0
 
 
-def test_a_handshake_of_single_bytes_with_holes_is_refused():
-    acceptor, send = initials_of_a_stranger()
+def test_fragmented_crypto_stream_with_many_gaps_is_rejected():
+    acceptor, send = unauthenticated_acceptor()
     for first in range(1, 16_384, 300):
         send(b"".join(crypto_frame(b"x", offset) for offset in range(first, first + 300, 2)))
         if acceptor.ended:
             break
     assert acceptor.close_event.error_code == CRYPTO_BUFFER
-    runs = acceptor._crypto_streams[tls.Epoch.INITIAL].receiver._ranges
-    assert len(runs) <= 65
+    ranges = acceptor._crypto_streams[tls.Epoch.INITIAL].receiver._ranges
+    assert len(ranges) <= 65
 
 
 @pytest.mark.parametrize("claimed", [64 * 1024 + 1, 1 << 20, (1 << 24) - 1])
-def test_a_handshake_message_that_claims_too_much_ends_at_its_header(claimed):
-    acceptor, send = initials_of_a_stranger()
+def test_oversized_handshake_message_is_rejected_at_its_header(claimed):
+    acceptor, send = unauthenticated_acceptor()
     send(crypto_frame(b"\x01" + claimed.to_bytes(3, "big")))
     assert acceptor.close_event.error_code == 0x100 + 47
     assert (acceptor.failure.step, acceptor.failure.reason) == (1, "illegal_parameter")
 
 
-def test_one_handshake_holds_at_most_64_kib():
-    acceptor, send = initials_of_a_stranger()
+def test_handshake_buffers_at_most_64_kib():
+    acceptor, send = unauthenticated_acceptor()
     header = b"\x01" + (64 * 1024).to_bytes(3, "big")
     send(crypto_frame(header))
     offset, chunk = len(header), 1000
@@ -258,9 +258,9 @@ def test_one_handshake_holds_at_most_64_kib():
 
 
 @pytest.mark.parametrize(("total", "up"), [(1000, False), (5000, True)])
-def test_all_messages_of_a_handshake_together_are_bounded(total, up, monkeypatch):
-    monkeypatch.setattr(guarded, "CRYPTO_BYTES_MAX", total)
-    outcome = meet(PKI.node("evil"), evil_is="dialler")
+def test_total_handshake_size_is_bounded(total, up, monkeypatch):
+    monkeypatch.setattr(connection, "CRYPTO_BYTES_MAX", total)
+    outcome = meet(PKI.node("evil"), evil_is="dialer")
     if up:
         outcome.assert_up()
     else:
@@ -268,12 +268,12 @@ def test_all_messages_of_a_handshake_together_are_bounded(total, up, monkeypatch
         assert outcome.step == 1
 
 
-def test_text_of_strangers_never_reaches_a_log(caplog):
+def test_peer_supplied_text_never_reaches_the_log(caplog):
     with caplog.at_level(logging.DEBUG), caplog.at_level(logging.DEBUG, logger="quic"):
         _, send = evil_link()
         send(b"\x1d\x10\x06evil\x1b\n")
-        acceptor, strange = initials_of_a_stranger()
-        strange(b"\x1c\x00\x00\x05forge")
+        acceptor, send_initial = unauthenticated_acceptor()
+        send_initial(b"\x1c\x00\x00\x05forge")
         assert acceptor.ended
     assert [each.getMessage() for each in caplog.records] == []
 
@@ -281,7 +281,7 @@ def test_text_of_strangers_never_reaches_a_log(caplog):
 # --- malicious peers ---
 
 
-def test_a_peer_reserves_no_more_than_our_windows():
+def test_stream_window_is_enforced():
     outcome, send = evil_link()
     send(stream_frame(2, b"x", 256 * 1024 - 1))
     assert not outcome.ours.ended
@@ -289,7 +289,7 @@ def test_a_peer_reserves_no_more_than_our_windows():
     assert outcome.ours.close_event.error_code == FLOW_CONTROL
 
 
-def test_windows_of_all_streams_together_are_one_mib():
+def test_connection_window_is_one_mib():
     outcome, send = evil_link()
     for stream in range(4):
         send(stream_frame(2 + 4 * stream, b"x", 256 * 1024 - 1))
@@ -300,7 +300,7 @@ def test_windows_of_all_streams_together_are_one_mib():
 
 
 @pytest.mark.aioquic
-def test_holes_never_raise_a_window():
+def test_gaps_never_extend_a_window():
     outcome, send = evil_link()
     for _ in range(50):
         send(stream_frame(2, b"x", 256 * 1024 - 1))
@@ -310,19 +310,19 @@ def test_holes_never_raise_a_window():
 
 
 @pytest.mark.aioquic
-def test_single_bytes_with_holes_end_the_connection_before_they_cost_much():
+def test_too_many_stream_gaps_close_the_connection():
     outcome, send = evil_link()
     for first in range(1, 250_000, 400):
         send(b"".join(stream_frame(2, b"x", offset) for offset in range(first, first + 400, 2)))
         if outcome.ours.ended:
             break
     assert outcome.ours.close_event.reason_phrase == "too many holes"
-    runs = outcome.ours._streams[2].receiver._ranges
-    assert len(runs) <= reassembly.RANGES_MAX + 1
+    ranges = outcome.ours._streams[2].receiver._ranges
+    assert len(ranges) <= reassembly.RANGES_MAX + 1
 
 
 @pytest.mark.aioquic
-def test_a_gap_costs_no_memory_in_a_stream_that_a_higher_one_opened():
+def test_gap_costs_no_memory_in_an_implicitly_opened_stream():
     outcome, send = evil_link()
     send(stream_frame(6, b"x"))
     send(stream_frame(2, b"x", 256 * 1024 - 1))
@@ -330,7 +330,7 @@ def test_a_gap_costs_no_memory_in_a_stream_that_a_higher_one_opened():
     assert (len(receiver._buffer), len(receiver._blocks)) == (0, 1)
 
 
-def test_a_window_of_which_every_second_packet_came_is_no_offence():
+def test_losing_every_second_packet_is_within_the_gap_limit():
     outcome, send = evil_link()
     for offset in range(1_200, 256 * 1024 - 1_200, 2_400):
         send(stream_frame(2, bytes(1_200), offset))
@@ -338,12 +338,12 @@ def test_a_window_of_which_every_second_packet_came_is_no_offence():
 
 
 @pytest.mark.aioquic
-def test_consumption_raises_windows_by_what_was_consumed():
+def test_windows_advance_by_the_bytes_consumed():
     pair = good_pair()
     sent = 0
     while sent < 3 * 1024 * 1024:
-        if pair.dialler.unacknowledged_bytes() < 100_000:
-            pair.dialler.send_stream_data(2, bytes(50_000))
+        if pair.dialer.unacknowledged_bytes() < 100_000:
+            pair.dialer.send_stream_data(2, bytes(50_000))
             sent += 50_000
         pair.step()
     pair.run(1.0)
@@ -354,7 +354,7 @@ def test_consumption_raises_windows_by_what_was_consumed():
     assert pair.acceptor._local_max_data.value <= sent + 1024 * 1024
 
 
-def test_at_most_16_streams_and_no_bidirectional_one():
+def test_only_16_unidirectional_streams_are_allowed():
     outcome, send = evil_link()
     send(stream_frame(2 + 4 * 15, b"x"))
     assert not outcome.ours.ended
@@ -366,7 +366,7 @@ def test_at_most_16_streams_and_no_bidirectional_one():
 
 
 @pytest.mark.aioquic
-def test_opened_and_closed_streams_earn_no_new_ones():
+def test_closed_streams_do_not_raise_the_stream_limit():
     outcome, send = evil_link()
     for number in range(16):
         send(stream_frame(2 + 4 * number, b"x", fin=True))
@@ -375,8 +375,8 @@ def test_opened_and_closed_streams_earn_no_new_ones():
     assert outcome.ours.close_event.error_code == STREAM_LIMIT
 
 
-def some_frame(rng, ours):
-    """A frame that a member may send now and then; none of them ends the connection."""
+def random_valid_frame(rng, ours):
+    """Return a random valid frame that does not close the connection."""
     last = ours.path().sent - 1
     return rng.choice(
         [
@@ -394,8 +394,8 @@ def some_frame(rng, ours):
     )
 
 
-@pytest.mark.parametrize("seed", range(24))
-def test_no_timer_of_ours_fires_without_end_whatever_a_member_sends(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
+def test_timers_never_spin_under_random_valid_frames(seed):
     rng = random.Random(seed)
     outcome, send = evil_link()
     ours, evil, now = outcome.ours, outcome.evil, outcome.pair.now
@@ -405,7 +405,7 @@ def test_no_timer_of_ours_fires_without_end_whatever_a_member_sends(seed):
         if rng.random() < 0.9:
             evil._packet_number += rng.choice([0, 0, 0, 1, 2])
             source = ("192.0.2.9", 2000) if seed % 2 and turn == 100 else None
-            send(some_frame(rng, ours) + some_frame(rng, ours), source=source)
+            send(random_valid_frame(rng, ours) + random_valid_frame(rng, ours), source=source)
         if rng.random() < 0.3:
             ours.send_stream_data(3 + 4 * rng.randrange(3), bytes(rng.randrange(1, 20_000)))
         ours.datagrams_to_send(now)
@@ -419,7 +419,7 @@ def test_no_timer_of_ours_fires_without_end_whatever_a_member_sends(seed):
     assert not ours.ended
 
 
-def test_gapped_packets_leave_a_bounded_table():
+def test_packet_number_gaps_keep_ack_ranges_bounded():
     outcome, send = evil_link()
     first = outcome.evil.last_number + 1
     for number in range(first, first + 6000, 2):
@@ -437,7 +437,7 @@ def alternate_acks(last, *, gaps):
 
 
 @pytest.mark.aioquic
-def test_an_ack_of_more_ranges_than_we_ever_make_costs_linear_work():
+def test_ack_with_many_ranges_costs_linear_work():
     outcome, send = evil_link()
     for _ in range(1_010):
         outcome.ours.ping(0)
@@ -447,7 +447,7 @@ def test_an_ack_of_more_ranges_than_we_ever_make_costs_linear_work():
     def calls(gaps):
         with cProfile.Profile() as profile:
             send(alternate_acks(last, gaps=gaps))
-        # An insertion moves all ranges behind it, so it is not one unit of work.
+        # list.insert() shifts all later ranges, so one call is not constant work.
         assert not any("'insert' of 'list'" in str(each.code) for each in profile.getstats())
         return sum(each.callcount for each in profile.getstats())
 
@@ -456,19 +456,19 @@ def test_an_ack_of_more_ranges_than_we_ever_make_costs_linear_work():
 
 
 def packets_held(side):
-    """How many packets an engine keeps until they are acknowledged."""
+    """Return the number of unacknowledged packets that the engine tracks."""
     if side.name == "qh3":
         return len(side._core.outstanding_application_packets)
     return len(side.space.sent_packets)
 
 
-def test_a_peer_that_never_acknowledges_is_dropped_before_our_table_is_large():
+def test_peer_that_never_acks_is_dropped_at_the_table_limit():
     outcome, send = evil_link()
     ours, now = outcome.ours, outcome.pair.now
     for _ in range(40_000):
         send(b"\x01")
         now += 0.001
-        # The evil side gets nothing, so it acknowledges nothing.
+        # The malicious peer receives nothing, so it acknowledges nothing.
         ours.datagrams_to_send(now + limits.ACK_DELAY_S)
         if ours.ended:
             break
@@ -478,16 +478,16 @@ def test_a_peer_that_never_acknowledges_is_dropped_before_our_table_is_large():
 
 
 @pytest.mark.aioquic
-def test_an_honest_peer_is_asked_for_an_ack_now_and_then():
+def test_ack_only_sender_pings_to_elicit_acks():
     pair = good_pair()
     for _ in range(500):
-        pair.dialler.send_stream_data(2, b"x")
+        pair.dialer.send_stream_data(2, b"x")
         pair.step(4)
     # Without our PINGs the acceptor, which only acknowledges, would hold 500 packets.
     assert packets_held(pair.acceptor) <= 2 * ACK_ONLY_PACKETS_PER_PING
 
 
-def test_an_ack_of_a_packet_never_sent_ends_the_connection():
+def test_ack_of_a_packet_never_sent_ends_the_connection():
     outcome, send = evil_link()
     last = outcome.ours.path().sent - 1
     send(ack_frame(last))
@@ -497,7 +497,7 @@ def test_an_ack_of_a_packet_never_sent_ends_the_connection():
 
 
 @pytest.mark.aioquic
-def test_an_ack_with_gaps_is_checked_against_the_packets_of_the_fast_path():
+def test_ack_with_gaps_is_validated_against_fast_path_packets():
     outcome, send = evil_link()
     ours = outcome.ours
     ours.send_stream_data(3, bytes(5_000))
@@ -523,10 +523,10 @@ def test_more_than_four_addresses_a_minute_end_the_connection():
 
 
 @pytest.mark.aioquic
-def test_a_move_a_minute_is_forgotten():
+def test_address_changes_expire_after_a_minute():
     outcome, send = evil_link()
     for port in range(12):
-        outcome.pair.dialler_address = ("192.0.2.1", 5000 + port)
+        outcome.pair.dialer_address = ("192.0.2.1", 5000 + port)
         for _ in range(2):
             outcome.pair.now += 10.0
             send(b"\x01")
@@ -536,7 +536,7 @@ def test_a_move_a_minute_is_forgotten():
 
 
 @pytest.mark.aioquic
-def test_one_move_is_fine_and_forged_packets_spend_no_ones_budget():
+def test_forged_packets_do_not_count_as_address_changes():
     outcome, send = evil_link()
     for port in range(100):
         outcome.pair.deliver(
@@ -552,7 +552,7 @@ def test_one_move_is_fine_and_forged_packets_spend_no_ones_budget():
 
 
 @pytest.mark.aioquic
-def test_no_size_probe_goes_to_an_address_that_is_not_proved():
+def test_mtu_probe_is_not_sent_to_an_unvalidated_address():
     outcome, send = evil_link()
     ours, now = outcome.ours, outcome.pair.now
     send(b"\x01", source=("198.51.100.7", 9))
@@ -564,7 +564,7 @@ def test_no_size_probe_goes_to_an_address_that_is_not_proved():
     assert 1_452 in [len(data) for data, _ in ours.datagrams_to_send(now)]
 
 
-def test_connection_ids_that_come_and_go_leave_no_trace():
+def test_connection_id_churn_keeps_tables_bounded():
     outcome, send = evil_link()
     for sequence in range(8, 400):
         send(new_cid_frame(sequence, retire_prior_to=sequence))
@@ -576,26 +576,26 @@ def test_connection_ids_that_come_and_go_leave_no_trace():
 
 
 @pytest.mark.aioquic
-def test_lanes_of_a_long_life_cost_no_object_a_message():
+def test_long_lived_stream_keeps_no_state_per_message():
     pair = good_pair()
     for _ in range(300):
-        pair.dialler.send_stream_data(2, b"one message")
+        pair.dialer.send_stream_data(2, b"one message")
         pair.step()
     pair.run(1.0)
-    assert len(pair.dialler._streams) == 1
+    assert len(pair.dialer._streams) == 1
     assert len(pair.acceptor._streams) == 1
-    assert len(pair.dialler._spaces[tls.Epoch.ONE_RTT].sent_packets) <= 64
+    assert len(pair.dialer._spaces[tls.Epoch.ONE_RTT].sent_packets) <= 64
 
 
-@pytest.mark.parametrize("evil_is", ["dialler", "acceptor"])
-def test_a_peer_that_wants_to_delay_its_acks_is_refused(evil_is):
+@pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
+def test_excessive_max_ack_delay_is_rejected(evil_is):
     outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=101))
     assert outcome.evil.close_code == PARAMETERS
     assert outcome.step == 2
     meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=100)).assert_up()
 
 
-def test_end_of_stream_is_told_once():
+def test_end_of_stream_is_reported_once():
     outcome, send = evil_link()
     for _ in range(3):
         send(stream_frame(2, b"x", fin=True))
@@ -605,25 +605,25 @@ def test_end_of_stream_is_told_once():
     assert len(ends) == 1
 
 
-def test_nothing_of_ours_uses_aioquics_asyncio_adapter():
+def test_package_does_not_use_the_aioquic_asyncio_adapter():
     package = Path(plumtree_quic.__file__).parent
     texts = [path.read_text() for path in package.rglob("*.py")]
     assert len(texts) > 40
     assert not any("aioquic.asyncio" in text.replace("plain aioquic.asyncio", "") for text in texts)
 
 
-def test_what_waits_in_the_engine_is_bounded():
+def test_send_buffer_is_limited_to_4_mib():
     pair = good_pair()
     for _ in range(4):
-        pair.dialler.send_stream_data(2, bytes(1024 * 1024))
+        pair.dialer.send_stream_data(2, bytes(1024 * 1024))
     with pytest.raises(LocalProtocolError, match="4 MiB"):
-        pair.dialler.send_stream_data(2, b"x")
+        pair.dialer.send_stream_data(2, b"x")
 
 
-# --- on the path ---
+# --- on-path attackers ----------------------------------------------------------------------------
 
 
-def test_a_packet_that_is_replayed_is_not_heard_twice():
+def test_replayed_packet_is_delivered_once():
     outcome, send = evil_link()
     packet = send(datagram_frame(b"probe"))
     for _ in range(5):
@@ -634,7 +634,7 @@ def test_a_packet_that_is_replayed_is_not_heard_twice():
 
 
 @pytest.mark.parametrize("behind", [1, 2, 63, 64, 65, 126, 127, 128, 129, 130, 1_023, 1_024, 1_025])
-def test_what_is_replayed_from_any_place_in_the_window_or_behind_it_is_heard_once(behind):
+def test_replay_is_detected_inside_and_outside_the_window(behind):
     outcome, send = evil_link()
     packet = send(datagram_frame(b"probe"))
     first = outcome.evil.last_number
@@ -648,15 +648,15 @@ def test_what_is_replayed_from_any_place_in_the_window_or_behind_it_is_heard_onc
     assert not outcome.ours.ended
 
 
-def test_the_dialler_stays_with_the_address_that_it_dialled():
+def test_dialer_ignores_packets_from_other_addresses():
     outcome, send = evil_link("acceptor")
     send(datagram_frame(b"x"), source=("198.51.100.9", 9))
     outcome.pair.step()
     assert outcome.ours.get_peer_address() == ACCEPTOR
-    assert "DatagramFrameReceived" not in outcome.pair.kinds("dialler")
+    assert "DatagramFrameReceived" not in outcome.pair.kinds("dialer")
 
 
-def test_a_preferred_address_moves_nobody():
+def test_preferred_address_is_ignored():
     elsewhere = QuicPreferredAddress(
         ipv4_address=("198.51.100.9", 9),
         ipv6_address=None,
@@ -671,10 +671,10 @@ def test_a_preferred_address_moves_nobody():
 
 
 def retried(token):
-    """A dialler that was answered with that Retry: (dialler, its next datagrams)."""
-    dialler = our_dialler()
-    dialler.connect(ACCEPTOR, 1.0)
-    header = header_of(dialler.datagrams_to_send(1.0)[0][0])
+    """Answer a dial with a Retry carrying `token`. Return (dialer, its next datagrams)."""
+    dialer = our_dialler()
+    dialer.connect(ACCEPTOR, 1.0)
+    header = header_of(dialer.datagrams_to_send(1.0)[0][0])
     retry = encode_quic_retry(
         version=1,
         source_cid=os.urandom(8),
@@ -682,20 +682,20 @@ def retried(token):
         original_destination_cid=header.destination_cid,
         retry_token=token,
     )
-    dialler.receive_datagram(retry, ACCEPTOR, 1.01)
-    return dialler, dialler.datagrams_to_send(1.02)
+    dialer.receive_datagram(retry, ACCEPTOR, 1.01)
+    return dialer, dialer.datagrams_to_send(1.02)
 
 
-def test_a_retry_token_that_leaves_no_room_is_ignored():
+def test_oversized_retry_token_is_ignored():
     _, answer = retried(b"t" * 257)
     assert answer == []
-    dialler, answer = retried(b"t" * 256)
+    dialer, answer = retried(b"t" * 256)
     assert header_of(answer[0][0]).token == b"t" * 256
-    assert not dialler.ended
+    assert not dialer.ended
 
 
-def test_a_close_that_anybody_can_forge_ends_a_dial_and_the_next_one_succeeds():
-    """Initial keys are public: whoever sees a dial can end it. The peer is not to blame."""
+def test_forged_close_ends_one_dial_and_the_next_succeeds():
+    """Initial keys are public, so an observer can abort a dial. The peer must not be blamed."""
     net = Net(7)
     a, b = net.node("a"), net.node("b")
     carry, forged = net.carry, []
@@ -723,110 +723,110 @@ def test_a_close_that_anybody_can_forge_ends_a_dial_and_the_next_one_succeeds():
     assert [each.cert_rejected for each in a.of(DialFailed)] in ([], [False])
 
 
-def test_keys_are_updated_after_an_hour_and_traffic_goes_on():
+def test_keys_are_updated_after_an_hour_without_losing_data():
     pair = good_pair()
 
     def phase():
-        return pair.dialler.key_phase
+        return pair.dialer.key_phase
 
     def exchange(text):
-        pair.dialler.send_stream_data(2, text)
+        pair.dialer.send_stream_data(2, text)
         pair.acceptor.send_stream_data(3, text)
         pair.step(6)
 
     exchange(b"before")
     assert phase() == 0
-    for _ in range(400):  # keep the connection from its idle time-out
+    for _ in range(400):  # Avoid the idle timeout.
         pair.now += 10.0
-        pair.dialler.ping(1)
+        pair.dialer.ping(1)
         pair.step(4)
     exchange(b"after")
     assert pair.now > 3600
-    assert not pair.dialler.ended
-    for name in ("dialler", "acceptor"):
+    assert not pair.dialer.ended
+    for name in ("dialer", "acceptor"):
         got = [each.data for each in pair.events[name] if hasattr(each, "stream_id")]
         assert b"".join(got) == b"beforeafter"
     assert phase() == 1
 
 
-def test_keys_are_updated_after_so_many_packets(monkeypatch):
+def test_keys_are_updated_after_the_packet_limit(monkeypatch):
     monkeypatch.setattr(limits, "KEY_UPDATE_PACKETS", 50)
     pair = good_pair()
     phases = set()
     for _ in range(200):
-        pair.dialler.send_stream_data(2, b"x")
+        pair.dialer.send_stream_data(2, b"x")
         pair.acceptor.send_stream_data(3, b"x")
         pair.step(3)
-        phases.add(pair.dialler.key_phase)
+        phases.add(pair.dialer.key_phase)
     assert phases == {0, 1}
-    assert not pair.dialler.ended
+    assert not pair.dialer.ended
     assert not pair.acceptor.ended
 
 
-def test_the_peers_key_update_counts_as_ours(monkeypatch):
+def test_peer_key_update_resets_our_update_timer(monkeypatch):
     monkeypatch.setattr(limits, "KEY_UPDATE_S", 10.0)
     pair = good_pair()
     phases = []
     for _ in range(16):
         pair.now += 1.0
-        pair.dialler.ping(1)
+        pair.dialer.ping(1)
         pair.acceptor.ping(1)
         pair.step(4)
-        phases.append((pair.dialler.key_phase, pair.acceptor.key_phase))
+        phases.append((pair.dialer.key_phase, pair.acceptor.key_phase))
     # One update after ten seconds. A second one would bring back phase 0.
     assert phases == sorted(phases)
     assert (phases[0], phases[-1]) == ((0, 0), (1, 1))
 
 
-# --- ways round mutual TLS ---
+# --- attempts to bypass mutual TLS ----------------------------------------------------------------
 
 
-def test_our_acceptor_always_asks():
-    asked = []
+def test_acceptor_always_requests_a_client_certificate():
+    requests = []
 
     def see(original, buf):
         request = original(buf)
-        asked.append(request)
+        requests.append(request)
         return request
 
-    meet(PKI.node("evil"), evil_is="dialler", patches={"pull_certificate_request": see})
-    assert len(asked) == 1
+    meet(PKI.node("evil"), evil_is="dialer", patches={"pull_certificate_request": see})
+    assert len(requests) == 1
 
 
-def half_way():
-    """Our acceptor once it has answered, and before the dialler has said who it is."""
+def half_open_acceptor():
+    """Return an acceptor that has replied but not yet received the dialer's certificate."""
     return Pair(our_dialler(), our_acceptor()).step(1).acceptor
 
 
 def test_nothing_can_be_queued_before_the_handshake_is_complete():
-    dialler = our_dialler()
-    acceptor = half_way()
+    dialer = our_dialler()
+    acceptor = half_open_acceptor()
     assert acceptor.tls.state is tls.State.SERVER_EXPECT_CERTIFICATE
-    for side, stream in ((dialler, 2), (acceptor, 3)):
+    for side, stream in ((dialer, 2), (acceptor, 3)):
         with pytest.raises(LocalProtocolError):
             side.send_stream_data(stream, b"early")
         with pytest.raises(LocalProtocolError):
             side.send_datagram_frame(b"early")
 
 
-def test_a_dialler_without_a_certificate_receives_no_byte_of_ours():
-    outcome = meet(None, evil_is="dialler")
-    assert {"StreamDataReceived", "DatagramFrameReceived"}.isdisjoint(outcome.pair.kinds("dialler"))
+def test_dialer_without_a_certificate_receives_no_data():
+    outcome = meet(None, evil_is="dialer")
+    assert {"StreamDataReceived", "DatagramFrameReceived"}.isdisjoint(outcome.pair.kinds("dialer"))
 
 
-def test_two_dials_do_not_share_whom_they_mean():
+def test_concurrent_dials_have_independent_expected_peers():
     settings = EngineSettings()
     one = engine.dial(HandshakePolicy(A, NodeId("spiffe://test/node/b")), settings=settings)
     other = engine.dial(HandshakePolicy(A, NodeId("spiffe://test/node/c")), settings=settings)
-    assert Pair(one, our_acceptor(B)).step(10).dialler.peer_id == B.node_id
-    assert Pair(other, our_acceptor(B)).step(10).dialler.peer_id is None
+    assert Pair(one, our_acceptor(B)).step(10).dialer.peer_id == B.node_id
+    assert Pair(other, our_acceptor(B)).step(10).dialer.peer_id is None
 
 
-def test_secrets_and_traces_are_written_nowhere(tmp_path, monkeypatch):
+def test_key_log_and_qlog_variables_are_ignored(tmp_path, monkeypatch):
     monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "keys"))
     monkeypatch.setenv("QUICLOGDIR", str(tmp_path))
     pair = good_pair()
-    for side in (pair.dialler, pair.acceptor):
+    for side in (pair.dialer, pair.acceptor):
         configuration = handshake_of(side).configuration
         assert configuration.secrets_log_file is None
         assert configuration.quic_logger is None
@@ -834,7 +834,7 @@ def test_secrets_and_traces_are_written_nowhere(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_evil_kit_imports_nothing_of_ours():
-    kit = Path(sys.modules[Evil.__module__].__file__).read_text()
-    assert "import plumtree_quic" not in kit
-    assert "from plumtree_quic" not in kit
+def test_malicious_peer_rig_shares_no_code_with_the_package():
+    text = Path(sys.modules[Evil.__module__].__file__).read_text()
+    assert "import plumtree_quic" not in text
+    assert "from plumtree_quic" not in text

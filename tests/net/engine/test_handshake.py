@@ -1,4 +1,4 @@
-"""Who gets in and who does not: every rule of the ordered check, on the wire, in both roles."""
+"""Every step of the certificate check, on the wire and in both roles."""
 
 import ast
 import datetime
@@ -48,125 +48,128 @@ from tests.rigs.evil_quic import (
 from tests.rigs.handshakes import PKI, A, B, credentials, good_pair, meet, our_acceptor, our_dialler
 from tests.rigs.pki import ANY, CLIENT, SERVER, Pki, make_key, utc
 
-NO_CERTIFICATE, BAD, UNSUPPORTED, EXPIRED = 116, 42, 43, 45
+NO_CERTIFICATE, BAD, UNSUPPORTED, REVOKED, EXPIRED = 116, 42, 43, 44, 45
 ILLEGAL, UNKNOWN_CA, DENIED, DECODE, DECRYPT = 47, 48, 49, 50, 51
 UNEXPECTED, FAILURE, UNSUPPORTED_EXTENSION, NO_ALPN = 10, 40, 110, 120
 
-STRANGERS = Pki("test")
-both = pytest.mark.parametrize("evil_is", ["dialler", "acceptor"])
+OTHER_PKI = Pki("test")
+both_roles = pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 
 
-# --- the good ones ---
+# --- valid peers ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384", "p521", "ed25519", "rsa"])
 def test_all_supported_keys_connect_in_both_roles(key_type):
     one, other = credentials("one", key_type=key_type), credentials("other", key_type=key_type)
     pair = Pair(our_dialler(one), our_acceptor(other)).step(10)
-    assert (pair.dialler.peer_id, pair.acceptor.peer_id) == (other.node_id, one.node_id)
+    assert (pair.dialer.peer_id, pair.acceptor.peer_id) == (other.node_id, one.node_id)
 
 
-REVOKED = 44
-
-
-def test_the_report_names_every_step_once_and_in_order():
+def test_report_names_every_step_once_and_in_order():
     pair = good_pair()
-    dialler = [each.step for each in pair.dialler.report]
+    dialer = [each.step for each in pair.dialer.report]
     acceptor = [each.step for each in pair.acceptor.report]
-    assert dialler == list(range(1, 14))
+    assert dialer == list(range(1, 14))
     assert acceptor == [each for each in range(1, 14) if each != 3]
-    assert all(each.passed for each in pair.dialler.report)
+    assert all(each.passed for each in pair.dialer.report)
 
 
-@both
-def test_the_evil_peer_with_a_good_certificate_connects(evil_is):
+@both_roles
+def test_stock_peer_with_a_valid_certificate_connects(evil_is):
     meet(PKI.node("evil"), evil_is=evil_is).assert_up()
 
 
-def test_a_peer_is_known_only_when_the_handshake_is_complete():
+def test_peer_id_is_set_only_after_the_handshake():
     pair = Pair(our_dialler(), our_acceptor())
-    assert pair.dialler.peer_id is None
+    assert pair.dialer.peer_id is None
     pair.step(1)
     assert pair.acceptor.peer_id is None
     pair.step(10)
     assert pair.acceptor.peer_id == A.node_id
 
 
-# --- floor and self-test ---
+# --- version check and self-test ------------------------------------------------------------------
 
 
-def test_self_test_passes_and_runs_once_a_process(monkeypatch):
+@pytest.mark.aioquic
+def test_self_test_passes_and_runs_once_per_process(monkeypatch):
     selftest.self_test.cache_clear()
     selftest.self_test()
     monkeypatch.setattr("plumtree_quic.net.engine.selftest.run", lambda: pytest.fail("ran twice"))
     selftest.self_test()
 
 
-@pytest.mark.parametrize("check", ["check_chain", "check_meant"])
-def test_self_test_refuses_to_start_when_a_check_does_nothing(check, monkeypatch):
+@pytest.mark.aioquic
+@pytest.mark.parametrize("check", ["check_chain", "check_expected_peer"])
+def test_self_test_fails_if_a_check_is_disabled(check, monkeypatch):
     monkeypatch.setattr(f"plumtree_quic.net.engine.aioquic.tls.{check}", lambda *args: None)
     selftest.self_test.cache_clear()
     with pytest.raises(ConfigError, match=r"self-test.* ACCEPTED"):
         selftest.self_test()
 
 
-@pytest.mark.parametrize("hook", ["_judge", "_check_certificate_verify_signature"])
-def test_self_test_refuses_to_start_when_a_hook_is_not_called(hook, monkeypatch):
+@pytest.mark.aioquic
+@pytest.mark.parametrize("hook", ["_verify_peer", "_check_certificate_verify_signature"])
+def test_self_test_fails_if_a_hook_is_not_called(hook, monkeypatch):
     monkeypatch.setattr(MutualTlsContext, hook, lambda *args: None)
     selftest.self_test.cache_clear()
     with pytest.raises(ConfigError, match="self-test"):
         selftest.self_test()
 
 
+@pytest.mark.aioquic
 @pytest.mark.parametrize(
     "version", ["1.7.2", "1.9.2", "1.9.3rc1", "1.10.0.dev1", "1.10.0", "2.0", "unknown", ""]
 )
-def test_another_aioquic_is_refused(version, monkeypatch):
+def test_unsupported_aioquic_version_is_rejected(version, monkeypatch):
     selftest.self_test.cache_clear()
     monkeypatch.setattr("aioquic.__version__", version)
     with pytest.raises(ConfigError, match=r"aioquic .* is installed"):
         selftest.self_test()
 
 
-def test_python_without_assertions_is_refused():
+@pytest.mark.aioquic
+def test_python_without_assertions_is_rejected():
     code = "from plumtree_quic.net.engine import selftest; selftest.self_test()"
     done = subprocess.run([sys.executable, "-O", "-c", code], capture_output=True, text=True)
     assert done.returncode != 0
     assert done.stderr.strip().splitlines()[-1].startswith("plumtree_quic.errors.ConfigError")
 
 
+@pytest.mark.aioquic
 @pytest.mark.parametrize("version", ["1.9.4rc1", "1.9.3.post1", "1.9.4+debian", "1.9.10.dev2"])
-def test_a_version_that_is_no_plain_number_is_judged_by_what_it_does(version, monkeypatch):
+def test_aioquic_version_with_a_suffix_is_accepted(version, monkeypatch):
     selftest.self_test.cache_clear()
     monkeypatch.setattr("aioquic.__version__", version)
     selftest.self_test()
 
 
-# --- certificates that are not asked for or not sent ---
+# --- missing certificates and certificate requests ------------------------------------------------
 
 
-def test_a_dialler_without_a_certificate_is_refused():
-    outcome = meet(None, evil_is="dialler")
-    outcome.assert_refused(NO_CERTIFICATE, step=4)
-    # The stock dialler believes that it is connected; it never hears anything.
-    assert "StreamDataReceived" not in outcome.pair.kinds("dialler")
+def test_dialer_without_a_certificate_is_rejected():
+    outcome = meet(None, evil_is="dialer")
+    outcome.assert_rejected(NO_CERTIFICATE, step=4)
+    # The stock dialer considers itself connected, but never receives data.
+    assert "StreamDataReceived" not in outcome.pair.kinds("dialer")
 
 
-def test_an_acceptor_without_a_certificate_is_refused():
+def test_acceptor_without_a_certificate_is_rejected():
     def send_none(original, buf, certificate):
         certificate.certificates = []
         original(buf, certificate)
 
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_certificate": send_none})
-    outcome.assert_refused(NO_CERTIFICATE, step=4)
+    outcome.assert_rejected(NO_CERTIFICATE, step=4)
 
 
-def test_an_acceptor_that_does_not_ask_is_refused():
+def test_acceptor_without_a_certificate_request_is_rejected():
     outcome = meet(PKI.node("evil"), evil_is="acceptor", asks=False)
-    outcome.assert_refused(FAILURE, step=3)
+    outcome.assert_rejected(FAILURE, step=3)
 
 
-def test_an_acceptor_that_takes_no_scheme_of_ours_is_refused():
+def test_acceptor_without_a_common_signature_scheme_is_rejected():
     def only_rsa(original, buf, request):
         request.signature_algorithms = [SCHEMES["pss256"]]
         original(buf, request)
@@ -174,83 +177,83 @@ def test_an_acceptor_that_takes_no_scheme_of_ours_is_refused():
     outcome = meet(
         PKI.node("evil"), evil_is="acceptor", patches={"push_certificate_request": only_rsa}
     )
-    outcome.assert_refused(FAILURE, step=3)
+    outcome.assert_rejected(FAILURE, step=3)
 
 
-# --- whose certificate ---
+# --- issuers and trust domains --------------------------------------------------------------------
 
 
-@both
-def test_a_certificate_of_another_ca_is_refused_on_the_wire(evil_is):
-    meet(STRANGERS.node("evil"), evil_is=evil_is).assert_refused(UNKNOWN_CA, step=9)
+@both_roles
+def test_certificate_of_another_ca_is_rejected_on_the_wire(evil_is):
+    meet(OTHER_PKI.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
-@both
-def test_an_identity_of_another_trust_domain_is_refused(evil_is):
+@both_roles
+def test_identity_of_another_trust_domain_is_rejected(evil_is):
     cert = PKI.node("evil", uris=["spiffe://elsewhere/node/evil"])
-    meet(cert, evil_is=evil_is).assert_refused(BAD, step=10)
+    meet(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
 
 
-@both
-def test_a_self_signed_certificate_is_refused_on_the_wire(evil_is):
-    meet(PKI.node("evil", issuer="self"), evil_is=evil_is).assert_refused(UNKNOWN_CA, step=9)
+@both_roles
+def test_self_signed_certificate_is_rejected_on_the_wire(evil_is):
+    meet(PKI.node("evil", issuer="self"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
-@both
-def test_a_ca_of_the_same_name_with_another_key_is_refused(evil_is):
-    double = Pki("test", common_name="test CA")
-    assert double.ca.cert.subject == PKI.ca.cert.subject
-    meet(double.node("evil"), evil_is=evil_is).assert_refused(UNKNOWN_CA, step=9)
+@both_roles
+def test_ca_of_the_same_name_with_another_key_is_rejected(evil_is):
+    lookalike = Pki("test", common_name="test CA")
+    assert lookalike.ca.cert.subject == PKI.ca.cert.subject
+    meet(lookalike.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
-# --- dates ---
+# --- validity period ------------------------------------------------------------------------------
 
 
-@both
-def test_a_certificate_that_expired_a_second_ago_is_refused(evil_is):
+@both_roles
+def test_certificate_that_expired_a_second_ago_is_rejected(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-2), not_after=utc(seconds=3600))
     late = cert.cert.not_valid_after_utc + datetime.timedelta(seconds=1)
-    meet(cert, evil_is=evil_is, wall=lambda: late).assert_refused(EXPIRED, step=8)
+    meet(cert, evil_is=evil_is, wall_clock=lambda: late).assert_rejected(EXPIRED, step=8)
 
 
-@both
+@both_roles
 @pytest.mark.parametrize(("early_s", "up"), [(61, False), (59, True)])
-def test_a_certificate_may_begin_at_most_a_minute_from_now(evil_is, early_s, up):
+def test_not_before_tolerates_one_minute_of_clock_skew(evil_is, early_s, up):
     cert = PKI.node("evil", not_before=utc(seconds=0), not_after=utc(days=1))
     early = cert.cert.not_valid_before_utc - datetime.timedelta(seconds=early_s)
-    outcome = meet(cert, evil_is=evil_is, wall=lambda: early)
-    outcome.assert_up() if up else outcome.assert_refused(EXPIRED, step=8)
+    outcome = meet(cert, evil_is=evil_is, wall_clock=lambda: early)
+    outcome.assert_up() if up else outcome.assert_rejected(EXPIRED, step=8)
 
 
-@both
-def test_a_clock_before_this_release_believes_nobody(evil_is):
+@both_roles
+def test_clock_before_the_release_date_rejects_every_peer(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-3_650), not_after=utc(days=3_650))
     early = CLOCK_MIN - datetime.timedelta(seconds=1)
-    outcome = meet(cert, evil_is=evil_is, wall=lambda: early)
-    outcome.assert_refused(EXPIRED, step=8)
+    outcome = meet(cert, evil_is=evil_is, wall_clock=lambda: early)
+    outcome.assert_rejected(EXPIRED, step=8)
     assert outcome.ours.failure.reason == CLOCK_IS_WRONG
 
 
-def test_expiry_between_the_check_and_finished_is_accepted_and_known():
+def test_expiry_during_the_handshake_is_left_to_the_link():
     cert = PKI.node("evil", not_after=utc(seconds=3600))
     end = cert.cert.not_valid_after_utc
-    looks = iter([end - datetime.timedelta(seconds=1)])
-    outcome = meet(cert, evil_is="dialler", wall=lambda: next(looks))
+    times = iter([end - datetime.timedelta(seconds=1)])
+    outcome = meet(cert, evil_is="dialer", wall_clock=lambda: next(times))
     outcome.assert_up()
-    # Judged once; who closes the link at that moment is the link.
+    # The handshake checks once; the link closes itself at this time.
     assert outcome.ours.peer_not_after == end
 
 
-# --- usages ---
+# --- key usage ------------------------------------------------------------------------------------
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("eku", [(SERVER,), (CLIENT,), (ANY,)])
 def test_both_extended_key_usages_are_needed(evil_is, eku):
-    meet(PKI.node("evil", eku=eku), evil_is=evil_is).assert_refused(UNSUPPORTED, step=9)
+    meet(PKI.node("evil", eku=eku), evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
 
 
-@both
+@both_roles
 @pytest.mark.parametrize(
     "key_usage",
     [
@@ -260,43 +263,43 @@ def test_both_extended_key_usages_are_needed(evil_is, eku):
         ("digital_signature", "crl_sign"),
     ],
 )
-def test_key_usage_must_be_a_nodes(evil_is, key_usage):
+def test_key_usage_must_suit_a_leaf_certificate(evil_is, key_usage):
     cert = PKI.node("evil", key_usage=key_usage)
-    meet(cert, evil_is=evil_is).assert_refused(UNSUPPORTED, step=9)
+    meet(cert, evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
 
 
-@both
-def test_a_ca_is_not_a_node(evil_is):
-    meet(PKI.node("evil", ca=True), evil_is=evil_is).assert_refused(BAD, step=9)
+@both_roles
+def test_ca_certificate_is_rejected_as_a_leaf(evil_is):
+    meet(PKI.node("evil", ca=True), evil_is=evil_is).assert_rejected(BAD, step=9)
 
 
-@both
-def test_a_node_is_not_an_issuer(evil_is):
+@both_roles
+def test_leaf_certificate_is_rejected_as_an_issuer(evil_is):
     cert = PKI.node("evil", issuer=PKI.node("a"))
     assert len(cert.chain) == 1
-    meet(cert, evil_is=evil_is).assert_refused(UNKNOWN_CA, step=9)
+    meet(cert, evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
-# --- the list ---
+# --- certificate list -----------------------------------------------------------------------------
 
 
-@both
-def test_an_intermediate_that_is_sent_connects_and_a_missing_one_does_not(evil_is):
+@both_roles
+def test_intermediate_must_be_sent_by_the_peer(evil_is):
     cert = PKI.node("evil", issuer=PKI.authority("inter"))
     meet(cert, evil_is=evil_is).assert_up()
     outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der))
-    outcome.assert_refused(UNKNOWN_CA, step=9)
+    outcome.assert_rejected(UNKNOWN_CA, step=9)
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("count", [5, 20])
-def test_more_than_four_certificates_are_refused(evil_is, count):
+def test_more_than_four_certificates_are_rejected(evil_is, count):
     cert = PKI.node("evil")
     outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, *[PKI.ca.der] * (count - 1)))
-    outcome.assert_refused(BAD, step=4)
+    outcome.assert_rejected(BAD, step=4)
 
 
-def test_200_copies_and_17_kib_are_refused_by_their_number_and_size():
+def test_certificate_list_is_limited_in_count_and_size():
     with pytest.raises(CheckFailed, match="too long"):
         parse_certificates([PKI.ca.der] * 200)
     with pytest.raises(CheckFailed, match="too long"):
@@ -304,39 +307,39 @@ def test_200_copies_and_17_kib_are_refused_by_their_number_and_size():
     assert len(parse_certificates([PKI.node("evil").der] * 4)) == 4
 
 
-@both
-def test_17_kib_are_refused_on_the_wire(evil_is):
+@both_roles
+def test_certificate_list_of_17_kib_is_rejected_on_the_wire(evil_is):
     cert = PKI.node("evil")
     outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, bytes(17 * 1024)))
-    outcome.assert_refused(BAD, step=4)
+    outcome.assert_rejected(BAD, step=4)
 
 
-@both
-def test_200_copies_are_refused_at_the_length_of_the_message(evil_is):
+@both_roles
+def test_list_of_200_certificates_is_rejected_by_message_length(evil_is):
     cert = PKI.node("evil")
     outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, *[PKI.ca.der] * 199))
-    outcome.assert_refused(ILLEGAL, step=1)
+    outcome.assert_rejected(ILLEGAL, step=1)
 
 
-@both
-def test_a_chain_has_at_most_three_intermediates(evil_is):
+@both_roles
+def test_chain_has_at_most_three_intermediates(evil_is):
     issuer = None
     for name in ("top", "upper", "lower"):
         issuer = PKI.authority(name, issuer=issuer)
     meet(PKI.node("evil", issuer=issuer), evil_is=evil_is).assert_up()
     lowest = PKI.authority("lowest", issuer=issuer)
     outcome = meet(PKI.node("evil", issuer=lowest), evil_is=evil_is)
-    outcome.assert_refused(BAD, step=4)
+    outcome.assert_rejected(BAD, step=4)
 
 
-@both
-def test_of_two_valid_leaves_the_first_one_counts_and_must_be_the_signers(evil_is):
+@both_roles
+def test_first_of_two_leaves_must_match_the_signature(evil_is):
     one, other = PKI.node("evil"), PKI.node("other")
     outcome = meet(one, evil_is=evil_is, arm=lists(one.der, other.der))
     outcome.assert_up()
     assert outcome.ours.peer_id.name == "evil"
     outcome = meet(one, evil_is=evil_is, arm=lists(other.der, one.der))
-    outcome.assert_refused(DECRYPT, step=7)
+    outcome.assert_rejected(DECRYPT, step=7)
 
 
 # --- identities ---
@@ -360,16 +363,16 @@ MALFORMED = {
 }
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("kind", MALFORMED)
 def test_identity_must_be_one_well_formed_uri(evil_is, kind):
-    # With a DNS name the chain verifies, so that it is the identity that fails.
+    # A DNS name lets the chain verify, so that the identity step is the one that fails.
     cert = PKI.node("evil", uris=MALFORMED[kind], sans=[x509.DNSName("evil")])
-    meet(cert, evil_is=evil_is).assert_refused(BAD, step=10)
+    meet(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
 
 
-@both
-def test_a_common_name_is_no_identity(evil_is):
+@both_roles
+def test_common_name_is_not_an_identity(evil_is):
     cert = PKI.node("spiffe-test-node-evil", uris=[])
     outcome = meet(cert, evil_is=evil_is)
     assert outcome.alert in (BAD, UNKNOWN_CA)
@@ -379,27 +382,27 @@ def test_a_common_name_is_no_identity(evil_is):
 # --- proof of possession ---
 
 
-@both
-def test_a_copied_certificate_without_its_key_is_refused(evil_is):
+@both_roles
+def test_copied_certificate_without_its_key_is_rejected(evil_is):
     outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=signs_with(make_key("p256"), 0x0403))
-    outcome.assert_refused(DECRYPT, step=7)
+    outcome.assert_rejected(DECRYPT, step=7)
 
 
-@both
-def test_a_signature_made_for_the_other_role_is_refused(evil_is):
+@both_roles
+def test_signature_made_for_the_other_role_is_rejected(evil_is):
     cert = PKI.node("evil")
-    here, there = (b"client", b"server") if evil_is == "dialler" else (b"server", b"client")
+    here, there = (b"client", b"server") if evil_is == "dialer" else (b"server", b"client")
 
     def sign(data, *params):
         assert here + b" CertificateVerify" in data
         return cert.key.sign(data.replace(here, there), *params)
 
     outcome = meet(cert, evil_is=evil_is, arm=signs_with(Signer(sign), 0x0403))
-    outcome.assert_refused(DECRYPT, step=7)
+    outcome.assert_rejected(DECRYPT, step=7)
 
 
-@both
-def test_a_signature_of_another_handshake_is_refused(evil_is):
+@both_roles
+def test_signature_of_another_handshake_is_rejected(evil_is):
     cert, seen = PKI.node("evil"), []
 
     def record(data, *params):
@@ -409,38 +412,38 @@ def test_a_signature_of_another_handshake_is_refused(evil_is):
     meet(cert, evil_is=evil_is, arm=signs_with(Signer(record), 0x0403)).assert_up()
     replay = Signer(lambda data, *params: seen[0])
     outcome = meet(cert, evil_is=evil_is, arm=signs_with(replay, 0x0403))
-    outcome.assert_refused(DECRYPT, step=7)
+    outcome.assert_rejected(DECRYPT, step=7)
 
 
-@both
-def test_a_wrong_finished_message_is_refused(evil_is):
+@both_roles
+def test_wrong_finished_message_is_rejected(evil_is):
     def other(original, buf, finished):
         finished.verify_data = bytes(len(finished.verify_data))
         original(buf, finished)
 
     outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_finished": other})
-    outcome.assert_refused(DECRYPT, step=13)
+    outcome.assert_rejected(DECRYPT, step=13)
 
 
-# --- schemes ---
+# --- signature schemes ----------------------------------------------------------------------------
 
-FITTING = {
+MATCHING = {
     "p256": {"p256"},
     "p384": {"p384"},
     "ed25519": {"ed25519"},
     "rsa": {"pss256", "pss384"},
 }
-MISFITS = [
+MISMATCHES = [
     (key_type, scheme)
-    for key_type, fitting in FITTING.items()
+    for key_type, matching in MATCHING.items()
     for scheme in SCHEMES
-    if scheme not in fitting
+    if scheme not in matching
 ]
 
 
-@both
-@pytest.mark.parametrize(("key_type", "scheme"), MISFITS)
-def test_a_signature_scheme_that_does_not_fit_the_key_is_refused(evil_is, key_type, scheme):
+@both_roles
+@pytest.mark.parametrize(("key_type", "scheme"), MISMATCHES)
+def test_signature_scheme_must_match_the_key_type(evil_is, key_type, scheme):
     cert = PKI.node("evil", key_type=key_type)
 
     def rename(original, buf, verify):
@@ -448,12 +451,12 @@ def test_a_signature_scheme_that_does_not_fit_the_key_is_refused(evil_is, key_ty
         original(buf, verify)
 
     outcome = meet(cert, evil_is=evil_is, patches={"push_certificate_verify": rename})
-    outcome.assert_refused(ILLEGAL, step=6)
+    outcome.assert_rejected(ILLEGAL, step=6)
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("scheme", ["pss256", "pss384"])
-def test_an_rsa_key_may_sign_with_either_pss_scheme(evil_is, scheme):
+def test_rsa_key_may_sign_with_either_pss_scheme(evil_is, scheme):
     cert = PKI.node("evil", key_type="rsa")
     meet(cert, evil_is=evil_is, arm=signs_with(cert.key, SCHEMES[scheme])).assert_up()
 
@@ -471,18 +474,18 @@ BAD_KEYS = (
 )  # fmt: skip
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("kind", BAD_KEYS)
-def test_a_node_with_a_weak_huge_or_unsupported_key_is_refused(evil_is, kind):
+def test_node_with_a_weak_huge_or_unsupported_key_is_rejected(evil_is, kind):
     cert = PKI.node("evil", key=bad_key(kind))
-    # The signature is junk: had it been looked at, the alert would be another.
+    # The signature is junk, so checking it first would produce a different alert.
     outcome = meet(cert, evil_is=evil_is, arm=junk_signer())
-    outcome.assert_refused(UNSUPPORTED, step=5)
+    outcome.assert_rejected(UNSUPPORTED, step=5)
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("kind", BAD_KEYS)
-def test_an_issuer_with_a_weak_huge_or_unsupported_key_is_refused(evil_is, kind):
+def test_issuer_with_a_weak_huge_or_unsupported_key_is_rejected(evil_is, kind):
     issuer = PKI.authority("inter", key=bad_key(kind))
     cert = PKI.node("evil")
 
@@ -490,19 +493,19 @@ def test_an_issuer_with_a_weak_huge_or_unsupported_key_is_refused(evil_is, kind)
         lists(cert.der, issuer.der)(context)
         junk_signer()(context)
 
-    meet(cert, evil_is=evil_is, arm=arm).assert_refused(UNSUPPORTED, step=5)
+    meet(cert, evil_is=evil_is, arm=arm).assert_rejected(UNSUPPORTED, step=5)
 
 
 @pytest.mark.parametrize("bits", [2048, 3072, 4096])
-def test_rsa_sizes_at_the_border_pass(bits):
+def test_rsa_sizes_within_the_limits_are_accepted(bits):
     check_key(huge_rsa(bits).public_key())
 
 
 # --- malformed certificates ---
 
 
-def judge(der):
-    """All that is ever done with a peer's certificate bytes."""
+def verify_certificate(der):
+    """Run every operation that is ever applied to a peer's certificate bytes."""
     leaf, *chain = parse_certificates([der])
     check_key(public_key_of(leaf))
     check_issuer_keys(chain)
@@ -510,37 +513,37 @@ def judge(der):
     return parse_identity(leaf, "test")
 
 
-def test_a_certificate_cut_off_at_any_byte_is_refused():
+def test_certificate_truncated_at_any_byte_is_rejected():
     der = PKI.node("evil").der
     for length in range(len(der)):
         with pytest.raises(CheckFailed) as failed:
-            judge(der[:length])
+            verify_certificate(der[:length])
         assert (failed.value.step, failed.value.alert) == (4, BAD)
 
 
-def test_random_bytes_and_bytes_behind_a_certificate_are_refused():
+def test_random_and_trailing_bytes_are_rejected():
     rng = random.Random(17)
     der = PKI.node("evil").der
     for _ in range(500):
         with pytest.raises(CheckFailed) as failed:
-            judge(rng.randbytes(rng.randrange(1, 600)))
+            verify_certificate(rng.randbytes(rng.randrange(1, 600)))
         assert failed.value.alert == BAD
     with pytest.raises(CheckFailed):
-        judge(der + b"\0")
+        verify_certificate(der + b"\0")
 
 
-def test_any_byte_changed_is_refused_and_nothing_else_is_raised():
+def test_bit_flip_in_any_byte_raises_check_failed():
     rng = random.Random(18)
     der = PKI.node("evil").der
     for at in range(len(der)):
         changed = bytearray(der)
         changed[at] ^= 1 << rng.randrange(8)
         with pytest.raises(CheckFailed) as failed:
-            judge(bytes(changed))
+            verify_certificate(bytes(changed))
         assert len(failed.value.reason) <= 32
 
 
-def odd_certificates():
+def malformed_certificates():
     san = x509.ExtensionOID.SUBJECT_ALTERNATIVE_NAME
     good = PKI.node("evil").der
     serial = good.index(b"\xa0\x03\x02\x01\x02\x02") + 7
@@ -548,7 +551,7 @@ def odd_certificates():
     malformed_san = PKI.node(
         "evil", uris=[], extensions=[(x509.UnrecognizedExtension(san, b"\x30\x82"), False)]
     ).der
-    # One extension is renamed to another that is there already.
+    # Rewrite one extension's OID to duplicate another.
     two = PKI.node(
         "evil",
         extensions=[
@@ -560,15 +563,15 @@ def odd_certificates():
     return {"negative serial": negative, "malformed SAN": malformed_san, "duplicate": duplicated}
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("kind", ["negative serial", "malformed SAN", "duplicate"])
-def test_malformed_certificates_are_refused_on_the_wire(evil_is, kind):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=lists(odd_certificates()[kind]))
-    outcome.assert_refused(BAD, step=4)
+def test_malformed_certificates_are_rejected_on_the_wire(evil_is, kind):
+    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=lists(malformed_certificates()[kind]))
+    outcome.assert_rejected(BAD, step=4)
 
 
-@both
-def test_a_malformed_certificate_message_is_refused(evil_is):
+@both_roles
+def test_malformed_certificate_message_is_rejected(evil_is):
     def break_length(original, buf, certificate):
         start = buf.tell()
         original(buf, certificate)
@@ -579,80 +582,80 @@ def test_a_malformed_certificate_message_is_refused(evil_is):
 
     patches = {"push_certificate": break_length}
     outcome = meet(PKI.node("evil"), evil_is=evil_is, patches=patches)
-    outcome.assert_refused(DECODE, step=1)
+    outcome.assert_rejected(DECODE, step=1)
 
 
-def test_a_certificate_signed_by_an_unknown_rsa_ca_is_refused():
+def test_certificate_signed_by_an_unknown_rsa_ca_is_rejected():
     cert = PKI.node("evil", issuer=Pki("test", key_type="rsa").ca, hash_algorithm=hashes.SHA256())
     with pytest.raises(CheckFailed) as failed:
-        judge(cert.der)
+        verify_certificate(cert.der)
     assert failed.value.alert == UNKNOWN_CA
 
 
-# --- who is meant and who is admitted ---
+# --- expected peer, revocation and admission ------------------------------------------------------
 
 
-def test_a_dial_to_ourselves_is_refused_on_both_ends():
+def test_dial_to_ourselves_is_rejected_on_both_ends():
     pair = Pair(our_dialler(), our_acceptor(A)).step(10)
-    assert pair.dialler.failure.reason == OWN_IDENTITY
+    assert pair.dialer.failure.reason == OWN_IDENTITY
     assert pair.acceptor.close_event.error_code == 0x100 + DENIED
-    assert pair.dialler.peer_id is None
+    assert pair.dialer.peer_id is None
     assert pair.acceptor.peer_id is None
 
 
-@both
-def test_a_cloned_key_is_refused_and_the_reason_says_so(evil_is):
+@both_roles
+def test_cloned_identity_is_rejected_with_a_specific_reason(evil_is):
     ours = A if evil_is == "acceptor" else B
     clone = PKI.node(ours.node_id.name)
     outcome = meet(clone, evil_is=evil_is, ours=ours)
-    outcome.assert_refused(DENIED, step=12)
+    outcome.assert_rejected(DENIED, step=12)
     assert outcome.ours.failure.reason == OWN_IDENTITY
 
 
-@both
-def test_a_revoked_certificate_is_refused_before_its_identity_is_compared(evil_is):
-    asked = []
+@both_roles
+def test_revocation_is_checked_before_admission(evil_is):
+    calls = []
 
     def is_revoked(path, node_id):
-        asked.append(([each.subject.rfc4514_string() for each in path], node_id.name))
+        calls.append(([each.subject.rfc4514_string() for each in path], node_id.name))
         return node_id.name == "stolen"
 
     cert = PKI.node("stolen")
     outcome = meet(cert, evil_is=evil_is, is_revoked=is_revoked, admit=lambda *_: False)
-    outcome.assert_refused(REVOKED, step=11)
-    # The whole path is judged, leaf first.
-    assert [(len(path), name) for path, name in asked] == [(2, "stolen")]
+    outcome.assert_rejected(REVOKED, step=11)
+    # The callback gets the whole path, leaf first.
+    assert [(len(path), name) for path, name in calls] == [(2, "stolen")]
     meet(PKI.node("good"), evil_is=evil_is, is_revoked=is_revoked).assert_up()
 
 
-@both
-def test_a_valid_certificate_that_the_policy_does_not_admit_is_refused(evil_is):
-    asked = []
+@both_roles
+def test_valid_certificate_denied_by_the_policy_is_rejected(evil_is):
+    calls = []
 
     def admit(*peer):
-        asked.append(peer)
+        calls.append(peer)
         return False
 
     evil = PKI.node("evil")
     outcome = meet(evil, evil_is=evil_is, admit=admit)
-    outcome.assert_refused(DENIED, step=12)
-    assert asked == [(NodeId("spiffe://test/node/evil"), key_id_of(evil.der))]
+    outcome.assert_rejected(DENIED, step=12)
+    assert calls == [(NodeId("spiffe://test/node/evil"), key_id_of(evil.der))]
 
 
-def test_the_policy_is_not_asked_about_who_fails_before():
-    outcome = meet(STRANGERS.node("evil"), evil_is="dialler", admit=lambda *_: pytest.fail("asked"))
-    outcome.assert_refused(UNKNOWN_CA)
+def test_policy_is_not_consulted_after_an_earlier_failure():
+    outcome = meet(OTHER_PKI.node("evil"), evil_is="dialer", admit=lambda *_: pytest.fail("asked"))
+    outcome.assert_rejected(UNKNOWN_CA)
 
 
-def test_a_policy_that_raises_refuses():
-    outcome = meet(PKI.node("evil"), evil_is="dialler", admit=lambda *_: 1 / 0)
-    outcome.assert_refused(80)
+def test_exception_in_the_policy_rejects_the_peer():
+    outcome = meet(PKI.node("evil"), evil_is="dialer", admit=lambda *_: 1 / 0)
+    outcome.assert_rejected(80)
 
 
-def test_a_dialler_refuses_a_valid_certificate_of_another_identity():
+def test_dialer_rejects_a_valid_certificate_of_another_identity():
     expected = NodeId("spiffe://test/node/c")
     outcome = meet(PKI.node("evil"), evil_is="acceptor", expected=expected)
-    outcome.assert_refused(DENIED, step=12)
+    outcome.assert_rejected(DENIED, step=12)
     assert outcome.ours.failure.detail == "spiffe://test/node/evil"
     meet(PKI.node("c"), evil_is="acceptor", expected=expected).assert_up()
 
@@ -673,37 +676,37 @@ def ticket():
     )
 
 
-def test_ticket_psk_and_early_data_of_a_dialler_are_ignored():
-    outcome = meet(PKI.node("evil"), evil_is="dialler", session_ticket=ticket())
+def test_ticket_psk_and_early_data_of_a_dialer_are_ignored():
+    outcome = meet(PKI.node("evil"), evil_is="dialer", session_ticket=ticket())
     assert outcome.evil.tls.session_ticket is not None
     outcome.assert_up()
     assert not outcome.handshake.tls.early_data_accepted
 
 
-def test_a_session_ticket_does_not_replace_a_certificate():
-    meet(None, evil_is="dialler", session_ticket=ticket()).assert_refused(NO_CERTIFICATE, step=4)
+def test_session_ticket_does_not_replace_a_certificate():
+    meet(None, evil_is="dialer", session_ticket=ticket()).assert_rejected(NO_CERTIFICATE, step=4)
 
 
-def test_an_acceptor_that_selects_a_psk_is_refused():
+def test_acceptor_that_selects_a_psk_is_rejected():
     def select(original, buf, hello):
         hello.pre_shared_key = 0
         original(buf, hello)
 
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": select})
-    outcome.assert_refused(ILLEGAL, step=1)
+    outcome.assert_rejected(ILLEGAL, step=1)
 
 
-def test_an_acceptor_that_accepts_early_data_is_refused():
+def test_acceptor_that_accepts_early_data_is_rejected():
     def early(original, buf, extensions):
         extensions.early_data = True
         original(buf, extensions)
 
     patches = {"push_encrypted_extensions": early}
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches=patches)
-    outcome.assert_refused(UNSUPPORTED_EXTENSION, step=1)
+    outcome.assert_rejected(UNSUPPORTED_EXTENSION, step=1)
 
 
-def test_a_session_ticket_ends_the_connection():
+def test_session_ticket_ends_the_connection():
     def arm(context):
         context.new_session_ticket_cb = lambda ticket: None
         handle = context._server_handle_finished
@@ -720,29 +723,29 @@ def test_a_session_ticket_ends_the_connection():
 
 
 @pytest.mark.parametrize("field", ["_session_resumed", "early_data_accepted"])
-def test_second_lock_a_resumed_session_never_finishes(field, monkeypatch):
-    judge = MutualTlsContext._verify_peer
+def test_resumed_session_is_also_rejected_at_finished(field, monkeypatch):
+    verify_peer = MutualTlsContext._verify_peer
 
     def resume(self, leaf):
-        judge(self, leaf)
+        verify_peer(self, leaf)
         setattr(self, field, True)
 
     monkeypatch.setattr(MutualTlsContext, "_verify_peer", resume)
-    meet(PKI.node("evil"), evil_is="dialler").assert_refused(FAILURE, step=13)
+    meet(PKI.node("evil"), evil_is="dialer").assert_rejected(FAILURE, step=13)
 
 
-@both
-def test_second_lock_nobody_finishes_without_an_identity(evil_is, monkeypatch):
+@both_roles
+def test_missing_identity_is_also_rejected_at_finished(evil_is, monkeypatch):
     monkeypatch.setattr(MutualTlsContext, "_verify_peer", lambda self, leaf: None)
-    meet(PKI.node("evil"), evil_is=evil_is).assert_refused(FAILURE, step=13)
+    meet(PKI.node("evil"), evil_is=evil_is).assert_rejected(FAILURE, step=13)
 
 
-# --- order and level ---
+# --- message order and encryption level -----------------------------------------------------------
 
 
 def forged_initial(pair, frames, *, to):
-    """An Initial that anybody on the path can make, as if the other side had sent it."""
-    first = header_of(pair.sent["dialler"][0])
+    """Forge an Initial from the other side, as an on-path attacker can."""
+    first = header_of(pair.sent["dialer"][0])
     keys = Initials(first.destination_cid, from_dialler=to == "acceptor")
     if to == "acceptor":
         here, there = first.destination_cid, first.source_cid
@@ -754,7 +757,7 @@ def forged_initial(pair, frames, *, to):
 
 
 def half_open():
-    """A dialler and an acceptor that has just answered; nothing of the answer has arrived."""
+    """Return a pair whose acceptor has replied, and the withheld replies."""
     held = []
 
     def on_wire(from_dialler, datagram):
@@ -768,50 +771,50 @@ def half_open():
     return pair, held
 
 
-@pytest.mark.parametrize("to", ["dialler", "acceptor"])
-def test_handshake_done_in_an_initial_packet_is_refused(to):
+@pytest.mark.parametrize("to", ["dialer", "acceptor"])
+def test_handshake_done_in_an_initial_packet_is_rejected(to):
     pair, _ = half_open()
     pair.deliver(forged_initial(pair, b"\x1e", to=to), to=to)
-    side = pair.dialler if to == "dialler" else pair.acceptor
+    side = pair.dialer if to == "dialer" else pair.acceptor
     assert side.close_event.error_code == 0x0A  # PROTOCOL_VIOLATION
 
 
 def deliver_server_hello(pair, held):
     """Give the dialer the Initial packets of `held`, and return the length of the ServerHello."""
     for datagram in held[:2]:
-        pair.deliver(datagram[: header_of(datagram).packet_length], to="dialler")
-    assert pair.dialler.tls.state is tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS
+        pair.deliver(datagram[: header_of(datagram).packet_length], to="dialer")
+    assert pair.dialer.tls.state is tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS
     return len(pair.acceptor._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
 
 
-def test_encrypted_extensions_in_an_initial_packet_are_refused():
+def test_encrypted_extensions_in_an_initial_packet_are_rejected():
     pair, held = half_open()
     offset = deliver_server_hello(pair, held)
     extensions = b"\x08\x00\x00\x02\x00\x00"
-    pair.deliver(forged_initial(pair, crypto_frame(extensions, offset), to="dialler"), to="dialler")
-    assert pair.dialler.close_event.error_code == 0x100 + UNEXPECTED
-    assert pair.dialler.failure.step == 1
+    pair.deliver(forged_initial(pair, crypto_frame(extensions, offset), to="dialer"), to="dialer")
+    assert pair.dialer.close_event.error_code == 0x100 + UNEXPECTED
+    assert pair.dialer.failure.step == 1
 
 
-def test_part_of_a_message_at_the_wrong_level_is_refused_at_once():
+def test_partial_message_at_the_wrong_level_is_rejected_immediately():
     pair, held = half_open()
     offset = deliver_server_hello(pair, held)
-    pair.deliver(forged_initial(pair, crypto_frame(b"\x08", offset), to="dialler"), to="dialler")
-    assert pair.dialler.close_event.error_code == 0x100 + UNEXPECTED
+    pair.deliver(forged_initial(pair, crypto_frame(b"\x08", offset), to="dialer"), to="dialer")
+    assert pair.dialer.close_event.error_code == 0x100 + UNEXPECTED
 
 
-def test_a_second_certificate_message_is_refused():
+def test_second_certificate_message_is_rejected():
     def twice(original, buf, certificate):
         original(buf, certificate)
         original(buf, certificate)
 
-    for evil_is in ("dialler", "acceptor"):
+    for evil_is in ("dialer", "acceptor"):
         outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": twice})
-        outcome.assert_refused(UNEXPECTED, step=1)
+        outcome.assert_rejected(UNEXPECTED, step=1)
 
 
 @pytest.mark.parametrize("rest", [b"\x08\x00", b"\x08\x00\x00\x02\x00\x00"])
-def test_bytes_left_over_when_the_keys_change_are_refused(rest):
+def test_bytes_left_over_when_the_keys_change_are_rejected(rest):
     def trailing(original, buf, hello):
         original(buf, hello)
         buf.push_bytes(rest)
@@ -819,65 +822,65 @@ def test_bytes_left_over_when_the_keys_change_are_refused(rest):
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": trailing})
     assert outcome.ours.close_event.error_code == 0x100 + UNEXPECTED
     assert outcome.ours.failure.step == 1
-    outcome = meet(PKI.node("evil"), evil_is="dialler", patches={"push_client_hello": trailing})
-    outcome.assert_refused(UNEXPECTED, step=1)
+    outcome = meet(PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": trailing})
+    outcome.assert_rejected(UNEXPECTED, step=1)
 
 
-def test_a_session_ticket_before_finished_is_refused():
+def test_session_ticket_before_finished_is_rejected():
     def before(original, buf, finished):
         tls.push_new_session_ticket(buf, tls.NewSessionTicket(1, 1, b"", b"t"))
         original(buf, finished)
 
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_finished": before})
-    outcome.assert_refused(UNEXPECTED, step=1)
+    outcome.assert_rejected(UNEXPECTED, step=1)
 
 
-def test_a_signature_before_its_certificate_is_refused():
+def test_signature_before_its_certificate_is_rejected():
     def skip(original, buf, certificate):
         pass
 
-    for evil_is in ("dialler", "acceptor"):
+    for evil_is in ("dialer", "acceptor"):
         outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": skip})
-        outcome.assert_refused(UNEXPECTED, step=1)
+        outcome.assert_rejected(UNEXPECTED, step=1)
 
 
-def test_finished_without_a_signature_is_refused():
+def test_finished_without_a_signature_is_rejected():
     def skip(original, buf, verify):
         pass
 
-    for evil_is in ("dialler", "acceptor"):
+    for evil_is in ("dialer", "acceptor"):
         outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate_verify": skip})
-        outcome.assert_refused(UNEXPECTED, step=1)
+        outcome.assert_rejected(UNEXPECTED, step=1)
 
 
 # --- protocol and version ---
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("alpn", [None, (), ("h3",), ("plumtree-quic/2",), ("plumtree-quic/",)])
-def test_another_application_protocol_is_refused(evil_is, alpn):
+def test_another_application_protocol_is_rejected(evil_is, alpn):
     outcome = meet(PKI.node("evil"), evil_is=evil_is, alpn=alpn)
     if evil_is == "acceptor" and alpn is not None:
-        # A stock acceptor without a common protocol refuses by itself.
+        # A stock acceptor rejects the handshake itself if no protocol is shared.
         assert outcome.ours.close_event.error_code == 0x100 + NO_ALPN
         assert outcome.ours.peer_id is None
     else:
-        outcome.assert_refused(NO_ALPN, step=2)
+        outcome.assert_rejected(NO_ALPN, step=2)
 
 
 @pytest.mark.parametrize("answer", ["h3", ""])
-def test_an_acceptor_that_answers_with_another_protocol_is_refused(answer):
+def test_acceptor_that_answers_with_another_protocol_is_rejected(answer):
     def other(original, buf, extensions):
         extensions.alpn_protocol = answer or None
         original(buf, extensions)
 
     patches = {"push_encrypted_extensions": other}
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches=patches)
-    outcome.assert_refused(NO_ALPN, step=2)
+    outcome.assert_rejected(NO_ALPN, step=2)
 
 
-@both
-def test_even_an_engine_that_offers_more_takes_only_our_protocol(evil_is, monkeypatch):
+@both_roles
+def test_foreign_alpn_is_rejected_even_if_the_engine_offers_it(evil_is, monkeypatch):
     configure = opening._configuration
 
     def wider(*args, **kwargs):
@@ -887,24 +890,24 @@ def test_even_an_engine_that_offers_more_takes_only_our_protocol(evil_is, monkey
 
     monkeypatch.setattr(opening, "_configuration", wider)
     outcome = meet(PKI.node("evil"), evil_is=evil_is, alpn=["h3"])
-    outcome.assert_refused(NO_ALPN, step=2)
+    outcome.assert_rejected(NO_ALPN, step=2)
 
 
-def test_version_2_gets_no_answer():
-    dialler = Evil(PKI.node("evil"), dials=True, supported_versions=[0x6B3343CF])
-    pair = Pair(dialler, our_acceptor()).step(3)
+def test_version_2_gets_no_reply():
+    dialer = Evil(PKI.node("evil"), dials=True, supported_versions=[0x6B3343CF])
+    pair = Pair(dialer, our_acceptor()).step(3)
     assert pair.sent["acceptor"] == []
 
 
-def test_a_dialler_of_two_versions_stays_on_version_1():
-    outcome = meet(PKI.node("evil"), evil_is="dialler", supported_versions=[1, 0x6B3343CF])
+def test_dialer_offering_two_versions_stays_on_version_1():
+    outcome = meet(PKI.node("evil"), evil_is="dialer", supported_versions=[1, 0x6B3343CF])
     outcome.assert_up()
     assert outcome.evil._version == 1
 
 
-def test_version_negotiation_ends_a_dial_at_once_and_blames_no_identity():
+def test_version_negotiation_ends_a_dial_without_an_identity_error():
     pair = Pair(our_dialler(), our_acceptor())
-    first = pair.dialler.datagrams_to_send(pair.now)[0][0]
+    first = pair.dialer.datagrams_to_send(pair.now)[0][0]
     header = header_of(first)
     negotiation = (
         b"\xc0\0\0\0\0"
@@ -914,17 +917,18 @@ def test_version_negotiation_ends_a_dial_at_once_and_blames_no_identity():
         + header.destination_cid
         + (0x6B3343CF).to_bytes(4, "big")
     )
-    pair.deliver(negotiation, to="dialler")
+    pair.deliver(negotiation, to="dialer")
     pair.step()
-    assert pair.dialler.terminated
-    assert pair.dialler.failure is None
+    assert pair.dialer.terminated
+    assert pair.dialer.failure is None
 
 
 # --- amplification ---
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*too large to sign with")
-def test_the_longest_chain_that_we_may_have_fits_into_our_flight_in_both_roles():
+def test_longest_allowed_chain_fits_our_flight_in_both_roles():
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(15_380))
     ours = credentials("long", key_type="rsa4096", extensions=[(padding, False)])
     held = len(ours.leaf_der) + sum(map(len, ours.chain_der))
@@ -932,10 +936,10 @@ def test_the_longest_chain_that_we_may_have_fits_into_our_flight_in_both_roles()
     pair = Pair(our_dialler(ours), our_acceptor()).run(5.0)
     assert pair.acceptor.peer_id == ours.node_id
     pair = Pair(our_dialler(), our_acceptor(ours)).run(5.0)
-    assert pair.dialler.peer_id == ours.node_id
+    assert pair.dialer.peer_id == ours.node_id
 
 
-def test_a_long_certificate_flight_completes_within_three_times_what_came():
+def test_long_certificate_flight_obeys_the_amplification_limit():
     top = PKI.authority("t" * 60, key_type="rsa4096")
     low = PKI.authority("l" * 60, key_type="rsa4096", issuer=top)
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(1_400))
@@ -953,31 +957,31 @@ def test_a_long_certificate_flight_completes_within_three_times_what_came():
             assert seen["out"] <= 3 * seen["in"]
         return [datagram]
 
-    dialler = our_dialler()
-    pair = Pair(dialler, our_acceptor(ours), on_wire=on_wire).run(5.0)
+    dialer = our_dialler()
+    pair = Pair(dialer, our_acceptor(ours), on_wire=on_wire).run(5.0)
     assert pair.acceptor.peer_id == A.node_id
-    assert pair.dialler.peer_id == ours.node_id
+    assert pair.dialer.peer_id == ours.node_id
     assert seen["out"] > 1200
 
 
-# --- what a refusal leaves behind ---
+# --- after a rejection ----------------------------------------------------------------------------
 
 
-def test_a_refused_dialler_hears_nothing_and_our_acceptor_reports_nobody():
-    outcome = meet(STRANGERS.node("evil"), evil_is="dialler")
-    assert outcome.pair.kinds("dialler").count("HandshakeCompleted") == 1
+def test_rejected_dialer_produces_no_handshake_or_data_events():
+    outcome = meet(OTHER_PKI.node("evil"), evil_is="dialer")
+    assert outcome.pair.kinds("dialer").count("HandshakeCompleted") == 1
     assert set(outcome.pair.kinds("acceptor")) <= {"ProtocolNegotiated", "ConnectionTerminated"}
 
 
-def test_two_of_ours_with_different_cas_both_see_why():
-    strangers = credentials("b", pki=STRANGERS)
-    pair = Pair(our_dialler(), our_acceptor(strangers)).step(10)
-    assert pair.dialler.failure.alert == UNKNOWN_CA
+def test_both_ends_see_the_reason_for_a_ca_mismatch():
+    foreign = credentials("b", pki=OTHER_PKI)
+    pair = Pair(our_dialler(), our_acceptor(foreign)).step(10)
+    assert pair.dialer.failure.alert == UNKNOWN_CA
     assert pair.acceptor.close_event.error_code == 0x100 + UNKNOWN_CA
     assert pair.acceptor.failure is None
 
 
-def test_reasons_of_all_failures_are_short_plain_and_fixed():
+def test_failure_reasons_are_short_ascii_constants():
     reasons = []
     for name in ("plumtree_quic.security.identity", "plumtree_quic.net.engine.aioquic.tls"):
         tree = ast.parse(Path(importlib.import_module(name).__file__).read_text())

@@ -22,10 +22,10 @@ TRANSPORT_PARAMETER_ERROR = 0x08
 
 # A dialer sends key shares for its first two groups only.
 RETRY_GROUPS = {
-    "dialler": [Group.X25519, Group.SECP256R1, Group.X25519MLKEM768],
+    "dialer": [Group.X25519, Group.SECP256R1, Group.X25519MLKEM768],
     "acceptor": [Group.SECP256R1],
 }
-both = pytest.mark.parametrize("evil_is", ["dialler", "acceptor"])
+both_roles = pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 
 
 def offers(groups, then=None):
@@ -37,7 +37,7 @@ def offers(groups, then=None):
     return arm
 
 
-def meet_after_retry(cert, evil_is, *, arm=None, **options):
+def handshake_after_retry(cert, evil_is, *, arm=None, **options):
     outcome = meet(cert, evil_is=evil_is, arm=offers(RETRY_GROUPS[evil_is], arm), **options)
     assert outcome.handshake.tls.hello_retry_requested
     return outcome
@@ -52,7 +52,7 @@ def test_new_nodes_negotiate_the_post_quantum_group():
         assert (engine.name, engine.key_exchange) == (engines.under_test, "X25519MLKEM768")
 
 
-def test_the_server_hello_on_the_wire_has_an_ml_kem_ciphertext():
+def test_server_hello_on_the_wire_has_an_ml_kem_ciphertext():
     shares = []
 
     def record(original, buf):
@@ -60,39 +60,39 @@ def test_the_server_hello_on_the_wire_has_an_ml_kem_ciphertext():
         shares.append(hello.key_share)
         return hello
 
-    meet(PKI.node("evil"), evil_is="dialler", patches={"pull_server_hello": record}).assert_up()
+    meet(PKI.node("evil"), evil_is="dialer", patches={"pull_server_hello": record}).assert_up()
     assert [(group, len(share)) for group, share in shares] == [(0x11EC, 1_088 + 32)]
 
 
-def test_the_group_is_known_after_the_connection_is_released():
-    dialer = good_pair().dialler
+def test_group_is_known_after_the_connection_is_released():
+    dialer = good_pair().dialer
     dialer.release()
     assert dialer.key_exchange == "X25519MLKEM768"
 
 
-@both
-def test_the_groups_of_earlier_releases_give_x25519_without_another_round_trip(evil_is):
+@both_roles
+def test_earlier_releases_get_x25519_without_an_extra_round_trip(evil_is):
     outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=offers([Group.X25519, Group.SECP256R1]))
     outcome.assert_up()
     assert outcome.ours.key_exchange == "X25519"
     assert not outcome.handshake.tls.hello_retry_requested
 
 
-def test_a_build_of_cryptography_without_ml_kem_reports_x25519(monkeypatch):
+def test_build_of_cryptography_without_ml_kem_reports_x25519(monkeypatch):
     monkeypatch.setattr(type(default_backend()), "mlkem_supported", lambda _: False)
     pair = good_pair()
-    assert pair.dialler.key_exchange == pair.acceptor.key_exchange == "X25519"
+    assert pair.dialer.key_exchange == pair.acceptor.key_exchange == "X25519"
 
 
-def test_a_dialer_with_only_more_expensive_groups_is_rejected():
-    outcome = meet(PKI.node("evil"), evil_is="dialler", arm=offers([Group.SECP384R1, Group.X448]))
-    outcome.assert_refused(FAILURE, step=1)
+def test_dialer_with_only_more_expensive_groups_is_rejected():
+    outcome = meet(PKI.node("evil"), evil_is="dialer", arm=offers([Group.SECP384R1, Group.X448]))
+    outcome.assert_rejected(FAILURE, step=1)
     assert outcome.ours.key_exchange == ""
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("share", [b"", bytes(32), b"\xff" * 1_120, b"\xff" * 1_216], ids=len)
-def test_an_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
+def test_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
     def replace(original, buf, entry):
         original(buf, (entry[0], share))
 
@@ -100,13 +100,13 @@ def test_an_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
     assert outcome.ours.peer_id is None
     # ML-KEM rejects a ciphertext of the right size implicitly: the two ends get different keys.
     if (evil_is, len(share)) != ("acceptor", 1_120):
-        outcome.assert_refused(ILLEGAL, step=1)
+        outcome.assert_rejected(ILLEGAL, step=1)
 
 
-def test_removing_the_post_quantum_group_on_the_path_completes_no_handshake():
+def test_on_path_downgrade_of_the_key_exchange_fails_the_handshake():
     pair = Pair(our_dialler(), our_acceptor())
-    hello = bytes(pair.dialler._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
-    header = header_of(pair.dialler.datagrams_to_send(pair.now)[0][0])
+    hello = bytes(pair.dialer._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
+    header = header_of(pair.dialer.datagrams_to_send(pair.now)[0][0])
     changed = tls.pull_client_hello(tls.Buffer(data=hello))
     del changed.key_share[0], changed.supported_groups[0]
     buf = tls.Buffer(capacity=1_200)
@@ -117,17 +117,17 @@ def test_removing_the_post_quantum_group_on_the_path_completes_no_handshake():
     pair.deliver(forged, to="acceptor")
     pair.run(5.0)
     assert pair.acceptor.key_exchange == "X25519"
-    assert pair.dialler.peer_id is pair.acceptor.peer_id is None
+    assert pair.dialer.peer_id is pair.acceptor.peer_id is None
 
 
 # --- HelloRetryRequest ---
 
 
 @pytest.mark.parametrize(
-    ("evil_is", "group"), [("dialler", "X25519MLKEM768"), ("acceptor", "SECP256R1")]
+    ("evil_is", "group"), [("dialer", "X25519MLKEM768"), ("acceptor", "SECP256R1")]
 )
-def test_a_good_peer_passes_every_step_after_a_hello_retry_request(evil_is, group):
-    outcome = meet_after_retry(PKI.node("evil"), evil_is)
+def test_good_peer_passes_every_step_after_a_hello_retry_request(evil_is, group):
+    outcome = handshake_after_retry(PKI.node("evil"), evil_is)
     outcome.assert_up()
     assert outcome.ours.key_exchange == group
     assert outcome.ours.report == meet(PKI.node("evil"), evil_is=evil_is).ours.report
@@ -136,7 +136,7 @@ def test_a_good_peer_passes_every_step_after_a_hello_retry_request(evil_is, grou
 def test_data_flows_after_a_hello_retry_request():
     settings = EngineSettings(key_exchanges=("SECP256R1",))
     pair = Pair(our_dialler(), our_acceptor(settings=settings)).step(12)
-    pair.dialler.send_stream_data(2, b"there")
+    pair.dialer.send_stream_data(2, b"there")
     pair.acceptor.send_stream_data(3, b"back")
     pair.step(4)
     assert [events[-1].data for events in pair.events.values()] == [b"back", b"there"]
@@ -176,15 +176,15 @@ REJECTED = {
 }  # fmt: skip
 
 
-@both
+@both_roles
 @pytest.mark.parametrize("case", REJECTED)
 def test_certificates_are_checked_after_a_hello_retry_request(evil_is, case):
     cert, options, alert, step = REJECTED[case]
-    meet_after_retry(cert, evil_is, **options).assert_refused(alert, step)
+    handshake_after_retry(cert, evil_is, **options).assert_rejected(alert, step)
 
 
-def test_an_acceptor_must_ask_for_a_certificate_after_a_hello_retry_request():
-    meet_after_retry(PKI.node("evil"), "acceptor", asks=False).assert_refused(FAILURE, step=3)
+def test_acceptor_must_ask_for_a_certificate_after_a_hello_retry_request():
+    handshake_after_retry(PKI.node("evil"), "acceptor", asks=False).assert_rejected(FAILURE, step=3)
 
 
 def second_hello(change):
@@ -198,22 +198,22 @@ def second_hello(change):
     return {"push_client_hello": push}
 
 
-def test_a_second_client_hello_without_the_requested_share_gets_no_second_retry():
+def test_second_client_hello_without_the_requested_share_is_rejected():
     def change(hello):
         hello.key_share = [tls.KeyExchange(Group.X25519).key_share]
 
-    outcome = meet_after_retry(PKI.node("evil"), "dialler", patches=second_hello(change))
-    outcome.assert_refused(ILLEGAL, step=1)
+    outcome = handshake_after_retry(PKI.node("evil"), "dialer", patches=second_hello(change))
+    outcome.assert_rejected(ILLEGAL, step=1)
 
 
-def test_a_second_client_hello_cannot_change_transport_parameters():
+def test_second_client_hello_cannot_change_transport_parameters():
     def change(hello):
         parameters(max_ack_delay=10_000)(
             SimpleNamespace(handshake_extensions=hello.other_extensions)
         )
 
     patches = second_hello(change)
-    outcome = meet_after_retry(PKI.node("evil"), "dialler", patches=patches)
+    outcome = handshake_after_retry(PKI.node("evil"), "dialer", patches=patches)
     assert outcome.evil.close_code == TRANSPORT_PARAMETER_ERROR
     assert outcome.ours.peer_id is None
 
@@ -223,48 +223,50 @@ def twice(original, buf, hello):
     original(buf, hello)
 
 
-def test_a_client_hello_after_the_server_hello_is_rejected():
-    outcome = meet(PKI.node("evil"), evil_is="dialler", patches={"push_client_hello": twice})
-    outcome.assert_refused(UNEXPECTED, step=1)
+def test_client_hello_after_the_server_hello_is_rejected():
+    outcome = meet(PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": twice})
+    outcome.assert_rejected(UNEXPECTED, step=1)
 
 
-def test_a_second_hello_retry_request_is_rejected():
-    outcome = meet_after_retry(PKI.node("evil"), "acceptor", patches={"push_server_hello": twice})
-    outcome.assert_refused(UNEXPECTED, step=1)
+def test_second_hello_retry_request_is_rejected():
+    outcome = handshake_after_retry(
+        PKI.node("evil"), "acceptor", patches={"push_server_hello": twice}
+    )
+    outcome.assert_rejected(UNEXPECTED, step=1)
 
 
 @pytest.mark.parametrize("group", [Group.X25519, Group.SECP384R1])
-def test_a_hello_retry_request_cannot_ask_for_a_share_that_was_sent_or_not_offered(group):
+def test_hello_retry_request_for_a_sent_or_unoffered_group_is_rejected(group):
     def select(original, buf, hello):
         hello.selected_group = group
         original(buf, hello)
 
     arm, patches = offers([Group.SECP256R1]), {"push_server_hello": select}
     outcome = meet(PKI.node("evil"), evil_is="acceptor", arm=arm, patches=patches)
-    outcome.assert_refused(ILLEGAL, step=1)
+    outcome.assert_rejected(ILLEGAL, step=1)
 
 
-def test_a_cookie_too_large_to_echo_ends_only_the_dial():
+def test_cookie_too_large_to_echo_ends_only_the_dial():
     def add_cookie(original, buf, hello):
         hello.cookie = bytes(17_000)
         original(buf, hello)
 
     patches = {"push_server_hello": add_cookie}
-    outcome = meet_after_retry(PKI.node("evil"), "acceptor", patches=patches)
+    outcome = handshake_after_retry(PKI.node("evil"), "acceptor", patches=patches)
     assert outcome.ours.ended
     assert outcome.ours.peer_id is None
 
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize("is_client", [True, False])
-def test_the_self_test_finds_a_check_that_a_hello_retry_request_skips(is_client, monkeypatch):
-    judge = MutualTlsContext._verify_peer
+def test_self_test_finds_a_check_that_a_hello_retry_request_skips(is_client, monkeypatch):
+    verify = MutualTlsContext._verify_peer
 
     def skip_after_retry(self, leaf):
         if self.hello_retry_requested and self._is_client == is_client:
             self.peer_id = "anybody"
         else:
-            judge(self, leaf)
+            verify(self, leaf)
 
     monkeypatch.setattr(MutualTlsContext, "_verify_peer", skip_after_retry)
     with pytest.raises(ConfigError, match="ACCEPTED after a HelloRetryRequest"):

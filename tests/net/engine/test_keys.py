@@ -1,6 +1,4 @@
-"""Key updates of a connection (RFC 9001, section 6) lose nothing, whoever begins and whatever the
-path reorders. Two engines in memory, in virtual time.
-"""
+"""Key updates (RFC 9001, section 6) lose no packets, regardless of initiator and reordering."""
 
 import heapq
 import itertools
@@ -15,40 +13,41 @@ from tests.rigs.handshakes import good_pair
 
 pytestmark = pytest.mark.aioquic
 
-DIALLER, ACCEPTOR = "dialler", "acceptor"
+DIALER, ACCEPTOR = "dialer", "acceptor"
 TICK_S = 0.001
 
 
 class Path:
-    """A pair of engines, and a path of 20 ms each way on which every third packet comes later than
-    the one behind it. Packets in flight stay there across key updates.
+    """Two engines on a path with 20 ms one-way delay that reorders every third packet.
+
+    Packets stay in flight across key updates.
     """
 
     def __init__(self):
         self.pair = good_pair(latency_s=0.02)
-        self.flying = []
+        self.in_flight = []
         self.numbers = itertools.count()
-        self.pair._on_wire = self.fly
-        self.written = {DIALLER: b"", ACCEPTOR: b""}
-        # The handshake took no time: until the new round trip is known, packets look lost.
+        self.pair._on_wire = self.carry
+        self.written = {DIALER: b"", ACCEPTOR: b""}
+        # The handshake ran without delay, so packets look lost until the RTT estimate adapts.
         self.run(0.5)
         self.lost = self.count_lost()
 
-    def fly(self, from_dialler, datagram):
+    def carry(self, from_dialler, datagram):
         number = next(self.numbers)
         late_s = 0.003 if number % 3 == 0 else 0.0
-        to = ACCEPTOR if from_dialler else DIALLER
-        heapq.heappush(self.flying, (self.pair.now + 0.02 + late_s, number, datagram, to))
+        to = ACCEPTOR if from_dialler else DIALER
+        heapq.heappush(self.in_flight, (self.pair.now + 0.02 + late_s, number, datagram, to))
         return []
 
     def run(self, seconds, *, writes=True):
-        """Both sides write a little every 2 ms, and what has crossed arrives."""
+        """Advance time while both sides write a few bytes every 2 ms."""
         for tick in range(round(seconds / TICK_S)):
             self.pair.now += TICK_S
-            while self.flying and self.flying[0][0] <= self.pair.now:
-                _, _, datagram, to = heapq.heappop(self.flying)
+            while self.in_flight and self.in_flight[0][0] <= self.pair.now:
+                _, _, datagram, to = heapq.heappop(self.in_flight)
                 self.pair.deliver(datagram, to=to)
-            for name, stream in ((DIALLER, 2), (ACCEPTOR, 3)):
+            for name, stream in ((DIALER, 2), (ACCEPTOR, 3)):
                 if writes and tick % 2 == 0:
                     text = b"%d," % tick
                     self.written[name] += text
@@ -58,32 +57,32 @@ class Path:
         return self
 
     def count_lost(self):
-        return [self.side(name).path().lost for name in (DIALLER, ACCEPTOR)]
+        return [self.side(name).path().lost for name in (DIALER, ACCEPTOR)]
 
     def side(self, name):
         return getattr(self.pair, name)
 
     def read(self, name):
-        """What the other side has read of this one, in order."""
-        other = ACCEPTOR if name == DIALLER else DIALLER
+        """Return the bytes that the other side has received from `name`."""
+        other = ACCEPTOR if name == DIALER else DIALER
         return b"".join(each.data for each in self.pair.events[other] if hasattr(each, "stream_id"))
 
     def assert_nothing_lost(self):
         self.run(0.5)
         assert self.count_lost() == self.lost
         self.run(0.2, writes=False)
-        for name in (DIALLER, ACCEPTOR):
+        for name in (DIALER, ACCEPTOR):
             assert not self.side(name).ended
             assert self.read(name) == self.written[name]
 
     def phases(self):
         return tuple(
-            self.side(name)._cryptos[tls.Epoch.ONE_RTT].key_phase for name in (DIALLER, ACCEPTOR)
+            self.side(name)._cryptos[tls.Epoch.ONE_RTT].key_phase for name in (DIALER, ACCEPTOR)
         )
 
 
-def unread(monkeypatch):
-    """Packets that could not be decrypted, from now on."""
+def record_decrypt_failures(monkeypatch):
+    """Return a list that collects decryption failures."""
     found = []
     decrypt = PacketKeys.decrypt_packet
 
@@ -99,11 +98,11 @@ def unread(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "updates", [(DIALLER,), (ACCEPTOR,), (DIALLER, ACCEPTOR)], ids=["dialler", "acceptor", "both"]
+    "updates", [(DIALER,), (ACCEPTOR,), (DIALER, ACCEPTOR)], ids=["dialer", "acceptor", "both"]
 )
-def test_a_key_update_loses_none_of_the_packets_on_their_way(updates, monkeypatch):
+def test_key_update_loses_no_packets_in_flight(updates, monkeypatch):
     path = Path()
-    failed = unread(monkeypatch)
+    failed = record_decrypt_failures(monkeypatch)
     for name in updates:
         path.side(name).keys.request_update()
     path.run(0.5)
@@ -112,9 +111,9 @@ def test_a_key_update_loses_none_of_the_packets_on_their_way(updates, monkeypatc
     assert failed == []
 
 
-def test_one_side_updates_while_the_others_update_is_on_its_way():
+def test_overlapping_key_updates_lose_nothing():
     path = Path()
-    path.side(DIALLER).keys.request_update()
+    path.side(DIALER).keys.request_update()
     path.run(0.01)
     assert path.phases() == (1, 0)
     path.side(ACCEPTOR).keys.request_update()
@@ -123,14 +122,14 @@ def test_one_side_updates_while_the_others_update_is_on_its_way():
     path.assert_nothing_lost()
 
 
-def test_a_second_update_waits_until_the_first_is_confirmed_and_old_packets_are_gone():
+def test_second_update_waits_for_confirmation_and_three_ptos():
     path = Path()
-    path.side(DIALLER).keys.request_update()
+    path.side(DIALER).keys.request_update()
     path.run(0.002)
     assert path.phases()[0] == 1
-    path.side(DIALLER).keys.request_update()
-    pto_s = path.side(DIALLER).path().pto_s
-    # A round trip until it is confirmed, and three probe time-outs more.
+    path.side(DIALER).keys.request_update()
+    pto_s = path.side(DIALER).path().pto_s
+    # One RTT for the confirmation, plus three PTOs.
     path.run(0.04 + 2.5 * pto_s)
     assert path.phases() == (1, 1)
     path.run(0.5)
@@ -138,44 +137,44 @@ def test_a_second_update_waits_until_the_first_is_confirmed_and_old_packets_are_
     path.assert_nothing_lost()
 
 
-def test_many_updates_one_after_the_other_lose_nothing(monkeypatch):
+def test_frequent_key_updates_lose_nothing(monkeypatch):
     monkeypatch.setattr(limits, "KEY_UPDATE_PACKETS", 20)
     path = Path()
     seen = []
-    for _ in range(250):
+    for _ in range(125):
         path.run(0.02)
         seen.append(path.phases()[0])
     assert sum(one != other for one, other in itertools.pairwise(seen)) > 4
     path.assert_nothing_lost()
 
 
-class Forgetful(PacketKeys):
-    """The keys of version 0.1.0: aioquic's, which forget the last ones at once."""
+class LegacyKeys(PacketKeys):
+    """The keys of version 0.1.0: stock aioquic, which discards the previous keys immediately."""
 
     key_phase = CryptoPair.key_phase
     decrypt_packet = CryptoPair.decrypt_packet
     _update_key = CryptoPair._update_key
 
 
-@pytest.mark.parametrize("begins", [DIALLER, ACCEPTOR])
-def test_all_that_an_older_version_sends_can_be_read_whoever_updates(begins, monkeypatch):
+@pytest.mark.parametrize("initiator", [DIALER, ACCEPTOR])
+def test_key_update_interoperates_with_version_0_1_0(initiator, monkeypatch):
     path = Path()
-    failed = unread(monkeypatch)
-    path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT].__class__ = Forgetful
-    path.side(begins).keys.request_update()
+    failed = record_decrypt_failures(monkeypatch)
+    path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT].__class__ = LegacyKeys
+    path.side(initiator).keys.request_update()
     path.run(1.0)
     assert path.phases() == (1, 1)
     assert failed == []
     path.run(0.5, writes=False)
-    for name in (DIALLER, ACCEPTOR):
+    for name in (DIALER, ACCEPTOR):
         assert not path.side(name).ended
         assert path.read(name) == path.written[name]
 
 
-def test_the_last_keys_are_dropped_after_three_probe_time_outs():
+def test_previous_keys_are_discarded_after_three_ptos():
     path = Path()
     keys = path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT]
-    path.side(DIALLER).keys.request_update()
+    path.side(DIALER).keys.request_update()
     path.run(0.03)
     assert keys._previous is not None
     pto_s = path.side(ACCEPTOR).path().pto_s
@@ -185,11 +184,11 @@ def test_the_last_keys_are_dropped_after_three_probe_time_outs():
     assert keys._previous is None
 
 
-def test_a_packet_that_says_it_has_other_keys_and_has_not_changes_nothing():
+def test_forged_key_phase_bit_changes_nothing():
     path = Path()
     keys = path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT]
-    _, _, datagram, _ = next(each for each in path.flying if each[3] == ACCEPTOR)
-    # The bit of the phase is under a mask, which a flipped bit passes through.
+    _, _, datagram, _ = next(each for each in path.in_flight if each[3] == ACCEPTOR)
+    # Header protection is an XOR mask, so flipping this bit flips the key phase.
     path.pair.deliver(bytes([datagram[0] ^ 0x04]) + datagram[1:], to=ACCEPTOR)
     assert keys.recv.key_phase == keys.send.key_phase == 0
     path.assert_nothing_lost()

@@ -1,5 +1,7 @@
-"""Private methods of aioquic that our packet engine overrides or calls. Another release of aioquic
-may rename one; then our override would never run again, and a test here fails.
+"""Lists the private aioquic methods that our engine overrides or calls.
+
+If a new aioquic release renames one, our override would silently stop running; these tests fail
+instead.
 """
 
 import pytest
@@ -58,12 +60,12 @@ OURS = {
     ("owner", "name"),
     [(owner, name) for owner, names in METHODS.items() for name in names.split()],
 )
-def test_a_method_of_aioquic_that_we_rely_on_exists(owner, name):
+def test_required_aioquic_method_exists(owner, name):
     assert callable(getattr(owner, name))
 
 
 @pytest.mark.parametrize(("ours", "parent"), OURS.items())
-def test_every_private_method_that_we_override_is_listed(ours, parent):
+def test_every_overridden_private_method_is_listed(ours, parent):
     overridden = {
         name
         for name, method in vars(parent).items()

@@ -1,4 +1,4 @@
-"""The packet engine in Rust: when it is taken, what it does otherwise than aioquic, and its end."""
+"""The qh3 packet engine: selection, MTU black holes, migration and batched reads."""
 
 import pytest
 
@@ -9,11 +9,9 @@ if not HAS_QH3:
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.messages import Lane
-from plumtree_quic.net.engine import EngineFailed, PathSettings, qh3
-from plumtree_quic.net.engine import selection as choice
-from plumtree_quic.net.engine.qh3 import core
-from plumtree_quic.net.engine.qh3 import engine as turbo
-from plumtree_quic.net.engine.qh3 import selftest as trial
+from plumtree_quic.net.engine import EngineFailed, PathSettings, qh3, selection
+from plumtree_quic.net.engine.qh3 import core, selftest
+from plumtree_quic.net.engine.qh3 import engine as qh3_engine
 from plumtree_quic.net.engine.selection import EngineSelector, choose_engine
 from plumtree_quic.net.link import CloseCode, LinkState
 from plumtree_quic.net.settings import NetSettings
@@ -22,65 +20,65 @@ from tests.rigs import engines, inside
 from tests.rigs.handshakes import good_pair
 from tests.rigs.virtual_net import Net, direct
 
-# Each test here says itself who carries packets.
+# These tests select the engine themselves.
 pytestmark = pytest.mark.aioquic
 AUTO = NetSettings(engine="auto", rate_limits=False)
-BY_NAME = NetSettings(engine="qh3", rate_limits=False)
+EXPLICIT = NetSettings(engine="qh3", rate_limits=False)
 
 
 @pytest.fixture
 def missing(monkeypatch):
-    """Set what is wrong with qh3 here."""
+    """Return a function that makes qh3 unavailable for a given reason."""
     return lambda why: monkeypatch.setattr(qh3, "unavailable_reason", lambda: why)
 
 
-def carried_by(a, b):
+def engine_names(a, b):
     return a.link(b).engine.name, b.link(a).engine.name
 
 
-# --- which engine a node takes ---
+# --- engine selection per node --------------------------------------------------------------------
 
 
-def test_the_core_that_is_installed_does_what_is_asked_of_it():
-    assert trial.find_fault() == ""
+def test_installed_qh3_passes_the_self_test():
+    assert selftest.find_fault() == ""
 
 
-def test_auto_takes_qh3_where_it_works_and_says_why():
+def test_auto_selects_qh3_if_available():
     assert choose_engine("auto").name == "qh3"
     assert choose_engine("aioquic").name == "aioquic"
 
 
-def test_without_qh3_auto_is_aioquic_and_qh3_by_name_is_refused(missing):
+def test_without_qh3_auto_falls_back_and_an_explicit_choice_fails(missing):
     missing("qh3 is not installed")
-    assert choose_engine("auto") == choice.Choice("aioquic", "qh3 is not installed")
+    assert choose_engine("auto") == selection.Choice("aioquic", "qh3 is not installed")
     with pytest.raises(ConfigError, match="qh3 is not installed"):
         choose_engine("qh3")
 
 
-def test_another_version_of_qh3_is_not_touched(monkeypatch):
+def test_unsupported_qh3_version_is_not_used(monkeypatch):
     monkeypatch.setattr(core, "installed_version", lambda: "2.2.0")
-    assert "qh3 2.2.0 is installed, and 2.1.2 is needed" in qh3.unavailable_reason.__wrapped__()
+    assert "qh3 2.2.0 is installed, but 2.1.2 is required" in qh3.unavailable_reason.__wrapped__()
 
 
 @pytest.mark.parametrize(
     ("name", "result"),
     [("send_key_phase", 0), ("has_events", False), ("poll_transmit", lambda now: None)],
 )
-def test_a_core_that_has_changed_fails_its_trial_and_breaks_no_node(monkeypatch, name, result):
+def test_changed_core_fails_the_self_test_without_raising(monkeypatch, name, result):
     real = core.QuicConnectionCore
 
     class Changed:
         def __init__(self, **options):
             self._core = real(**options)
 
-        def __getattr__(self, asked):
-            return result if asked == name else getattr(self._core, asked)
+        def __getattr__(self, attribute):
+            return result if attribute == name else getattr(self._core, attribute)
 
     monkeypatch.setattr(core, "QuicConnectionCore", Changed)
-    assert trial.find_fault()
+    assert selftest.find_fault()
 
 
-def test_a_panic_in_rust_is_a_failure_of_one_connection_and_ctrl_c_is_none():
+def test_rust_panic_fails_one_connection_and_ctrl_c_propagates():
     class PanicException(BaseException):
         pass
 
@@ -91,74 +89,77 @@ def test_a_panic_in_rust_is_a_failure_of_one_connection_and_ctrl_c_is_none():
         def __getattr__(self, _name):
             raise self._error
 
-    for error, told in ((PanicException("poisoned"), EngineFailed), (KeyboardInterrupt(), None)):
+    for error, expected in (
+        (PanicException("poisoned"), EngineFailed),
+        (KeyboardInterrupt(), None),
+    ):
         with engines.core():
-            ours = good_pair().dialler
+            ours = good_pair().dialer
         ours._core = Broken(error)
         ours.send_datagram_frame(b"x")
-        with pytest.raises(told or KeyboardInterrupt):
+        with pytest.raises(expected or KeyboardInterrupt):
             ours.datagrams_to_send(200.0)
-        if told:
+        if expected:
             ours.release()
             assert ours.path().bytes_in_flight == 0
 
 
-def test_a_ping_on_a_connection_that_has_just_ended_harms_no_other_link():
+def test_ping_on_a_just_closed_connection_does_not_raise():
     with engines.core():
-        ours = good_pair().dialler
+        ours = good_pair().dialer
     ours._core.close(0, None, b"")
     ours.ping(1)
     ours.release()
 
 
-# --- which engine a link gets ---
+# --- engine selection per link --------------------------------------------------------------------
 
 
 def test_auto_leaves_long_paths_and_other_zones_to_aioquic():
-    carriers = EngineSelector("auto", loopback=False, packet_bytes=1_452)
+    selector = EngineSelector("auto", loopback=False, packet_bytes=1_452)
 
-    def by_core(trip_s, is_near):
-        carriage = carriers.choose(
-            "b", rtt_s=trip_s, same_zone=is_near, small_packets=False, now=0.0
+    def uses_qh3(rtt_s, same_zone):
+        path_settings = selector.choose(
+            "b", rtt_s=rtt_s, same_zone=same_zone, small_packets=False, now=0.0
         )
-        return carriage.engine == "qh3"
+        return path_settings.engine == "qh3"
 
-    assert by_core(0.0, True)
-    assert by_core(0.019, True)
-    assert not by_core(0.021, True)
-    assert not by_core(0.001, False)
+    assert uses_qh3(0.0, True)
+    assert uses_qh3(0.019, True)
+    assert not uses_qh3(0.021, True)
+    assert not uses_qh3(0.001, False)
 
 
-def test_a_neighbour_on_loopback_gets_large_packets_at_once_if_its_release_takes_them():
-    carriers = EngineSelector("qh3", loopback=True, packet_bytes=16_000)
+def test_loopback_starts_with_large_packets_if_the_peer_supports_them():
+    selector = EngineSelector("qh3", loopback=True, packet_bytes=16_000)
     for is_new, size in ((True, 16_000), (False, 1_200)):
-        how = {"trip_s": 0.0, "is_near": True, "is_small": False, "now": 0.0}
-        assert carriers.choose("b", speaks_wire_1_2=is_new, **how) == PathSettings(
+        options = {"rtt_s": 0.0, "same_zone": True, "small_packets": False, "now": 0.0}
+        assert selector.choose("b", speaks_wire_1_2=is_new, **options) == PathSettings(
             "qh3", size, 16_000
         )
 
 
 @pytest.mark.parametrize(("latency_s", "name"), [(0.002, "qh3"), (0.015, "aioquic")])
-def test_the_round_trip_of_the_handshake_decides(latency_s, name):
+def test_handshake_rtt_selects_the_engine(latency_s, name):
     net = Net(latency_s=latency_s)
     a, b = net.linked(settings=AUTO)
-    assert carried_by(a, b) == (name, name)
+    assert engine_names(a, b) == (name, name)
 
 
-def test_by_name_the_core_carries_every_link():
+def test_explicit_qh3_is_used_for_every_link():
     net = Net(latency_s=0.1)
-    a, b = net.pair(settings=BY_NAME)
+    a, b = net.pair(settings=EXPLICIT)
     a.dial(b)
     net.run(2.0)
-    assert carried_by(a, b) == ("qh3", "qh3")
+    assert engine_names(a, b) == ("qh3", "qh3")
 
 
 def test_engines_mix_in_one_cluster():
     net = Net()
-    a, b = net.node("a", settings=BY_NAME), net.node("b")
+    a, b = net.node("a", settings=EXPLICIT), net.node("b")
     a.dial(b)
     net.run(0.5)
-    assert carried_by(a, b) == ("qh3", "aioquic")
+    assert engine_names(a, b) == ("qh3", "aioquic")
     for one, other in ((a, b), (b, a)):
         for number in range(100):
             one.send(other, direct(number, 3_000))
@@ -167,11 +168,11 @@ def test_engines_mix_in_one_cluster():
         assert [each.seq for each in other.messages()] == list(range(100))
 
 
-# --- a path that stops taking large packets ---
+# --- MTU black holes ------------------------------------------------------------------------------
 
 
 def with_large_packets(settings):
-    """A network, and two of its nodes whose link has found that large packets pass."""
+    """Return (net, a, b) with a link that has discovered a large MTU."""
     net = Net(latency_s=0.002)
     a, b = net.linked(settings=settings)
     for number in range(40):
@@ -182,26 +183,26 @@ def with_large_packets(settings):
 
 
 @pytest.mark.parametrize(
-    ("settings", "name"), [(AUTO, "aioquic"), (BY_NAME, "qh3")], ids=["auto", "qh3"]
+    ("settings", "name"), [(AUTO, "aioquic"), (EXPLICIT, "qh3")], ids=["auto", "qh3"]
 )
-def test_a_link_whose_large_packets_stop_arriving_is_dialled_anew_within_3_seconds(settings, name):
+def test_black_holed_link_is_redialed_within_3_seconds(settings, name):
     net, a, b = with_large_packets(settings)
     before = a.link(b)
     assert before.engine.name == "qh3"
     net.path = lambda _source, _destination, data: len(data) <= 1_250
-    began = net.now
+    started = net.now
     a.send(b, direct(40, 5_000))
     a.pump()
     assert net.until(lambda: a.link(b) is not before, 3.0)
-    assert carried_by(a, b)[0] == name
+    assert engine_names(a, b)[0] == name
     for number in range(41, 80):
         a.send(b, direct(number, 1_400))
     a.pump()
-    net.run(began + 3.0 - net.now)
-    # What the older link held is lost, and both ends know that it has ended.
+    net.run(started + 3.0 - net.now)
+    # Data buffered on the old link is lost, and both ends emit LinkDown.
     assert ([each.peer for each in a.downs], [each.peer for each in b.downs]) == ([b.id], [a.id])
     assert [each.seq for each in b.messages()][40:] == list(range(41, 80))
-    # The peer keeps small packets when it is dialled again.
+    # Later dials to this peer also use small packets.
     a.link(b).close(CloseCode.GOING_AWAY, "again", net.now)
     a.pump()
     net.run(1.0)
@@ -211,7 +212,7 @@ def test_a_link_whose_large_packets_stop_arriving_is_dialled_anew_within_3_secon
 
 
 @pytest.mark.parametrize("apart_s", [0.9, 1.2, 2.0, 4.0])
-def test_a_link_that_was_cut_for_a_while_goes_on_and_loses_nothing(apart_s):
+def test_link_survives_a_short_outage_without_loss(apart_s):
     net, a, b = with_large_packets(AUTO)
     before = a.link(b)
     net.path = lambda *_: False
@@ -225,7 +226,7 @@ def test_a_link_that_was_cut_for_a_while_goes_on_and_loses_nothing(apart_s):
     assert (a.downs, b.downs) == ([], [])
 
 
-def test_a_peer_that_stood_still_keeps_its_link():
+def test_stalled_peer_keeps_its_link():
     net, a, b = with_large_packets(AUTO)
     before = a.link(b)
     deliver, held = b.deliver, []
@@ -242,30 +243,32 @@ def test_a_peer_that_stood_still_keeps_its_link():
     assert [each.seq for each in b.messages()] == list(range(41))
 
 
-def test_a_stuck_link_that_recovers_after_a_probe_keeps_no_timer_busy(monkeypatch):
+def test_link_that_recovers_from_a_black_hole_leaves_no_busy_timer(monkeypatch):
     net, a, b = with_large_packets(AUTO)
     before = a.link(b)
     stuck = [before.engine]
-    monkeypatch.setattr(type(before.engine), "is_stuck", property(lambda engine: engine in stuck))
-    relief, relieving = inside.relief(a.endpoint), []
+    monkeypatch.setattr(
+        type(before.engine), "is_black_holed", property(lambda engine: engine in stuck)
+    )
+    relief, replacements = inside.relief(a.endpoint), []
 
-    def is_judged():
-        relieving[:] = [each for each in a.open_links() if each in relief]
-        return any(each.recheck_at < net.now + 1.0 for each in relieving)
+    def recheck_is_near():
+        replacements[:] = [each for each in a.open_links() if each in relief]
+        return any(each.recheck_at < net.now + 1.0 for each in replacements)
 
-    assert net.until(is_judged, 10.0, step_s=0.01)
+    assert net.until(recheck_is_near, 10.0, step_s=0.01)
     stuck.clear()
-    wakings, advance = [], a.endpoint.advance
-    a.endpoint.advance = lambda now: (wakings.append(now), advance(now))
+    wakeups, advance = [], a.endpoint.advance
+    a.endpoint.advance = lambda now: (wakeups.append(now), advance(now))
     net.run(2.0)
     assert a.open_links() == [before]
-    assert len(wakings) < 100
+    assert len(wakeups) < 100
 
 
 # --- addresses ---
 
 
-def test_a_link_survives_two_changes_of_address_and_is_dialled_anew_after_the_third():
+def test_link_is_redialed_after_the_third_address_change():
     net = Net(latency_s=0.002)
     a, b = net.linked(settings=AUTO)
     a.endpoint.maintain_link(b.id, [b.address], net.now)
@@ -285,8 +288,8 @@ def test_a_link_survives_two_changes_of_address_and_is_dialled_anew_after_the_th
     assert a.link(b).send_capacity(Lane.GOSSIP) > 0
 
 
-def test_packets_that_come_together_are_taken_as_if_each_came_alone():
-    """Also those of another link, of strangers, and junk in between."""
+def test_batched_packets_are_processed_like_single_ones():
+    """The batches also contain junk and packets of another link."""
     net = Net(latency_s=0.002)
     a, b, c = (net.node(name, settings=AUTO) for name in "abc")
     for each in (a, c):
@@ -299,7 +302,7 @@ def test_packets_that_come_together_are_taken_as_if_each_came_alone():
             each.send(b, direct(number, 1_000))
             each.pump()
     net.run(0.01)
-    # What came from each sender, as the kernel joins it: all of one size but the last.
+    # Coalesce each sender's packets as GRO does: equal sizes, except for the last.
     joined = []
     for each in (a, c):
         data = [data for data, source in held if source == each.address]
@@ -310,7 +313,7 @@ def test_packets_that_come_together_are_taken_as_if_each_came_alone():
             joined.append((DatagramBatch(b"".join(data[:many]), size), each.address))
             del data[:many]
     assert len(joined) < len(held)
-    # Junk between them, and a run that holds a packet of another link.
+    # Add junk, and a batch that contains a packet of another link.
     first = joined[0][0]
     junk = DatagramBatch(b"\x40" * 90, 60)
     mixed = DatagramBatch(
@@ -328,19 +331,19 @@ def test_packets_that_come_together_are_taken_as_if_each_came_alone():
 
 
 @pytest.mark.parametrize(("path", "ours", "theirs"), [(1_472, 1_352, 1_352), (1_300, 1_200, 1_200)])
-def test_the_first_packet_of_a_dial_finds_out_what_size_arrives(path, ours, theirs):
+def test_first_packet_of_a_dial_probes_the_path_mtu(path, ours, theirs):
     net = Net(latency_s=0.002, path=lambda _source, _destination, data: len(data) <= path)
-    made = []
-    real = turbo.make_core
+    sizes = []
+    real = qh3_engine.make_core
 
-    def make_core(handover, carriage, now):
-        made.append(carriage.packet_bytes)
-        return real(handover, carriage, now)
+    def make_core(handover, path_settings, now):
+        sizes.append(path_settings.packet_bytes)
+        return real(handover, path_settings, now)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(turbo, "make_core", make_core)
+        patch.setattr(qh3_engine, "make_core", make_core)
         a, b = net.linked(settings=AUTO)
-    assert made == [theirs, ours]
+    assert sizes == [theirs, ours]
     for number in range(20):
         b.send(a, direct(number, 3_000))
     b.pump()

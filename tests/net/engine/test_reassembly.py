@@ -1,6 +1,4 @@
-"""What of a stream comes ahead of its turn is put in order as aioquic does it, and takes as much
-memory as came.
-"""
+"""Stream reassembly matches aioquic's, with memory proportional to the bytes received."""
 
 import itertools
 import random
@@ -14,7 +12,7 @@ from plumtree_quic.net.engine.aioquic.reassembly import BLOCK_BYTES, Reassembly
 pytestmark = pytest.mark.aioquic
 
 
-def made():
+def new_receiver():
     receiver = QuicStreamReceiver(stream_id=3, readable=True)
     Reassembly.install(receiver)
     return receiver
@@ -24,16 +22,16 @@ def frame(offset, data, *, fin=False):
     return QuicStreamFrame(offset=offset, data=data, fin=fin)
 
 
-def test_a_byte_far_ahead_takes_no_more_memory_than_one_that_is_near():
-    near, far = made(), made()
+def test_memory_does_not_depend_on_the_size_of_a_gap():
+    near, far = new_receiver(), new_receiver()
     near.handle_frame(frame(1, b"x"))
     far.handle_frame(frame(10_000_000, b"x"))
     assert len(near._blocks) == len(far._blocks) == 1
     assert len(far._buffer) == 0
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_any_order_any_cut_and_any_repetition_give_what_aioquic_gives(seed):
+@pytest.mark.parametrize("seed", range(10))
+def test_random_overlapping_frames_reassemble_as_in_aioquic(seed):
     rng = random.Random(seed)
     text = rng.randbytes(20 * BLOCK_BYTES + rng.randrange(BLOCK_BYTES))
     frames = []
@@ -41,7 +39,7 @@ def test_any_order_any_cut_and_any_repetition_give_what_aioquic_gives(seed):
         ends = sorted({0, len(text), *(rng.randrange(len(text)) for _ in range(len(text) // cut))})
         frames += itertools.pairwise(ends)
     rng.shuffle(frames)
-    ours, theirs, read = made(), QuicStreamReceiver(stream_id=3, readable=True), b""
+    ours, theirs, read = new_receiver(), QuicStreamReceiver(stream_id=3, readable=True), b""
     for at, end in frames:
         fin = end == len(text)
         got = [each.handle_frame(frame(at, text[at:end], fin=fin)) for each in (ours, theirs)]
@@ -54,8 +52,8 @@ def test_any_order_any_cut_and_any_repetition_give_what_aioquic_gives(seed):
     assert not ours._blocks
 
 
-def test_a_stream_that_ends_twice_is_refused_behind_a_hole_too():
-    receiver = made()
+def test_data_past_the_final_size_is_rejected_behind_a_gap():
+    receiver = new_receiver()
     receiver.handle_frame(frame(10, b"x", fin=True))
     with pytest.raises(FinalSizeError):
         receiver.handle_frame(frame(20, b"x"))

@@ -1,9 +1,10 @@
-"""Which packets are given up, and when: paths that lose packets and paths that reorder them."""
+"""Loss detection on paths that drop or reorder packets."""
 
 import pytest
 from aioquic.quic.recovery import QuicPacketRecovery
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME
+from tests.rigs.marks import rest_slow
 from tests.rigs.one_line import Flow, Line, rates
 
 pytestmark = pytest.mark.aioquic
@@ -11,8 +12,8 @@ pytestmark = pytest.mark.aioquic
 WINDOW = 262_144
 
 
-@pytest.mark.parametrize("jitter_s", [0.005, 0.02])
-def test_a_path_that_reorders_packets_carries_nearly_as_much_as_one_that_does_not(jitter_s):
+@pytest.mark.parametrize("jitter_s", rest_slow([0.02, 0.005]))
+def test_reordering_costs_little_throughput(jitter_s):
     line = Line(jitter_s=jitter_s)
     flow = Flow(line, NAME, window_bytes=WINDOW)
     [rate] = rates(line, [flow], 5, after_s=10)
@@ -20,15 +21,15 @@ def test_a_path_that_reorders_packets_carries_nearly_as_much_as_one_that_does_no
     assert flow.loss.lost < 0.01 * flow.sent
 
 
-def test_aioquic_alone_takes_reordered_packets_for_lost():
-    """Why recovery.py exists; when this fails it can shrink."""
+def test_stock_aioquic_mistakes_reordering_for_loss():
+    """This is why recovery.py exists. If this test fails, that module can shrink."""
     line = Line(jitter_s=0.005)
     flow = Flow(line, NAME, window_bytes=WINDOW, recovery=QuicPacketRecovery)
     assert rates(line, [flow], 5, after_s=10)[0] < 0.2 * WINDOW / 0.105
 
 
-def usual_wait_s(line, flow, seconds):
-    """How long after sending a packet is given up: the median."""
+def median_detection_s(line, flow, seconds):
+    """Return the median time from sending a packet to declaring it lost."""
     waits = []
     original = flow.loss._on_packets_lost
 
@@ -43,21 +44,22 @@ def usual_wait_s(line, flow, seconds):
     return sorted(waits)[len(waits) // 2]
 
 
-@pytest.mark.parametrize(("jitter_s", "most_s"), [(0.0, 0.101), (0.005, 0.15)])
-def test_a_lost_packet_is_given_up_soon_after_a_round_trip(jitter_s, most_s):
-    """At once when later ones arrive, if the path keeps their order."""
+@pytest.mark.parametrize(("jitter_s", "most_s"), rest_slow([(0.0, 0.101), (0.005, 0.15)]))
+def test_loss_is_detected_soon_after_one_round_trip(jitter_s, most_s):
+    """Without reordering, detection happens as soon as later packets are acknowledged."""
     line = Line(jitter_s=jitter_s)
     flow = Flow(line, NAME, window_bytes=WINDOW)
     line.run(5)
     line.loss = 0.01
-    assert usual_wait_s(line, flow, 3) < most_s
+    assert median_detection_s(line, flow, 3) < most_s
 
 
-def test_patience_with_late_packets_ends_when_none_is_late_any_more():
+@pytest.mark.slow
+def test_reorder_threshold_decays_when_reordering_stops():
     line = Line(jitter_s=0.03)
     flow = Flow(line, NAME, window_bytes=WINDOW)
     line.run(5)
     line.jitter_s, line.loss = 0.0, 0.01
-    assert usual_wait_s(line, flow, 1) > 0.12
+    assert median_detection_s(line, flow, 1) > 0.12
     line.run(12)
-    assert usual_wait_s(line, flow, 3) < 0.115
+    assert median_detection_s(line, flow, 3) < 0.115

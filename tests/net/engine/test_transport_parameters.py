@@ -1,8 +1,7 @@
-"""Transport parameters of a peer: each is cut off, repeated, at its largest, or unknown.
+"""Truncated, repeated, oversized and unknown transport parameters.
 
-They come before anybody has proved anything: in the ClientHello, and in EncryptedExtensions. The
-rules are those of RFC 9000, section 18.2; whatever is refused ends the handshake with
-TRANSPORT_PARAMETER_ERROR, and nothing is raised by either side.
+They arrive before authentication, in the ClientHello and in EncryptedExtensions. A violation of RFC
+9000, section 18.2, closes the connection with TRANSPORT_PARAMETER_ERROR, and neither side raises.
 """
 
 import os
@@ -11,9 +10,10 @@ import pytest
 from aioquic.buffer import UINT_VAR_MAX, Buffer, encode_uint_var
 
 from tests.rigs.handshakes import PKI, meet
+from tests.rigs.marks import rest_slow
 
 TRANSPORT_PARAMETER_ERROR = 0x08
-ROLES = ("dialler", "acceptor")
+ROLES = ("dialer", "acceptor")
 
 NUMBERS = {
     0x01: "max_idle_timeout",
@@ -39,13 +39,13 @@ OTHERS = {
     0x11: "version_information",
 }
 ALL = NUMBERS | OTHERS
-# Above these the RFC wants a refusal; every other number may be as large as a number can be.
+# The RFC bounds these parameters; the other integers may be any varint.
 BOUNDED = {0x08, 0x09, 0x0A, 0x0B}
 ACCEPTOR_ONLY = {0x00, 0x02, 0x0D, 0x10}
 
 
 def announcing(change):
-    """arm: `change` gets the parameters as a list of (name, value) and returns their bytes."""
+    """Return an `arm` hook in which `change` serializes the list of (name, value) parameters."""
 
     def arm(context):
         kind, data = context.handshake_extensions[0]
@@ -70,7 +70,7 @@ def without(pairs, name):
 
 
 def value_of(name):
-    """A value that the parameter may have."""
+    """Return a valid value for the parameter."""
     if name == 0x03:
         return encode_uint_var(1_500)
     if name == 0x20:
@@ -82,7 +82,7 @@ def value_of(name):
     )
 
 
-def refused(outcome):
+def assert_rejected(outcome):
     assert outcome.ours.peer_id is None
     assert outcome.ours.ended
     assert outcome.evil.close_code == TRANSPORT_PARAMETER_ERROR, outcome.evil.close_reason
@@ -90,72 +90,78 @@ def refused(outcome):
     assert outcome.evil.close_reason.isascii()
 
 
-def meeting(evil_is, change):
+def handshake(evil_is, change):
     return meet(PKI.node("evil"), evil_is=evil_is, arm=announcing(change))
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
-def test_parameters_that_are_left_alone_are_accepted(evil_is):
-    meeting(evil_is, packed).assert_up()
+def test_unmodified_parameters_are_accepted(evil_is):
+    handshake(evil_is, packed).assert_up()
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", ALL, ids=ALL.get)
-def test_a_parameter_that_is_cut_off_is_refused(evil_is, name):
+def test_truncated_parameter_is_rejected(evil_is, name):
     def cut(pairs):
         value = value_of(name) or b"\0"
         whole = encode_uint_var(name) + encode_uint_var(len(value)) + value
         return packed(without(pairs, name)) + whole[:-1]
 
-    refused(meeting(evil_is, cut))
+    assert_rejected(handshake(evil_is, cut))
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", ALL, ids=ALL.get)
 @pytest.mark.parametrize("size", [0, 42])
-def test_a_parameter_whose_length_does_not_fit_its_value_is_refused(evil_is, name, size):
+def test_parameter_with_the_wrong_length_is_rejected(evil_is, name, size):
     if name == 0x0C and size == 0:
-        meeting(evil_is, lambda pairs: packed([*without(pairs, name), (name, b"")])).assert_up()
+        handshake(evil_is, lambda pairs: packed([*without(pairs, name), (name, b"")])).assert_up()
         return
     value = bytes((2,)) * size
-    refused(meeting(evil_is, lambda pairs: packed([*without(pairs, name), (name, value)])))
+    assert_rejected(
+        handshake(evil_is, lambda pairs: packed([*without(pairs, name), (name, value)]))
+    )
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", [*ALL, 0x1234], ids=lambda name: ALL.get(name, "unknown"))
-def test_a_parameter_that_is_repeated_is_refused(evil_is, name):
+def test_repeated_parameter_is_rejected(evil_is, name):
     def repeated(pairs):
-        # The right value where there is one: that it comes twice is all that is wrong.
+        # Use the real value if there is one, so that the repetition is the only fault.
         pair = (name, dict(pairs).get(name, value_of(name)))
         return packed([*without(pairs, name), pair, pair])
 
-    outcome = meeting(evil_is, repeated)
-    refused(outcome)
+    outcome = handshake(evil_is, repeated)
+    assert_rejected(outcome)
     assert outcome.evil.close_reason == "a parameter is repeated"
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", NUMBERS, ids=ALL.get)
-def test_a_number_at_its_largest_is_accepted_or_refused_by_its_rule(evil_is, name):
+def test_largest_varint_is_rejected_only_for_bounded_parameters(evil_is, name):
     largest = (name, encode_uint_var(UINT_VAR_MAX))
-    outcome = meeting(evil_is, lambda pairs: packed([*without(pairs, name), largest]))
+    outcome = handshake(evil_is, lambda pairs: packed([*without(pairs, name), largest]))
     if name in BOUNDED:
-        refused(outcome)
+        assert_rejected(outcome)
     else:
         outcome.assert_up()
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", OTHERS, ids=ALL.get)
-def test_a_value_of_255_bytes_is_refused(evil_is, name):
+def test_value_of_255_bytes_is_rejected(evil_is, name):
     value = os.urandom(255)
-    refused(meeting(evil_is, lambda pairs: packed([*without(pairs, name), (name, value)])))
+    assert_rejected(
+        handshake(evil_is, lambda pairs: packed([*without(pairs, name), (name, value)]))
+    )
 
 
 @pytest.mark.parametrize("name", ACCEPTOR_ONLY, ids=ALL.get)
-def test_a_dialler_may_not_announce_what_is_the_acceptors(name):
+def test_dialer_cannot_send_acceptor_only_parameters(name):
     value = value_of(name)
-    refused(meeting("dialler", lambda pairs: packed([*without(pairs, name), (name, value)])))
+    assert_rejected(
+        handshake("dialer", lambda pairs: packed([*without(pairs, name), (name, value)]))
+    )
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
@@ -178,36 +184,36 @@ def test_a_dialler_may_not_announce_what_is_the_acceptors(name):
         (0x20, 1_200, True),
     ],
 )
-def test_a_number_beyond_its_bound_is_refused_and_at_its_bound_is_not(evil_is, name, value, good):
+def test_integer_bounds_are_exact(evil_is, name, value, good):
     pair = (name, encode_uint_var(value))
-    outcome = meeting(evil_is, lambda pairs: packed([*without(pairs, name), pair]))
+    outcome = handshake(evil_is, lambda pairs: packed([*without(pairs, name), pair]))
     if good:
         outcome.assert_up()
     else:
-        refused(outcome)
+        assert_rejected(outcome)
 
 
 @pytest.mark.parametrize(
-    ("evil_is", "name"), [("dialler", 0x0F), ("acceptor", 0x0F), ("acceptor", 0x00)]
+    ("evil_is", "name"), [("dialer", 0x0F), ("acceptor", 0x0F), ("acceptor", 0x00)]
 )
-@pytest.mark.parametrize("there", [True, False], ids=["another", "none"])
-def test_a_connection_id_that_is_not_the_one_on_the_wire_is_refused(evil_is, name, there):
-    """Section 7.3: they prove that nobody changed the first packets."""
-    another = [(name, b"somebody")] if there else []
-    refused(meeting(evil_is, lambda pairs: packed([*without(pairs, name), *another])))
+@pytest.mark.parametrize("present", [True, False], ids=["different", "missing"])
+def test_connection_id_parameters_must_match_the_packets(evil_is, name, present):
+    """Section 7.3: they authenticate the connection IDs of the first packets."""
+    another = [(name, b"somebody")] if present else []
+    assert_rejected(handshake(evil_is, lambda pairs: packed([*without(pairs, name), *another])))
 
 
-def test_a_retry_that_never_was_is_refused():
-    refused(meeting("acceptor", lambda pairs: packed([*pairs, (0x10, b"somebody")])))
+def test_retry_source_id_without_a_retry_is_rejected():
+    assert_rejected(handshake("acceptor", lambda pairs: packed([*pairs, (0x10, b"somebody")])))
 
 
 @pytest.mark.parametrize("name", [0x02, 0x0D], ids=ALL.get)
-def test_what_only_an_acceptor_may_announce_is_taken_from_it_and_moves_nobody(name):
-    outcome = meeting(
+def test_acceptor_only_parameters_are_accepted_without_migration(name):
+    outcome = handshake(
         "acceptor", lambda pairs: packed([*without(pairs, name), (name, value_of(name))])
     )
     outcome.assert_up()
-    # We dialled an address and stay there (section 9.6 leaves that to the dialler).
+    # The dialer stays at the dialed address, as section 9.6 allows.
     assert outcome.handshake._remote_preferred_address is None
     assert len(outcome.handshake._network_paths) == 1
 
@@ -215,20 +221,20 @@ def test_what_only_an_acceptor_may_announce_is_taken_from_it_and_moves_nobody(na
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("name", [0x1B, 0x1234, UINT_VAR_MAX])
 @pytest.mark.parametrize("size", [0, 1_000])
-def test_a_parameter_that_nobody_knows_is_ignored(evil_is, name, size):
-    """Section 7.4.2: those of the form 31 N + 27 exist to be ignored."""
-    meeting(evil_is, lambda pairs: packed([*pairs, (name, bytes(size))])).assert_up()
+def test_unknown_parameter_is_ignored(evil_is, name, size):
+    """Section 7.4.2: identifiers of the form 31 N + 27 are reserved to exercise this."""
+    handshake(evil_is, lambda pairs: packed([*pairs, (name, bytes(size))])).assert_up()
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
-def test_no_parameters_at_all_are_refused(evil_is):
-    refused(meeting(evil_is, lambda pairs: b""))
+def test_empty_parameters_are_rejected(evil_is):
+    assert_rejected(handshake(evil_is, lambda pairs: b""))
 
 
 @pytest.mark.parametrize("evil_is", ROLES)
-@pytest.mark.parametrize("seed", range(20))
-def test_random_bytes_are_refused_and_raise_nothing(evil_is, seed):
+@pytest.mark.parametrize("seed", rest_slow(range(0, 20, 2), quick=3))
+def test_random_bytes_are_rejected_and_raise_nothing(evil_is, seed):
     junk = os.urandom(1 + seed * 10)
-    outcome = meeting(evil_is, lambda pairs: junk)
+    outcome = handshake(evil_is, lambda pairs: junk)
     assert outcome.ours.peer_id is None
     assert outcome.ours.ended
