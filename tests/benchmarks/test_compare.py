@@ -1,4 +1,4 @@
-"""What benchmarks/compare prints can be read in a terminal of 80 columns."""
+"""The output and the virtual environments of benchmarks/compare."""
 
 from pathlib import Path
 from subprocess import CalledProcessError
@@ -10,16 +10,16 @@ from benchmarks.compare import run
 from benchmarks.compare.__main__ import CASES, SYSTEMS, short, table
 
 
-def test_a_table_of_all_systems_has_room_in_80_columns():
+def test_table_of_all_systems_fits_in_80_columns():
     console = Console(width=80, record=True, quiet=True)
-    found = {name: [99_999.4] * len(CASES) for name in SYSTEMS}
-    made = table("CPU a delivery, µs", found, lambda _, value: short(value))
-    assert console.measure(made).minimum <= 80
-    assert console.measure(made).maximum <= 80
+    results = {name: [99_999.4] * len(CASES) for name in SYSTEMS}
+    rendered = table("CPU per delivery, µs", results, lambda _, value: short(value))
+    assert console.measure(rendered).minimum <= 80
+    assert console.measure(rendered).maximum <= 80
 
 
 @pytest.mark.parametrize("error", [CalledProcessError(1, "pip"), KeyboardInterrupt()])
-def test_half_an_environment_is_not_left_behind(tmp_path, monkeypatch, error):
+def test_failed_install_leaves_no_partial_environment(tmp_path, monkeypatch, error):
     def install(command, **_):
         Path(command[-1], "bin").mkdir(parents=True)
         Path(command[-1], "bin/python").touch()
@@ -33,7 +33,7 @@ def test_half_an_environment_is_not_left_behind(tmp_path, monkeypatch, error):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_figure_keeps_two_digits_at_least():
+def test_numbers_keep_at_least_two_significant_digits():
     assert [short(each) for each in (0.123, 1.23, 12.3, 99.6, 12_345.6)] == [
         "0.12",
         "1.2",

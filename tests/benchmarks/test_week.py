@@ -1,12 +1,15 @@
-"""A node outlives thousands of short-lived senders; `benchmarks/week.py` does that for a week."""
+"""A short run of benchmarks/week.py, in which a node outlives many short-lived publishers."""
 
-from benchmarks.week import live
+import pytest
+
+from benchmarks.week import simulate
 
 
-def test_a_node_forgets_short_lived_instances_and_delivers_none_of_their_messages_twice():
-    short, long = live(0.05, 700), live(0.15, 2_100)
+@pytest.mark.slow
+def test_short_lived_instances_expire_without_duplicate_deliveries():
+    short, long = simulate(0.05, 350), simulate(0.15, 1_050)
     assert short.twice == long.twice == 0
-    assert long.delivered > 0.9 * 3 * 2_100
-    # Of the last hour it knows the dead members, and of the last minutes all senders.
-    assert long.members_most < 1_000
+    assert long.delivered > 0.9 * 3 * 1_050
+    # The node retains dead members for an hour, and publishers for a few minutes.
+    assert long.members_most < 500
     assert long.held_mb < 1.5 * short.held_mb

@@ -1,7 +1,7 @@
-"""A member that lies: it has a good certificate and a working core, and says what a test wants.
+"""A Byzantine member: it has a valid certificate and a working core, and sends what a test asks.
 
-It can sign with its own key alone. What it says in other names is made as well as it can be
-without theirs: with the right identities, key ids and algorithms, under its own signature.
+It can sign only with its own key. Its forgeries carry the victim's identity, key ID and algorithm,
+but its own signature.
 """
 
 import attrs
@@ -26,46 +26,46 @@ def sim_id(name):
     return NodeId.parse(f"spiffe://sim/node/{name}")
 
 
-class Liar:
-    """One host of a simulated cluster, turned."""
+class ByzantineNode:
+    """Takes over one host of a simulated cluster."""
 
     def __init__(self, cluster, name):
         self.cluster, self.host = cluster, cluster.hosts[name]
         self.id, self.key = self.host.id, self.host.key
         cluster.malicious.add(self.id)
 
-    # --- saying -----------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
-    def say(self, *messages, to=None):
-        """Send these on every link, or on the one to `to`."""
+    def send(self, *messages, to=None):
+        """Send messages on every link, or only to the member named `to`."""
         for peer, end in tuple(self.host.links.items()):
             if end.up and (to is None or peer.name == to):
                 for message in messages:
                     end.send(message)
 
     def ping(self, message, to=None):
-        """Send a probe on every link, or on the one to `to`."""
+        """Send a probe on every link, or only to the member named `to`."""
         for peer, end in tuple(self.host.links.items()):
             if end.up and (to is None or peer.name == to):
                 end.send_datagram(message, 1.0)
 
-    def twist(self, change):
-        """From now on everything that it would send becomes what `change(message)` returns."""
+    def intercept(self, change):
+        """Replace each outgoing message with the list that `change(message)` returns."""
         send = self.host.send
 
-        def lie(end, message):
+        def send_changed(end, message):
             for each in change(message):
                 if each is message:
                     send(end, each)
                 else:
                     end.send(each)
 
-        self.host.send = lie
+        self.host.send = send_changed
 
-    def claim_in_digests(self, answer):
-        """From now on every digest that it sends claims all that there will ever be of everybody.
+    def claim_in_digests(self, reply):
+        """Claim every possible message of every member in each outgoing digest.
 
-        answer: what becomes of its Repair or GraftRefused: a list of messages.
+        `reply` maps each outgoing Repair or GraftRefused to the messages to send instead.
         """
 
         def change(message):
@@ -73,31 +73,28 @@ class Liar:
                 streams = [
                     (member_key(host.id), host.epoch) for host in self.cluster.hosts.values()
                 ]
-                rows = tuple(DigestEntry(key, epoch, ((1, 1 << 40),)) for key, epoch in streams)
-                return [attrs.evolve(message, entries=rows, past=False)]
-            return answer(message) if isinstance(message, Repair | GraftRefused) else [message]
+                entries = tuple(DigestEntry(key, epoch, ((1, 1 << 40),)) for key, epoch in streams)
+                return [attrs.evolve(message, entries=entries, past=False)]
+            return reply(message) if isinstance(message, Repair | GraftRefused) else [message]
 
-        self.twist(change)
+        self.intercept(change)
 
-    def dawdle(self, seconds):
-        """From now on what it pushes leaves later; all else, announcements too, leaves at once.
-
-        seconds: asked for each push: by how much.
-        """
+    def delay_pushes(self, seconds):
+        """Delay each push by `seconds()`. Other frames, including IHAVE, are not delayed."""
         send, after = self.host.send, self.cluster.time.after
 
-        def later(end, message):
+        def send_delayed(end, message):
             if isinstance(message, Gossip):
                 after(seconds(), lambda: end.up and end.send(message))
             else:
                 send(end, message)
 
-        self.host.send = later
+        self.host.send = send_delayed
 
     # --- forging ----------------------------------------------------------------------------
 
     def signed(self, kind, of=None):
-        """What wire.build_* needs; `of`: claims that member's key, which it does not have."""
+        """Return the signing arguments for `wire.build_*`, optionally claiming the key of `of`."""
         claimed = self.cluster.hosts[of].key if of is not None else self.key
         return {
             "algorithm": claimed.algorithm,
@@ -106,22 +103,22 @@ class Liar:
             "sign": self.key.sign(kind),
         }
 
-    def fact(self, subject, state, *, signer=None, of=None, epoch=None, incarnation=None):
-        """A fact about `subject`, spoken by `signer` (itself by default)."""
-        row = self.host.core.table.get(member_key(sim_id(subject)))
-        speaker = sim_id(signer) if signer else self.id
+    def update(self, subject, state, *, signer=None, of=None, epoch=None, incarnation=None):
+        """Build a state update about `subject` from `signer` (by default this node)."""
+        entry = self.host.core.table.get(member_key(sim_id(subject)))
+        signer_id = sim_id(signer) if signer else self.id
         return wire.build_update(
             subject=member_key(sim_id(subject)),
-            epoch=row.epoch if epoch is None else epoch,
-            incarnation=row.incarnation if incarnation is None else incarnation,
+            epoch=entry.epoch if epoch is None else epoch,
+            incarnation=entry.incarnation if incarnation is None else incarnation,
             state=state,
-            signer=member_key(speaker),
-            instance=speaker.instance,
+            signer=member_key(signer_id),
+            instance=signer_id.instance,
             **self.signed(update_kind(state), of),
         )
 
-    def record(self, name, *, of=None, incarnation=1, epoch=None, addresses=("liar.sim:1",)):
-        """A record of `name`; `of`: under that member's certificate."""
+    def record(self, name, *, of=None, incarnation=1, epoch=None, addresses=("attacker.sim:1",)):
+        """Build a record for `name`, optionally with the certificate of member `of`."""
         claimed = self.cluster.hosts[of].key if of is not None else self.key
         return wire.build_record(
             node_id=sim_id(name),
@@ -134,7 +131,7 @@ class Liar:
         )
 
     def bundle(self, origin, first, payload=b"forged", *, of=None, epoch=None):
-        """A bundle in the name of `origin`."""
+        """Build a bundle that claims to come from `origin`."""
         host = self.cluster.hosts.get(origin)
         return wire.build_bundle(
             origin=member_key(sim_id(origin)),
@@ -146,30 +143,30 @@ class Liar:
 
 
 def altered(bundle: Bundle) -> Bundle:
-    """The bundle with another body, under its old signature."""
+    """Return the bundle with a modified body and its original signature."""
     raw = bytearray(bundle.raw)
     raw[-1] ^= 0xFF
     return wire.parse_bundle(bytes(raw))
 
 
 def build_spoiled(build, options):
-    """A bundle whose body does not fit its header, signed as it is by its origin."""
-    good = build(**options)
-    header, body = good.signed_parts[0], b"\xff" * good.body_bytes
+    """Build a correctly signed bundle whose body does not match its header."""
+    valid = build(**options)
+    header, body = valid.signed_parts[0], b"\xff" * valid.body_bytes
     signature = options["sign"](header, body)
     parts = [len(header).to_bytes(2), header, len(signature).to_bytes(2), signature, body]
     return wire.parse_bundle(b"".join(parts))
 
 
 def alter_bodies(message):
-    """For `twist`: every bundle of others is passed on with another body."""
+    """For `intercept`: modify the body of every relayed bundle."""
     if isinstance(message, Gossip | Repair):
         return [attrs.evolve(message, bundle=altered(message.bundle))]
     return [message]
 
 
 def withhold(message):
-    """For `twist`: announces, and neither pushes nor answers."""
+    """For `intercept`: announce bundles, but neither push them nor reply to grafts."""
     if isinstance(message, Gossip):
         bundle = message.bundle
         entry = Announcement(bundle.origin, bundle.epoch, bundle.first, bundle.last, 0)
@@ -178,15 +175,15 @@ def withhold(message):
 
 
 def claim_to_hold_everything(message):
-    """For `twist`: of every origin in a digest it claims all that there will ever be."""
+    """For `intercept`: claim every possible message of each origin in a digest."""
     if isinstance(message, Digest):
-        rows = tuple(attrs.evolve(row, held=((1, 1 << 40),)) for row in message.entries)
-        return [attrs.evolve(message, entries=rows)]
+        entries = tuple(attrs.evolve(entry, held=((1, 1 << 40),)) for entry in message.entries)
+        return [attrs.evolve(message, entries=entries)]
     return [message]
 
 
-def say_busy(message):
-    """For `claim_in_digests`: it is too busy to serve, for ever."""
+def reply_busy(message):
+    """For `claim_in_digests`: reject every graft as BUSY."""
     match message:
         case Repair(bundle=bundle):
             ranges = ((bundle.first, bundle.last),)
@@ -195,13 +192,13 @@ def say_busy(message):
             return [attrs.evolve(message, reason=GraftRefusedReason.BUSY)]
 
 
-def say_nothing(message):
-    """For `claim_in_digests`: no graft is answered."""
+def ignore_grafts(message):
+    """For `claim_in_digests`: ignore every graft."""
     return []
 
 
-def say_gone(message):
-    """For `claim_in_digests`: it never had any of it."""
+def reply_gone(message):
+    """For `claim_in_digests`: reject every graft as GONE."""
     match message:
         case Repair(bundle=bundle):
             ranges = ((bundle.first, bundle.last),)
@@ -210,8 +207,8 @@ def say_gone(message):
             return [message]
 
 
-def answer_with_garbage(message):
-    """For `twist`: grafts are answered, with altered bodies; nothing is pushed."""
+def reply_with_garbage(message):
+    """For `intercept`: push nothing, and reply to grafts with modified bodies."""
     if isinstance(message, Gossip):
         return withhold(message)
     return alter_bodies(message)

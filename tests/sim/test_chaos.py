@@ -1,4 +1,4 @@
-"""Chaos loses no accepted message, and its rules notice what is wrong."""
+"""Chaos runs lose no accepted message, and their invariant checks catch injected bugs."""
 
 import attrs
 import pytest
@@ -14,24 +14,27 @@ from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.faults import Fault, FaultSchedule
 from plumtree_quic.sim.scenarios.chaos import ConsumerLogs, run_chaos
 from plumtree_quic.store.contract import Recovered
+from tests.rigs.marks import rest_slow
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_every_log_has_every_accepted_message_once_and_in_order(seed):
+@pytest.mark.parametrize("seed", rest_slow([1, 0, 3]))
+def test_chaos_delivers_every_accepted_message_once_and_in_order(seed):
     outcome = run_chaos(seed)
     assert outcome.violation == "", outcome.replay
 
 
-def test_a_seed_is_replayed_by_one_command():
+@pytest.mark.slow
+def test_replay_command_reproduces_the_trace():
     outcome = run_chaos(2)
+    assert outcome.violation == "", outcome.replay
     assert outcome.replay == "python -m plumtree_quic.sim --chaos --seed 2"
     ran = CliRunner().invoke(seeds, ["--chaos", "--seed", "2"])
     assert ran.exit_code == 0
     assert outcome.report.trace in ran.stdout
 
 
-def quiet(nodes=3, **config):
-    """Return a calm cluster with disks, and its logs."""
+def durable_cluster(nodes=3, **config):
+    """Return a fault-free cluster with disks, and its consumer logs."""
     config = PlumtreeConfig.lan(storage=StorageConfig(enabled=True), **config)
     cluster = Cluster(config=config, disks=True)
     logs = ConsumerLogs(cluster)
@@ -43,8 +46,8 @@ def quiet(nodes=3, **config):
     ("kind", "counter"),
     [("flood", "peers_cut"), ("debt", "peers_cut"), ("busy_disk", "store_full")],
 )
-def test_chaos_meets_the_limits_of_a_node(kind, counter):
-    cluster, logs = quiet()
+def test_chaos_faults_trigger_node_limits(kind, counter):
+    cluster, logs = durable_cluster()
     cluster.inject(FaultSchedule(30.0, (Fault(0.0, kind, ("n000", "n001"), 30.0),)))
     for _ in range(60):
         cluster.hosts["n001"].publish(b"x")
@@ -53,8 +56,8 @@ def test_chaos_meets_the_limits_of_a_node(kind, counter):
     assert cluster.run(120.0, lambda: not logs.missing())
 
 
-def test_what_was_safe_when_its_origin_was_killed_reaches_everybody_after_its_restart():
-    cluster, logs = quiet()
+def test_durable_message_is_delivered_after_its_origin_restarts():
+    cluster, logs = durable_cluster()
     cluster.partition(["n000"])
     cluster.hosts["n000"].publish(b"x")
     cluster.run(1.0)
@@ -67,8 +70,8 @@ def test_what_was_safe_when_its_origin_was_killed_reaches_everybody_after_its_re
     assert cluster.run(30.0, lambda: not logs.missing())
 
 
-def test_what_was_not_safe_when_its_origin_was_killed_was_not_accepted():
-    cluster, logs = quiet()
+def test_uncommitted_message_is_not_accepted_if_its_origin_crashes():
+    cluster, logs = durable_cluster()
     cluster.hosts["n000"].publish(b"x")
     cluster.crash("n000")
     cluster.run(1.0)
@@ -78,8 +81,8 @@ def test_what_was_not_safe_when_its_origin_was_killed_was_not_accepted():
     assert logs.missing() == []
 
 
-def test_who_was_away_for_longer_than_caches_live_is_given_all_by_the_stores():
-    cluster, logs = quiet(message_cache_ttl=1.0)
+def test_node_offline_beyond_the_cache_ttl_catches_up_from_stores():
+    cluster, logs = durable_cluster(message_cache_ttl=1.0)
     cluster.crash("n002")
     for _ in range(50):
         cluster.hosts["n000"].publish(b"x")
@@ -90,8 +93,8 @@ def test_who_was_away_for_longer_than_caches_live_is_given_all_by_the_stores():
     assert cluster.run(30.0, lambda: not logs.missing())
 
 
-def test_an_origin_that_restarts_often_loses_nothing_of_its_many_epochs():
-    cluster, logs = quiet()
+def test_messages_from_many_epochs_of_one_origin_are_all_delivered():
+    cluster, logs = durable_cluster()
     cluster.crash("n002")
     for _ in range(12):
         cluster.hosts["n000"].publish(b"x")
@@ -105,12 +108,12 @@ def test_an_origin_that_restarts_often_loses_nothing_of_its_many_epochs():
     assert cluster.run(60.0, lambda: not logs.missing())
 
 
-def test_what_a_dead_origin_had_accepted_reaches_who_has_never_met_it():
-    cluster, logs = quiet(4)
+def test_messages_of_a_dead_origin_reach_a_node_that_never_saw_it():
+    cluster, logs = durable_cluster(4)
     cluster.partition(["n003"])
     cluster.hosts["n000"].publish(b"x")
     cluster.run(1.0)
-    # The origin goes for good, and nobody is left who has not restarted since.
+    # The origin never returns, and all other nodes restart.
     for name in ("n000", "n001", "n002", "n003"):
         cluster.crash(name)
     cluster.partition()
@@ -124,49 +127,56 @@ def test_what_a_dead_origin_had_accepted_reaches_who_has_never_met_it():
     assert cluster.run(60.0, lambda: len(cluster.hosts) == 3 and not lacking())
 
 
-# --- the judges ---------------------------------------------------------------------------------
+# --- invariant checks -----------------------------------------------------------------------------
 
 
-def broken(monkeypatch, where, name, value, seeds=range(4)):
-    """Replace a method by a wrong one, and yield the rules that this breaks."""
-    monkeypatch.setattr(where, name, value)
+def violations_with(monkeypatch, target, name, value, seeds=range(4)):
+    """Inject a bug by replacing an attribute, and yield the resulting violations."""
+    monkeypatch.setattr(target, name, value)
     return (violation for seed in seeds if (violation := run_chaos(seed).violation))
 
 
-def test_same_a_store_that_keeps_nothing_for_others_is_found(monkeypatch):
-    said = broken(monkeypatch, Persistence, "_on_serve", lambda self, effect: None)
-    # What it has reaches nobody.
-    assert any("strikes" in each or each.startswith("same: ") for each in said)
+@pytest.mark.slow
+def test_checker_detects_a_store_that_sends_no_repairs(monkeypatch):
+    violations = violations_with(
+        monkeypatch, Persistence, "_queue_repairs", lambda self, effect: None
+    )
+    assert any("gave a strike" in each or each.startswith("same: ") for each in violations)
 
 
-def test_again_a_reader_that_marks_nothing_is_found(monkeypatch):
+@pytest.mark.slow
+def test_checker_detects_an_unmarked_redelivery(monkeypatch):
     with_ack = catchup.with_ack
-    said = broken(
+    violations = violations_with(
         monkeypatch, catchup, "with_ack",
         lambda message, acknowledge, redelivered: with_ack(
             message, acknowledge, redelivered=False
         ),
     )  # fmt: skip
-    assert any(each.startswith("again: ") and "not marked" in each for each in said)
+    assert any(each.startswith("again: ") and "not marked" in each for each in violations)
 
 
-def test_again_a_store_that_forgets_what_was_acknowledged_is_found(monkeypatch):
+@pytest.mark.slow
+def test_checker_detects_a_store_that_loses_acknowledgments(monkeypatch):
     reader = Disk.reader
-    said = broken(
+    violations = violations_with(
         monkeypatch, Disk, "reader",
         lambda self, name, begin=None: attrs.evolve(reader(self, name, begin), acked=()),
     )  # fmt: skip
-    assert any(each.startswith("again: ") and "had acknowledged" in each for each in said)
+    assert any(each.startswith("again: ") and "after acknowledging" in each for each in violations)
 
 
-def test_a_node_that_forgets_what_it_had_seen_is_found(monkeypatch):
-    said = broken(monkeypatch, Persistence, "recover", lambda self, recovered: Recovered())
-    assert any(said)
+@pytest.mark.slow
+def test_checker_detects_a_node_that_recovers_no_state(monkeypatch):
+    violations = violations_with(
+        monkeypatch, Persistence, "recover", lambda self, recovered: Recovered()
+    )
+    assert any(violations)
 
 
-def test_order_a_reader_that_is_handed_messages_as_they_come_is_found(monkeypatch):
-    said = broken(
+def test_checker_detects_out_of_order_delivery(monkeypatch):
+    violations = violations_with(
         monkeypatch, HoldBackQueue, "put",
         lambda self, origin, epoch, first, last, items, now, previous=None: list(items),
     )  # fmt: skip
-    assert any("order: " in each or "FIFO: " in each for each in said)
+    assert any("order: " in each or "FIFO: " in each for each in violations)

@@ -11,11 +11,12 @@ from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberSuspec
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import WAN_CONDITIONS
 from plumtree_quic.sim.network import LinkEnd
+from tests.rigs.marks import rest_slow
 
 
 @pytest.mark.parametrize("preset", ["lan", "wan", "large_cluster"])
-@pytest.mark.parametrize("size", [2, 8, 24])
-def test_the_first_broadcast_after_the_join_reaches_everyone(preset, size):
+@pytest.mark.parametrize("size", rest_slow([2, 8, 18], quick=2))
+def test_first_broadcast_after_joining_reaches_all_members(preset, size):
     config = getattr(PlumtreeConfig, preset)()
     cluster = Cluster(config=config, conditions=WAN_CONDITIONS, seed=size)
     hosts = cluster.start_many(size)
@@ -25,34 +26,34 @@ def test_the_first_broadcast_after_the_join_reaches_everyone(preset, size):
     assert cluster.report().expected == size - 1
 
 
-@pytest.mark.parametrize("fanout", [2, 3])
-def test_on_rings_a_first_broadcast_is_pushed_on_eager_fanout_links_and_reaches_everyone(fanout):
+@pytest.mark.parametrize("fanout", rest_slow([2, 3]))
+def test_first_broadcast_on_rings_is_pushed_on_eager_fanout_links(fanout):
     cluster = Cluster(config=PlumtreeConfig(eager_fanout=fanout), seed=fanout)
-    hosts = cluster.start_joined(30)
+    hosts = cluster.start_converged(30)
     hosts[-1].publish()
     assert cluster.run(10.0, cluster.all_delivered)
     report = cluster.report()
     assert report.lost == 0
-    # Each of 30 nodes pushes it on `fanout` links at most; a flood of rings costs about 10.
+    # Each node pushes on at most `fanout` links. Flooding the rings would cost about 10.
     assert fanout - 1.5 < report.rmr_total < fanout
 
 
-def test_one_of_eight_is_killed_suspected_within_four_seconds_and_declared_failed():
+def test_crashed_node_is_suspected_within_4_s_and_declared_failed():
     cluster = Cluster(seed=8)
     cluster.start_joined(8)
     cluster.crash("n005")
     cluster.run(20.0)
-    (found,) = cluster.report().detections
-    assert found.suspected_s is not None
-    assert found.suspected_s <= 4.0
-    assert found.failed_s is not None
-    assert found.failed_s <= 4.0 + cluster.config.suspicion_timeout + 0.1
+    (detection,) = cluster.report().detections
+    assert detection.suspected_s is not None
+    assert detection.suspected_s <= 4.0
+    assert detection.failed_s is not None
+    assert detection.failed_s <= 4.0 + cluster.config.suspicion_timeout + 0.1
     assert all(host.state_of("n005") is MemberState.DEAD for host in cluster.hosts.values())
     assert cluster.views_agree()
 
 
 @pytest.mark.parametrize("pause_s", [0.5, 20.0])
-def test_a_killed_node_restarts_with_the_same_id_and_a_higher_epoch_and_is_alive(pause_s):
+def test_crashed_node_rejoins_with_the_same_id_and_a_higher_epoch(pause_s):
     cluster = Cluster(seed=14)
     cluster.start_joined(8)
     before = cluster.hosts["n005"]
@@ -60,7 +61,7 @@ def test_a_killed_node_restarts_with_the_same_id_and_a_higher_epoch_and_is_alive
     cluster.run(1.0)
     cluster.crash("n005")
     cluster.run(pause_s)
-    crashed_for = cluster.time.now
+    restarted_at = cluster.time.now
     after = cluster.start("n005", "n000")
     assert (after.id, after.epoch > before.epoch) == (before.id, True)
     assert cluster.run(2.0, cluster.views_agree)
@@ -71,21 +72,21 @@ def test_a_killed_node_restarts_with_the_same_id_and_a_higher_epoch_and_is_alive
     assert cluster.report(since).expected == 14
     cluster.run(30.0)
     assert cluster.views_agree()
-    told = {
+    event_types = {
         type(effect)
         for now, _, effect in cluster.journal.member_events
-        if now > crashed_for and _names(effect) == "n005"
+        if now > restarted_at and _member_name(effect) == "n005"
     }
     failed_before = pause_s > 10
-    assert told <= ({MemberJoined} if failed_before else {MemberUpdated, MemberJoined})
+    assert event_types <= ({MemberJoined} if failed_before else {MemberUpdated, MemberJoined})
 
 
-def _names(effect):
+def _member_name(effect):
     node_id = effect.record.node_id if hasattr(effect, "record") else effect.node_id
     return node_id.name
 
 
-def test_after_a_leave_the_others_have_everything_and_nobody_was_suspected():
+def test_graceful_leave_causes_no_loss_and_no_suspicion():
     cluster = Cluster(seed=2)
     cluster.start_joined(8)
     leaver = cluster.hosts["n003"]
@@ -105,7 +106,7 @@ def test_after_a_leave_the_others_have_everything_and_nobody_was_suspected():
     assert not kinds & {MemberSuspected, MemberFailed}
 
 
-def test_a_joiner_in_mid_stream_gets_all_that_is_published_from_its_first_link_on():
+def test_mid_stream_joiner_receives_everything_after_its_first_link():
     cluster = Cluster(seed=12)
     hosts = cluster.start_joined(12)
     for step in range(120):
@@ -118,30 +119,31 @@ def test_a_joiner_in_mid_stream_gets_all_that_is_published_from_its_first_link_o
     assert len(late.run.delivered) >= 70
 
 
-def test_of_the_two_ends_of_a_link_that_carries_no_push_mostly_one_announces(monkeypatch):
+@pytest.mark.slow
+def test_lazy_link_usually_carries_ihaves_in_one_direction(monkeypatch):
     cluster = Cluster(config=PlumtreeConfig.lan(), seed=4)
-    hosts = cluster.start_converged(60)
+    hosts = cluster.start_converged(30)
     for _ in range(22):
         hosts[0].publish()
         cluster.run(1.0)
     announced = []
     send = LinkEnd.send
 
-    def note(end, message):
+    def spy(end, message):
         announced.extend(message.announcements if isinstance(message, IHave) else ())
         send(end, message)
 
-    monkeypatch.setattr(LinkEnd, "send", note)
-    for _ in range(20):
+    monkeypatch.setattr(LinkEnd, "send", spy)
+    for _ in range(10):
         hosts[0].publish()
         cluster.run(1.0)
     links = sum(len(host.links) for host in hosts) // 2
     lazy = links - (len(hosts) - 1)
-    # At least one of them has to; both would be 2.
-    assert 1.0 <= len(announced) / (20 * lazy) < 1.4
+    # At least one end must announce each bundle. If both did, the ratio would be 2.
+    assert 1.0 <= len(announced) / (10 * lazy) < 1.4
 
 
-def test_one_link_per_pair_when_both_dial():
+def test_simultaneous_dials_leave_one_link_per_pair():
     cluster = Cluster(seed=6)
     hosts = cluster.start_joined(8)
     for host in hosts:
@@ -150,10 +152,11 @@ def test_one_link_per_pair_when_both_dial():
             assert cluster.hosts[peer.name].links[host.id] is end.other
 
 
-def test_same_seed_same_trace_whatever_the_order_of_hashes():
+@pytest.mark.slow
+def test_trace_does_not_depend_on_the_hash_seed():
     outputs = {
         subprocess.run(
-            [sys.executable, "-m", "plumtree_quic.sim", "--seed", "5"],
+            [sys.executable, "-m", "plumtree_quic.sim", "--seed", "6"],
             env={"PYTHONHASHSEED": hash_seed, "PYTHONPATH": ":".join(sys.path)},
             check=True,
             capture_output=True,

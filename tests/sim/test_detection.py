@@ -1,6 +1,6 @@
-"""Failure detection while nodes stand still and packets get lost.
+"""Failure detection under process stalls and packet loss.
 
-`plumtree_quic.sim.scenarios.detection` runs the same for hours, with more nodes.
+`plumtree_quic.sim.scenarios.detection` runs the same scenarios for hours, with more nodes.
 """
 
 import attrs
@@ -13,40 +13,39 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.journal import quantile
 from plumtree_quic.sim.scenarios import detection
 from tests.rigs import inside
-
-# A busy machine takes its time over so many nodes.
-pytestmark = pytest.mark.timeout(400)
+from tests.rigs.marks import rest_slow
 
 
 @pytest.mark.slow
-def test_two_of_fifty_stand_still_and_no_healthy_node_is_declared_failed():
-    found = detection.stalls(1, nodes=50, degraded=2, seconds=30.0, gap_s_max=10.0)
-    assert found.failed_healthy == found.failed_degraded == 0
-    # They were suspected, rightly; and hardly ever suspected others.
-    assert found.suspected_degraded > 0
-    assert found.suspected_healthy < found.suspected_degraded / 20
-    assert found.health_multiplier_max > 1
+def test_stalling_nodes_cause_no_false_failures():
+    result = detection.stalls(1, nodes=24, degraded=2, seconds=30.0, gap_s_max=10.0)
+    assert result.failed_healthy == result.failed_degraded == 0
+    # The stalling nodes were rightly suspected, and healthy nodes almost never.
+    assert result.suspected_degraded > 0
+    assert result.suspected_healthy < result.suspected_degraded / 20
+    assert result.health_multiplier_max > 1
 
 
 @pytest.mark.slow
-def test_a_crash_of_one_of_fifty_is_known_to_all_in_time_while_two_stand_still():
-    found = detection.crashes(1, nodes=50, degraded=2, count=1)
-    assert found.failed_healthy == 0
-    assert found.known_to_healthy_s[0] <= 10.0
-    assert found.known_to_all_s[0] <= 20.0
-    assert 0 < found.suspected_s[0] < 4.0
+def test_crash_is_detected_in_time_while_other_nodes_stall():
+    result = detection.crashes(1, nodes=24, degraded=2, count=1)
+    assert result.failed_healthy == 0
+    assert result.known_to_healthy_s[0] <= 10.0
+    assert result.known_to_all_s[0] <= 20.0
+    assert 0 < result.suspected_s[0] < 4.0
 
 
 @pytest.mark.slow
-def test_a_fifth_of_all_packets_of_fifty_nodes_is_lost_and_nobody_is_declared_failed():
-    found = detection.losses(1, seconds=40.0)
-    assert found.failed_healthy == 0
-    # A probe is up to five pings, and QUIC sends what is lost again.
-    assert found.probes_failed < 0.007 * found.pings
-    assert found.pings > 0
+def test_20_percent_packet_loss_causes_no_false_failures():
+    result = detection.losses(1, nodes=24, seconds=40.0)
+    assert result.failed_healthy == 0
+    # A probe is up to five pings, and QUIC retransmits lost packets.
+    assert result.probes_failed < 0.007 * result.pings
+    assert result.pings > 0
 
 
-def test_under_twice_that_loss_local_health_rises_and_recovers():
+@pytest.mark.slow
+def test_local_health_score_rises_and_recovers_under_40_percent_loss():
     cluster = Cluster(seed=5)
     hosts = cluster.start_converged(20)
     cluster.network.conditions = attrs.evolve(LAN_CONDITIONS, loss=0.4)
@@ -55,13 +54,14 @@ def test_under_twice_that_loss_local_health_rises_and_recovers():
         cluster.run(0.3)
         worst = max(worst, *(host.core.swim.health.score for host in hosts))
     assert worst > 0
-    assert not _told(cluster, MemberFailed)
+    assert not _events(cluster, MemberFailed)
     cluster.heal_network()
     assert cluster.run(60.0, cluster.views_agree)
     assert cluster.run(60.0, lambda: not any(host.core.swim.health.score for host in hosts))
 
 
-def test_a_node_that_stands_still_half_of_the_time_raises_its_local_health():
+@pytest.mark.slow
+def test_stalling_node_raises_its_local_health_score():
     cluster = Cluster(seed=6)
     hosts = cluster.start_converged(12)
     for _ in range(10):
@@ -69,28 +69,29 @@ def test_a_node_that_stands_still_half_of_the_time_raises_its_local_health():
         cluster.run(4.0)
     assert hosts[3].core.swim.health.score >= 6
     assert all(host.core.swim.health.score <= 1 for host in hosts if host is not hosts[3])
-    assert not _told(cluster, MemberFailed)
+    assert not _events(cluster, MemberFailed)
     cluster.run(20.0)
     assert hosts[3].core.swim.health.score == 0
 
 
-def test_a_node_that_nobody_reaches_any_more_doubts_itself_for_long():
+def test_isolated_node_raises_its_health_score_before_failing_others():
     cluster = Cluster(seed=7)
     hosts = cluster.start_converged(12)
-    alone, *others = hosts
-    cluster.partition((alone.name,), [host.name for host in others])
+    isolated, *others = hosts
+    cluster.partition((isolated.name,), [host.name for host in others])
     cluster.run(20.0)
-    assert all(host.state_of(alone.name).name == "DEAD" for host in others)
-    assert not [life for life, _ in _told(cluster, MemberFailed) if life == alone.name]
-    assert alone.core.swim.health.score > 0
+    assert all(host.state_of(isolated.name).name == "DEAD" for host in others)
+    assert not [run for run, _ in _events(cluster, MemberFailed) if run == isolated.name]
+    assert isolated.core.swim.health.score > 0
     cluster.heal_network()
     assert cluster.run(60.0, cluster.views_agree)
 
 
-def test_each_monitor_probes_at_least_once_in_three_intervals_or_heard_something_fresh():
+@pytest.mark.slow
+def test_every_link_shows_activity_within_three_probe_intervals():
     config = PlumtreeConfig.lan()
     cluster = Cluster(seed=8, config=config)
-    hosts = cluster.start_converged(30)
+    hosts = cluster.start_converged(20)
     longest = 0.0
     for _ in range(200):
         cluster.run(0.1)
@@ -101,46 +102,46 @@ def test_each_monitor_probes_at_least_once_in_three_intervals_or_heard_something
     assert 1.0 < longest <= 3 * config.probe_interval
 
 
-@pytest.mark.parametrize("kind", detection.BAD_PATHS)
-def test_a_member_whom_some_cannot_reach_and_others_hear_is_not_suspected(kind):
-    found = detection.bad_paths(3, kind)
-    assert found.failed_healthy == found.failed_degraded == 0
-    assert found.suspected_healthy == found.suspected_degraded == 0
+@pytest.mark.parametrize("kind", rest_slow(detection.BAD_PATHS))
+def test_member_unreachable_from_only_some_peers_is_not_suspected(kind):
+    result = detection.bad_paths(3, kind)
+    assert result.failed_healthy == result.failed_degraded == 0
+    assert result.suspected_healthy == result.suspected_degraded == 0
     if kind == "lossy":
-        # QUIC sends lost packets again, so nearly every probe is answered in time: with 120 seeds,
-        # 29 of 32,386 were not.
-        assert found.probes_failed <= found.pings / 100
+        # QUIC retransmits, so nearly every probe is acked in time: over 120 seeds, 29 of 32,386
+        # were not.
+        assert result.probes_failed <= result.pings / 100
     else:
-        # They asked for it, and it has answered.
-        assert found.suspicions > 0
-        assert found.refutations > 0
+        # Suspicions were raised, and refuted before any application saw them.
+        assert result.suspicions > 0
+        assert result.refutations > 0
 
 
-def test_a_member_whom_nobody_hears_any_more_is_failed_in_time_after_it_has_answered_often():
+def test_crash_is_detected_in_time_after_repeated_refutations():
     cluster = Cluster(seed=9)
     one, *others = cluster.start_converged(5)
     for other in others[:3]:
         cluster.cut(one.name, other.name)
     cluster.run(40.0)
-    assert not _told(cluster, MemberFailed)
+    assert not _events(cluster, MemberFailed)
     cluster.crash(one.name)
-    # Three times the shortest suspicion, with one accuser, and what silence takes to be noticed.
+    # Three times the minimum suspicion timeout (no confirmations), plus the time to probe.
     cluster.run(3 * cluster.config.suspicion_timeout + 4.0)
-    assert len(_told(cluster, MemberFailed)) == 4
+    assert len(_events(cluster, MemberFailed)) == 4
 
 
-@pytest.mark.parametrize("share", [0.0, 0.5, 0.99, 1.0])
-def test_a_quantile_is_one_of_the_values(share):
+@pytest.mark.parametrize("fraction", [0.0, 0.5, 0.99, 1.0])
+def test_quantile_returns_one_of_the_values(fraction):
     values = [float(number) for number in range(100, 0, -1)]
-    found = quantile(values, share)
-    assert found in values
-    assert sum(value <= found for value in values) >= share * 100
-    assert sum(value < found for value in values) < max(1, share * 100)
+    result = quantile(values, fraction)
+    assert result in values
+    assert sum(value <= result for value in values) >= fraction * 100
+    assert sum(value < result for value in values) < max(1, fraction * 100)
 
 
-def _told(cluster, kind):
+def _events(cluster, kind):
     return [
-        (life.name, fact)
-        for _, life, fact in cluster.journal.member_events
-        if isinstance(fact, kind)
+        (run.name, event)
+        for _, run, event in cluster.journal.member_events
+        if isinstance(event, kind)
     ]

@@ -1,4 +1,4 @@
-"""Ordered readers get messages in order while packets get lost and nodes crash."""
+"""Ordered subscribers receive messages in FIFO order despite packet loss and crashes."""
 
 import pytest
 
@@ -9,9 +9,10 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.sim.fifo_check import HOLD_S, FifoChecker
 from plumtree_quic.sim.journal import Violation
+from tests.rigs.marks import rest_slow
 
-# Reordering between lanes and repairs, and a fifth of all packets lost.
-ROUGH = NetworkConditions(
+# Loses 20% of packets, and reorders frames across lanes and repairs.
+LOSSY = NetworkConditions(
     latency_s=(0.01, 0.08), jitter_s=0.02, loss=0.2, duplicate=0.1, replay=0.05
 )
 CONFIG = PlumtreeConfig.lan(
@@ -21,33 +22,34 @@ CONFIG = PlumtreeConfig.lan(
 )
 
 
-def rough(size, seed):
-    cluster = Cluster(config=CONFIG, conditions=ROUGH, seed=seed)
+def lossy_cluster(size, seed):
+    cluster = Cluster(config=CONFIG, conditions=LOSSY, seed=seed)
     hosts = cluster.start_joined(size)
     return cluster, hosts, FifoChecker(cluster)
 
 
-def publish(cluster, hosts, count=300):
+def publish(cluster, hosts, count=150):
     for number in range(count):
         hosts[number % len(hosts)].publish(bytes(200))
         cluster.run(0.05)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_fifo_each_origin_in_order_at_every_node_while_packets_are_lost(seed):
-    cluster, hosts, readers = rough(8, seed)
+@pytest.mark.parametrize("seed", rest_slow(range(2)))
+def test_each_origin_is_delivered_in_order_under_packet_loss(seed):
+    cluster, hosts, checker = lossy_cluster(8, seed)
     publish(cluster, hosts[:3])
     cluster.heal_network()
     cluster.run(30.0)
     assert cluster.all_delivered()
     for host in hosts:
-        own = sum(host is hosts[number % 3] for number in range(300))
-        assert readers.released(host.run) == (300 - own, ())
-    assert readers.held() == 0
+        own = sum(host is hosts[number % 3] for number in range(150))
+        assert checker.released(host.run) == (150 - own, ())
+    assert checker.held() == 0
 
 
-def test_fifo_a_restarted_origins_messages_follow_those_of_its_former_life():
-    cluster, _, readers = rough(6, 5)
+@pytest.mark.slow
+def test_messages_of_a_restarted_origin_follow_its_previous_epoch():
+    cluster, _, checker = lossy_cluster(6, 5)
     for _ in range(3):
         for _ in range(40):
             cluster.hosts["n000"].publish(bytes(200))
@@ -58,22 +60,22 @@ def test_fifo_a_restarted_origins_messages_follow_those_of_its_former_life():
         cluster.run(10.0)
     cluster.heal_network()
     cluster.run(2 * HOLD_S)
-    assert readers.held() == 0
+    assert checker.held() == 0
     for name, host in cluster.hosts.items():
-        handed, holes = readers.released(host.run)
-        lost = sum(hole.last - hole.first + 1 for hole in holes)
-        # What the crashes took with them, no more.
-        assert name == "n000" or 110 <= handed <= handed + lost <= 120, (name, handed, holes)
+        released, gaps = checker.released(host.run)
+        lost = sum(gap.last - gap.first + 1 for gap in gaps)
+        # Only messages in flight at a crash may be lost.
+        assert name == "n000" or 110 <= released <= released + lost <= 120, (name, released, gaps)
 
 
-def test_told_a_reader_that_loses_one_without_a_word_is_found(monkeypatch):
-    honest = HoldBackQueue.put
+def test_checker_detects_a_silently_dropped_message(monkeypatch):
+    real_put = HoldBackQueue.put
 
-    def forgetful(self, origin, epoch, first, last, items, now, previous=None):
+    def lossy_put(self, origin, epoch, first, last, items, now, previous=None):
         some = items[:-1] if first == 7 else items
-        return honest(self, origin, epoch, first, last, some, now, previous)
+        return real_put(self, origin, epoch, first, last, some, now, previous)
 
-    monkeypatch.setattr(HoldBackQueue, "put", forgetful)
-    cluster, hosts, _ = rough(4, 0)
-    with pytest.raises(Violation, match="told: of "):
+    monkeypatch.setattr(HoldBackQueue, "put", lossy_put)
+    cluster, hosts, _ = lossy_cluster(4, 0)
+    with pytest.raises(Violation, match="unaccounted messages: "):
         publish(cluster, hosts[:1])

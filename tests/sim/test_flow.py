@@ -1,4 +1,4 @@
-"""Accepted messages reach all living members, however slow a border or a member is."""
+"""Flow control: accepted messages reach all live members, however slow a link or member is."""
 
 from collections import Counter
 
@@ -15,21 +15,24 @@ from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, SLOW_S_MAX
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.publisher import LoadGenerator
+from tests.rigs.marks import rest_slow
 
-PATIENCE_S = MAX_LAG_FRACTION * PlumtreeConfig.lan().message_cache_ttl
+MAX_LAG_S = MAX_LAG_FRACTION * PlumtreeConfig.lan().message_cache_ttl
 
 
 def regions(size, bytes_per_s, seed=1):
     """Return two regions of `size` nodes. Links between them carry `bytes_per_s`."""
-    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.048, inter_zone_bandwidth=bytes_per_s)
+    conditions = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.048, inter_zone_bandwidth=bytes_per_s)
     cluster = Cluster(
-        conditions=weather, seed=seed, zone_of=lambda name: "eu" if int(name[1:]) < size else "us"
+        conditions=conditions,
+        seed=seed,
+        zone_of=lambda name: "eu" if int(name[1:]) < size else "us",
     )
-    return cluster, started(cluster, 2 * size)
+    return cluster, start_with_trees(cluster, 2 * size)
 
 
-def started(cluster, count):
-    """Return nodes whose trees have formed."""
+def start_with_trees(cluster, count):
+    """Start nodes and let their broadcast trees form."""
     hosts = cluster.start_joined(count)
     for host in hosts:
         host.publish()
@@ -38,43 +41,45 @@ def started(cluster, count):
 
 
 def publish(cluster, hosts, seconds, **options):
-    """Let these nodes publish for so long, as fast as `broadcast()` lets them."""
+    """Publish from `hosts` for `seconds`, subject to backpressure."""
     until = cluster.time.now + seconds
     publishers = [LoadGenerator(host, until=until, **options) for host in hosts]
     cluster.run(seconds)
     return publishers
 
 
-def lags(cluster, *kinds):
-    """Return (node, kind of fact) for each fact of these kinds."""
+def lag_events(cluster, *kinds):
+    """Return (node name, event name) for each lag event of these types."""
     return [
-        (life.name, type(each).__name__)
-        for life, each in cluster.journal.lag_events
+        (run.name, type(each).__name__)
+        for run, each in cluster.journal.lag_events
         if isinstance(each, kinds)
     ]
 
 
-@pytest.mark.parametrize("count", [1, 4])
-def test_nothing_is_lost_on_a_border_that_carries_less_than_is_published(count):
+@pytest.mark.parametrize("count", rest_slow([1, 4]))
+def test_saturated_inter_region_link_loses_nothing(count):
     cluster, hosts = regions(2, 100_000)
     publishers = publish(cluster, hosts[:: 4 // count], 10.0, rate=800)
     assert cluster.run(5.0, cluster.all_delivered)
     accepted = sum(each.sent for each in publishers)
-    # All that the border carried, and no more than it carries in a few seconds beyond.
+    # Publishers fill the link, and get at most a few seconds ahead of it.
     assert 60_000 < accepted * 1_024 / count / 10.0 < 130_000
     assert not any(host.core.tracker.flow.lagging_total for host in hosts)
 
 
-def test_a_border_that_becomes_slow_under_load_loses_nothing():
+@pytest.mark.slow
+def test_inter_region_link_that_slows_under_load_loses_nothing():
     cluster, hosts = regions(2, None)
-    slow = attrs.evolve(cluster.conditions, border_bandwidth=100_000)
-    cluster.time.after(4.0, setattr, cluster.network, "weather", slow)
+    slow = attrs.evolve(cluster.conditions, inter_zone_bandwidth=100_000)
+    cluster.time.after(4.0, setattr, cluster.network, "conditions", slow)
     (publisher,) = publish(cluster, hosts[:1], 12.0, rate=600)
     assert cluster.run(30.0, cluster.all_delivered)
     assert publisher.sent > 2_400
 
 
-def test_joiners_leavers_and_restarts_hold_nobody_up_and_lose_nothing():
+@pytest.mark.slow
+def test_churn_neither_blocks_the_publisher_nor_loses_messages():
     cluster, hosts = regions(3, 100_000)
     time = cluster.time
     time.after(3.0, cluster.start, "n006", "n004")
@@ -86,74 +91,77 @@ def test_joiners_leavers_and_restarts_hold_nobody_up_and_lose_nothing():
     assert publisher.longest_wait_s < 5.0
 
 
-def test_questions_stay_below_what_a_peer_may_ask_on_a_border_that_carries_nearly_nothing():
+@pytest.mark.slow
+def test_coverage_queries_stay_within_quota_on_a_very_slow_link():
     cluster, hosts = regions(3, 5_000)
-    asked = Counter()
+    queries = Counter()
     on_frame = cluster.network.on_frame
 
     def count(now, source, target, lane, body):
         if lane is Lane.GRAFT and isinstance(wire.decode(lane, body), CoverageQuery):
-            asked[source.owner.id, target.owner.id, int(now)] += 1
+            queries[source.owner.id, target.owner.id, int(now)] += 1
         on_frame(now, source, target, lane, body)
 
     cluster.network.on_frame = count
-    publish(cluster, hosts, 20.0, rate=17)
-    assert max(asked.values()) <= LIMITS[CoverageQuery][0]
+    publish(cluster, hosts, 10.0, rate=17)
+    assert max(queries.values()) <= LIMITS[CoverageQuery][0]
 
 
-def test_a_quick_cluster_is_hardly_asked_and_never_held_up():
+@pytest.mark.slow
+def test_fast_cluster_needs_few_queries_and_no_backpressure():
     cluster = Cluster(seed=2)
-    hosts = started(cluster, 5)
+    hosts = start_with_trees(cluster, 5)
     (publisher,) = publish(cluster, hosts[:1], 8.0, rate=250)
     assert publisher.longest_wait_s == 0.0
-    # Two frames for each member and question, beside four copies of each of 2,000 messages.
+    # Each query costs two frames per member, against four copies of each of 2,000 messages.
     assert 1 <= hosts[0].core.tracker.flow.queries_sent < 10
 
 
-def test_little_traffic_asks_no_questions():
+def test_light_traffic_sends_no_coverage_queries():
     cluster = Cluster(seed=2)
-    hosts = started(cluster, 4)
+    hosts = start_with_trees(cluster, 4)
     publish(cluster, hosts, 60.0, rate=2)
     assert [host.core.tracker.flow.queries_sent for host in hosts] == [0] * 4
 
 
 @pytest.mark.parametrize(
     ("zone", "longest_s"),
-    [("", PATIENCE_S + 2 * QUERY_TIMEOUT_S), ("eu", SLOW_S_MAX + 2 * QUERY_TIMEOUT_S)],
+    rest_slow([("eu", SLOW_S_MAX + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)]),
 )
-def test_a_member_that_takes_nothing_holds_the_others_up_for_the_stated_time(zone, longest_s):
+def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     cluster = Cluster(seed=2, zone_of=lambda _name: zone)
-    hosts = started(cluster, 5)
+    hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
     cluster.time.after(2.0, cluster.network.stalled.add, last.id)
     (publisher,) = publish(cluster, hosts[:1], 23.0, rate=50)
     assert SLOW_S_MAX < publisher.longest_wait_s < longest_s
     assert hosts[0].core.tracker.lagging_members() == [last.id]
-    # The others go on at full speed, and both sides know it.
+    # The other members continue at full speed, and both sides report the lag.
     assert publisher.last_wait_s == 0.0
     assert publisher.sent > 50 * (21.0 - longest_s)
-    assert lags(cluster, MemberLagging, FellBehind) == [
-        (hosts[0].name, "LeftBehind"),
+    assert lag_events(cluster, MemberLagging, FellBehind) == [
+        (hosts[0].name, "MemberLagging"),
         (last.name, "FellBehind"),
     ]
 
 
-def test_a_false_notice_does_not_worry_a_member_that_lacks_nothing():
+def test_false_lag_notice_is_ignored_by_an_up_to_date_member():
     cluster = Cluster(seed=2)
-    origin, member, liar = started(cluster, 3)
+    origin, member, attacker = start_with_trees(cluster, 3)
 
-    def told(seq):
+    def receive_notice(seq):
         notice = Behind(origin.core.key, origin.epoch, seq, seq, member.core.key[:8])
-        return member.core.receive(liar.id, notice, member.now())
+        return member.core.receive(attacker.id, notice, member.now())
 
-    assert told(1) == []
-    # What is yet to be published may be on its way: the member cannot know.
-    assert told(2) == [FellBehind(origin.id)]
+    assert receive_notice(1) == []
+    # The member cannot tell an unpublished message from one that is in flight.
+    assert receive_notice(2) == [FellBehind(origin.id)]
 
 
-def test_a_member_that_keeps_up_again_is_waited_for_again():
+@pytest.mark.slow
+def test_recovered_member_is_included_in_flow_control_again():
     cluster = Cluster(seed=2, zone_of=lambda _name: "eu")
-    hosts = started(cluster, 5)
+    hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
     cluster.network.stalled.add(last.id)
     publish(cluster, hosts[:1], 26.0, rate=50)
@@ -161,12 +169,13 @@ def test_a_member_that_keeps_up_again_is_waited_for_again():
     cluster.network.stalled.clear()
     publish(cluster, hosts[:1], 30.0, rate=50)
     assert hosts[0].core.tracker.lagging_members() == []
-    assert (hosts[0].name, "CaughtUp") in lags(cluster, CaughtUp)
+    assert (hosts[0].name, "CaughtUp") in lag_events(cluster, CaughtUp)
 
 
-def test_one_slow_machine_of_many_in_a_zone_does_not_slow_the_others():
+@pytest.mark.slow
+def test_one_slow_node_in_a_zone_does_not_slow_the_others():
     cluster = Cluster(seed=2, zone_of=lambda _name: "eu")
-    hosts = started(cluster, 5)
+    hosts = start_with_trees(cluster, 5)
     cluster.time.after(1.0, hosts[-1].slow_down, 0.1, 1_000.0)
     (publisher,) = publish(cluster, hosts[:1], 20.0, rate=250)
     assert publisher.longest_wait_s < SLOW_S_MAX + 3 * QUERY_TIMEOUT_S

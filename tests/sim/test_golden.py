@@ -1,7 +1,7 @@
-"""Traces of whole clusters are those in golden.json: another trace means other behaviour.
+"""Cluster traces must match golden.json. A different trace means that behavior has changed.
 
-After an intended change write them anew with `python -m tests.sim.test_golden`, and give the reason
-in the commit. The figures beside each trace show what kind of change it was.
+After an intended change, regenerate the file with `python -m tests.sim.test_golden` and give the
+reason in the commit. The metrics next to each trace show what kind of change it was.
 """
 
 import json
@@ -18,7 +18,7 @@ from plumtree_quic.sim.scenarios.randomized import run_randomized
 GOLDEN = Path(__file__).with_name("golden.json")
 
 
-def written(report):
+def summarize(report):
     return {
         "trace": report.trace,
         "frames": report.frames,
@@ -31,8 +31,8 @@ def written(report):
     }
 
 
-def calm(preset):
-    """A mesh that grows, then 40 messages of two origins, a crash and a farewell."""
+def small_mesh(preset):
+    """A mesh forms and carries 40 messages from two origins; one node crashes and one leaves."""
     cluster = Cluster(config=getattr(PlumtreeConfig, preset)(), seed=11)
     hosts = cluster.start_joined(10)
     for number in range(40):
@@ -48,7 +48,7 @@ def calm(preset):
 
 
 def rings():
-    """40 nodes on rings, three origins, a fifth of them killed at once."""
+    """40 nodes on rings with three origins; a fifth of the nodes crash at once."""
     cluster = Cluster(seed=12)
     hosts = cluster.start_converged(40)
     for number in range(30):
@@ -64,7 +64,7 @@ def rings():
 
 
 def slow_links():
-    """One of six nodes publishes more than its links carry: lanes fill, and drain in the end."""
+    """One of six nodes publishes faster than its links allow, so lanes fill and later drain."""
     config = PlumtreeConfig.lan(lane_window=139_264)
     cluster = Cluster(
         config=config, conditions=attrs.evolve(LAN_CONDITIONS, bandwidth=200_000.0), seed=17
@@ -79,9 +79,9 @@ def slow_links():
     return cluster.report()
 
 
-STORIES = {
-    "calm lan": lambda: calm("lan"),
-    "calm wan": lambda: calm("wan"),
+SCENARIOS = {
+    "calm lan": lambda: small_mesh("lan"),
+    "calm wan": lambda: small_mesh("wan"),
     "rings": rings,
     "slow links": slow_links,
     "storm 21": lambda: run_randomized(21).report,
@@ -89,13 +89,13 @@ STORIES = {
 }
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_the_trace_of_a_cluster_is_the_one_in_the_file(story):
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_trace_matches_the_golden_file(scenario):
     golden = json.loads(GOLDEN.read_text())
-    assert set(golden) == set(STORIES)
-    assert written(STORIES[story]()) == golden[story]
+    assert set(golden) == set(SCENARIOS)
+    assert summarize(SCENARIOS[scenario]()) == golden[scenario]
 
 
 if __name__ == "__main__":
-    made = {name: written(story()) for name, story in STORIES.items()}
-    GOLDEN.write_text(json.dumps(made, indent=1) + "\n")
+    summaries = {name: summarize(scenario()) for name, scenario in SCENARIOS.items()}
+    GOLDEN.write_text(json.dumps(summaries, indent=1) + "\n")

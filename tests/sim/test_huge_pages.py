@@ -1,6 +1,8 @@
-"""Large pages: which parts of a process are moved, and that nothing in them changes."""
+"""Huge pages: which memory regions are remapped, and that their contents are preserved."""
 
 import random
+
+import pytest
 
 from plumtree_quic.sim.huge_pages import regions, use_huge_pages
 
@@ -16,14 +18,15 @@ MAPS = """\
 """
 
 
-def test_the_heap_is_moved_and_neither_files_nor_stacks_nor_what_is_shared():
+def test_only_private_anonymous_regions_are_remapped():
     assert regions(MAPS) == [
         (0x55D000200000, 0x55D000C00000),
         (0x7F0000000000, 0x7F0000400000),
     ]
 
 
-def test_nothing_changes_in_what_is_moved():
+@pytest.mark.slow
+def test_remapping_preserves_memory_contents():
     content = random.Random(1).randbytes(8 << 20)
     copies = [bytearray(content) for _ in range(2)]
     assert use_huge_pages() >= 0

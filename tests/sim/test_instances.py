@@ -1,12 +1,14 @@
 """How long a cluster remembers instances of one identity, in virtual time."""
 
+import pytest
+
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import MemberState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import sim_id
 
 
-def up(*names):
+def cluster_of(*names):
     cluster = Cluster(seed=1)
     for name in names:
         cluster.start(name, names[0])
@@ -14,8 +16,8 @@ def up(*names):
     return cluster
 
 
-def test_a_dead_instance_is_forgotten_within_an_hour_and_a_plain_member_is_not():
-    cluster = up("me", "api#1", "api")
+def test_dead_instance_expires_within_an_hour_but_a_named_member_stays():
+    cluster = cluster_of("me", "api#1", "api")
     table = cluster.hosts["me"].core.table
 
     def states():
@@ -29,8 +31,9 @@ def test_a_dead_instance_is_forgotten_within_an_hour_and_a_plain_member_is_not()
     assert states() == [None, MemberState.DEAD]
 
 
-def test_a_newcomer_meets_an_instance_that_has_run_for_longer_than_its_record_is_valid():
-    cluster = up("me", "api#1")
+@pytest.mark.slow
+def test_joiner_discovers_an_instance_that_outlived_its_first_record():
+    cluster = cluster_of("me", "api#1")
     cluster.run(4_000.0)
     cluster.start("new", "me")
     assert cluster.run(30.0, cluster.views_agree)

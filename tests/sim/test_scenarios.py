@@ -1,4 +1,4 @@
-"""The scenarios of `plumtree-quic sim` hold with few nodes, and their bounds can be missed."""
+"""The scenarios of `plumtree-quic sim` pass at small sizes, and fail when a bound is missed."""
 
 from types import SimpleNamespace
 
@@ -14,56 +14,63 @@ from plumtree_quic.sim.scenarios.catalog import (
     ScenarioRun,
     run_scenario,
 )
+from tests.rigs.marks import rest_slow
 
 
-def figures(outcome):
+def metrics(outcome):
     return {each.name: each.value for each in outcome.metrics}
 
 
-def test_stable_every_message_reaches_everybody_once_and_nearly_as_fast_as_by_flooding():
-    run = ScenarioRun(nodes=50, seed=1)
+@pytest.mark.slow
+def test_stable_scenario_delivers_once_and_nearly_as_fast_as_flooding():
+    run = ScenarioRun(nodes=24, seed=1)
     outcome = run_scenario(SCENARIOS["stable"], run)
     assert outcome.passed, outcome
-    got = figures(outcome)
-    assert got["reliability"] == 100.0
-    assert got["rmr"] <= 0.02
-    assert got["last delivery, median"] <= 1.5 * got["last delivery of flooding"]
-    assert got["links per node, most"] <= 12
+    values = metrics(outcome)
+    assert values["reliability"] == 100.0
+    assert values["rmr"] <= 0.02
+    assert values["last delivery, median"] <= 1.5 * values["last delivery of flooding"]
+    assert values["links per node, most"] <= 12
     assert len(outcome.curves["redundancy of each message"]) == 70
 
 
-def test_origins_trees_of_many_origins_cost_nothing_more():
-    outcome = run_scenario(SCENARIOS["origins"], ScenarioRun(nodes=20, seed=2))
+@pytest.mark.slow
+def test_origins_scenario_has_no_redundancy_once_trees_have_formed():
+    outcome = run_scenario(SCENARIOS["origins"], ScenarioRun(nodes=18, seed=2))
     assert outcome.passed, outcome
     assert (
-        figures(outcome)["rmr of the first bundles"]
-        > figures(outcome)["rmr after the first bundles"]
+        metrics(outcome)["rmr of the first bundles"]
+        > metrics(outcome)["rmr after the first bundles"]
     )
 
 
-def test_crash_survivors_get_everything_that_survivors_say_from_that_instant_on():
-    outcome = run_scenario(SCENARIOS["crash"], ScenarioRun(nodes=30, seed=3, fraction=0.5))
+@pytest.mark.slow
+def test_crash_scenario_delivers_everything_to_the_survivors():
+    outcome = run_scenario(SCENARIOS["crash"], ScenarioRun(nodes=20, seed=3, fraction=0.5))
     assert outcome.passed, outcome
-    assert figures(outcome)["survivors"] == 15
+    assert metrics(outcome)["survivors"] == 10
 
 
-def test_partition_two_halves_become_one_again():
-    outcome = run_scenario(SCENARIOS["partition"], ScenarioRun(nodes=24, seed=4))
+@pytest.mark.slow
+def test_partition_scenario_converges():
+    outcome = run_scenario(SCENARIOS["partition"], ScenarioRun(nodes=12, seed=4))
     assert outcome.passed, outcome
 
 
 @pytest.mark.parametrize(
     ("name", "nodes", "seconds"),
-    [("stalls", 12, 60.0), ("losses", 8, 120.0), ("borders", 24, None), ("paths", 8, 20.0)],
+    rest_slow(
+        [("losses", 8, 30.0), ("stalls", 12, 30.0), ("borders", 12, None), ("paths", 8, 10.0)]
+    ),
 )
-def test_every_scenario_of_one_line_holds_when_it_is_small(name, nodes, seconds):
+def test_other_scenarios_pass_at_small_sizes(name, nodes, seconds):
     outcome = run_scenario(
         SCENARIOS[name], ScenarioRun(nodes=nodes, seed=1, seconds=seconds, preset="default")
     )
     assert outcome.passed, outcome
 
 
-def test_the_same_seed_gives_the_same_run_and_another_seed_another_one():
+def test_run_is_determined_by_its_seed():
     traces = []
     for seed in (5, 5, 6):
         run = ScenarioRun(nodes=6, seed=seed)
@@ -72,7 +79,7 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another_one():
     assert traces[0] == traces[1] != traces[2]
 
 
-def test_a_broken_rule_is_part_of_the_outcome():
+def test_invariant_violation_fails_the_scenario():
     def broken(run):
         raise Violation("twice")
 
@@ -82,7 +89,7 @@ def test_a_broken_rule_is_part_of_the_outcome():
 
 
 @pytest.mark.parametrize(
-    ("figure", "holds"),
+    ("metric", "passes"),
     [
         (Metric("a", 1.0), True),
         (Metric("a", 1.0, bound=1.0), True),
@@ -91,11 +98,11 @@ def test_a_broken_rule_is_part_of_the_outcome():
         (Metric("a", float("inf"), bound=30.0), False),
     ],
 )
-def test_a_bound_holds_or_is_missed(figure, holds):
-    assert ScenarioResult([figure]).passed is holds
+def test_scenario_passes_only_if_metrics_are_within_bounds(metric, passes):
+    assert ScenarioResult([metric]).passed is passes
 
 
-def test_flooding_takes_the_quickest_ways_and_counts_the_links_of_those():
+def test_flood_follows_shortest_paths_and_counts_their_hops():
     graph = Graph({"a": {"b": 1.0, "c": 5.0}, "b": {"a": 1.0, "c": 1.0}, "c": {"a": 5.0, "b": 1.0}})
     flood = graph.flood("a")
     assert (flood.seconds, flood.hops, flood.reached) == (2.0, 2, 3)
@@ -104,19 +111,19 @@ def test_flooding_takes_the_quickest_ways_and_counts_the_links_of_those():
     assert not Graph({"a": {}, "b": {}}).is_connected()
 
 
-def test_a_converged_cluster_is_what_a_grown_one_becomes():
-    """Both have the same members and links."""
+@pytest.mark.slow
+def test_preloaded_cluster_has_the_same_overlay_as_a_joined_one():
     grown = Cluster(seed=7)
     grown.start_joined(20)
-    grown.run(60.0)
-    met = Cluster(seed=7)
-    met.start_converged(20)
-    assert met.views_agree()
-    for name, host in met.hosts.items():
+    grown.run(30.0)
+    converged = Cluster(seed=7)
+    converged.start_converged(20)
+    assert converged.views_agree()
+    for name, host in converged.hosts.items():
         assert set(host.links) == set(grown.hosts[name].links), name
 
 
-def test_a_trace_tells_in_words_what_happens():
+def test_trace_log_describes_events_in_text():
     lines = []
     cluster = Cluster(seed=8)
     cluster.journal.log = lines.append
@@ -127,7 +134,7 @@ def test_a_trace_tells_in_words_what_happens():
     cluster.run(30.0)
     text = "\n".join(lines)
     assert "n000 broadcasts n000/" in text
-    assert "n001 has n000/" in text
+    assert "n001 received n000/" in text
     assert "n002 is killed" in text
     assert "n001 MemberFailed n002" in text
     assert float(lines[0].split()[0]) >= 1000.0

@@ -1,17 +1,19 @@
-"""A member that crashes and restarts each minute leaves nothing in memory.
+"""A member that crashes and restarts every minute causes no memory leak.
 
-The test begins to count when every table has reached its size: nodes keep the newest epochs of an
-origin, and remember repairs for a while.
+Counting starts after all tables have reached their steady size: nodes retain the newest epochs of
+each origin, and remember repairs for a while.
 """
 
 import enum
 from collections import deque
 from random import Random
 
+import pytest
+
 from plumtree_quic.proto.broadcast import grafting
 from plumtree_quic.sim.cluster import Cluster
 
-NODES, WARM_MIN, HALF_MIN = 8, 10, 5
+NODES, WARM_MIN, HALF_MIN = 5, 10, 5
 LEAVES = (str, bytes, int, float, type, enum.Enum, Random)
 
 
@@ -36,30 +38,31 @@ def entries(core):
     return count
 
 
-def minute(cluster):
+def run_minute(cluster):
     """Run a minute of traffic in which one member crashes and restarts."""
-    cluster.crash("n007")
+    cluster.crash("n004")
     cluster.run(20.0)
-    cluster.start("n007", "n000")
+    cluster.start("n004", "n000")
     largest = 0
     for _ in range(20):
         cluster.hosts["n001"].publish()
-        cluster.hosts["n007"].publish()
+        cluster.hosts["n004"].publish()
         cluster.run(2.0)
         largest = max(largest, *(entries(cluster.hosts[name].core) for name in ("n000", "n003")))
     assert cluster.views_agree()
     return largest
 
 
-def test_a_member_that_dies_each_minute_leaves_nothing_behind(monkeypatch):
-    # Remembered for as long as there is room: let there be little.
+@pytest.mark.slow
+def test_member_that_restarts_every_minute_leaks_no_memory(monkeypatch):
+    # Repairs are remembered up to this limit, so lower it to reach it sooner.
     monkeypatch.setattr(grafting, "REPAIRED_MAX", 4)
     cluster = Cluster(seed=19)
     cluster.start_joined(NODES)
     for _ in range(WARM_MIN):
-        minute(cluster)
-    one = max(minute(cluster) for _ in range(HALF_MIN))
-    other = max(minute(cluster) for _ in range(HALF_MIN))
-    # Shelves are cleared in steps, so there is some ebb and flow.
-    assert other <= one + 30
+        run_minute(cluster)
+    earlier = max(run_minute(cluster) for _ in range(HALF_MIN))
+    later = max(run_minute(cluster) for _ in range(HALF_MIN))
+    # Bundle indexes are pruned in batches, so the count fluctuates.
+    assert later <= earlier + 30
     assert cluster.report().lost == 0

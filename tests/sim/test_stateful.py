@@ -1,9 +1,10 @@
-"""Hypothesis looks for steps after which a cluster does not recover.
+"""Hypothesis searches for a sequence of faults from which a cluster does not recover.
 
-The journal checks every rule that holds at any time, as it runs. When the steps are over the
-weather clears, and all who live must agree and have everything.
+The journal checks the safety invariants throughout. After the last step the network heals, and all
+live nodes must converge and have every message.
 """
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -16,9 +17,9 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkCond
 
 NODES_MAX = 7
 SEEDS = ("n000", "n001")
-CALM_S = 180.0
+RECOVERY_S = 180.0
 LOSSY = NetworkConditions(loss=0.2, duplicate=0.1, replay=0.05, jitter_s=0.01)
-# Histories longer than the cache are another promise; here all can be repaired.
+# A large cache, so that every message can be repaired.
 CONFIG = PlumtreeConfig.lan(
     message_cache_ttl=3_600.0,
     message_cache_max_size=1_000_000,
@@ -28,7 +29,7 @@ CONFIG = PlumtreeConfig.lan(
     sync=SyncConfig(sync_interval=5.0),
 )
 
-which = st.integers(min_value=0, max_value=NODES_MAX - 1)
+node_numbers = st.integers(min_value=0, max_value=NODES_MAX - 1)
 
 
 class ClusterMachine(RuleBasedStateMachine):
@@ -38,78 +39,80 @@ class ClusterMachine(RuleBasedStateMachine):
         self.epochs = {}
 
     @initialize(seed=st.integers(0, 1_000), count=st.integers(2, 5))
-    def begin(self, seed, count):
+    def create_cluster(self, seed, count):
         self.cluster = Cluster(config=CONFIG, seed=seed)
         for number in range(count):
             self.start(number)
         self.cluster.run(1.0)
 
-    def living(self):
+    def live_names(self):
         return sorted(name for name, host in self.cluster.hosts.items() if host.alive)
 
     def pick(self, number):
-        names = self.living()
+        names = self.live_names()
         return names[number % len(names)]
 
-    @rule(number=which)
+    @rule(number=node_numbers)
     def start(self, number):
-        """Start a new node, a killed one, or one that still runs."""
+        """Start a new node, or restart a crashed or running one."""
         name = f"n{number:03}"
         self.cluster.start(name, *(seed for seed in SEEDS if seed != name))
 
-    @precondition(lambda self: self.cluster is not None and len(self.living()) > 1)
-    @rule(number=which)
+    @precondition(lambda self: self.cluster is not None and len(self.live_names()) > 1)
+    @rule(number=node_numbers)
     def kill(self, number):
         self.cluster.crash(self.pick(number))
 
-    @precondition(lambda self: self.cluster is not None and len(self.living()) > 1)
-    @rule(number=which)
+    @precondition(lambda self: self.cluster is not None and len(self.live_names()) > 1)
+    @rule(number=node_numbers)
     def leave(self, number):
         host = self.cluster.hosts[self.pick(number)]
         if host.is_running():
             host.leave()
             self.cluster.run(1.0)
 
-    @rule(number=which, count=st.integers(1, 3))
+    @rule(number=node_numbers, count=st.integers(1, 3))
     def publish(self, number, count):
         host = self.cluster.hosts[self.pick(number)]
         if host.is_running() and not host.core.leaving:
             host.publish(*[bytes(40)] * count)
 
-    @rule(number=which, seconds=st.sampled_from([0.3, 2.0, 8.0]))
+    @rule(number=node_numbers, seconds=st.sampled_from([0.3, 2.0, 8.0]))
     def pause(self, number, seconds):
         host = self.cluster.hosts[self.pick(number)]
         if host.is_running():
             host.pause(seconds)
 
-    @rule(number=which, seconds=st.sampled_from([0.6, 5.0, 20.0]))
+    @rule(number=node_numbers, seconds=st.sampled_from([0.6, 5.0, 20.0]))
     def suspend(self, number, seconds):
         host = self.cluster.hosts[self.pick(number)]
         if host.is_running():
             host.suspend(seconds)
 
     @rule(
-        number=which, frame_s=st.sampled_from([0.001, 0.05]), seconds=st.sampled_from([2.0, 20.0])
+        number=node_numbers,
+        frame_s=st.sampled_from([0.001, 0.05]),
+        seconds=st.sampled_from([2.0, 20.0]),
     )
     def slow_down(self, number, frame_s, seconds):
         self.cluster.hosts[self.pick(number)].slow_down(frame_s, seconds)
 
-    @rule(number=which, ahead_s=st.sampled_from([-29.0, 0.0, 29.0]))
+    @rule(number=node_numbers, ahead_s=st.sampled_from([-29.0, 0.0, 29.0]))
     def set_clock(self, number, ahead_s):
         host = self.cluster.hosts[self.pick(number)]
         if host.is_running():
             host.set_clock(ahead_s)
 
-    @rule(one=which, other=which, silent=st.booleans())
+    @rule(one=node_numbers, other=node_numbers, silent=st.booleans())
     def break_link(self, one, other, silent):
         self.cluster.break_link(self.pick(one), self.pick(other), silent=silent)
 
-    @rule(one=which, other=which)
+    @rule(one=node_numbers, other=node_numbers)
     def cut_one_way(self, one, other):
         self.cluster.cut(self.pick(one), self.pick(other))
 
-    @rule(number=which)
-    def part(self, number):
+    @rule(number=node_numbers)
+    def split(self, number):
         names = sorted(self.cluster.identities)
         at = number % len(names)
         self.cluster.partition(names[:at], names[at:])
@@ -118,16 +121,16 @@ class ClusterMachine(RuleBasedStateMachine):
     def heal(self):
         self.cluster.network.heal()
 
-    @rule(weather=st.sampled_from([LAN_CONDITIONS, WAN_CONDITIONS, LOSSY]))
-    def turn(self, weather):
-        self.cluster.network.conditions = weather
+    @rule(conditions=st.sampled_from([LAN_CONDITIONS, WAN_CONDITIONS, LOSSY]))
+    def set_conditions(self, conditions):
+        self.cluster.network.conditions = conditions
 
     @rule(seconds=st.sampled_from([0.05, 1.0, 10.0]))
     def wait(self, seconds):
         self.cluster.run(seconds)
 
     @invariant()
-    def nobody_holds_itself_for_dead_and_no_epoch_falls(self):
+    def nodes_consider_themselves_alive_and_epochs_never_decrease(self):
         if self.cluster is None:
             return
         for name, host in self.cluster.hosts.items():
@@ -142,10 +145,12 @@ class ClusterMachine(RuleBasedStateMachine):
         if cluster is None:
             return
         cluster.heal_network()
-        # Whoever knows the seeds alone finds the others through them, if one of them lives.
-        if not set(SEEDS) & set(self.living()):
+        # Nodes that know only the seeds need one live seed to find each other.
+        if not set(SEEDS) & set(self.live_names()):
             self.start(0)
-        cluster.run(CALM_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
+        cluster.run(
+            RECOVERY_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0
+        )
         views = {name: sorted(host.view()) for name, host in cluster.hosts.items()}
         assert cluster.views_agree(), views
         assert not cluster.journal.missing()
@@ -157,4 +162,4 @@ ClusterMachine.TestCase.settings = settings(
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )
-TestCluster = ClusterMachine.TestCase
+TestCluster = pytest.mark.slow(ClusterMachine.TestCase)

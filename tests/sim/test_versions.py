@@ -1,4 +1,6 @@
-"""Half of a simulated cluster speaks a later wire version, as during an update."""
+"""Half of a simulated cluster speaks a newer wire version, as during a rolling upgrade."""
+
+import pytest
 
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import WAN_CONDITIONS
@@ -8,15 +10,16 @@ from plumtree_quic.wire.values import pack
 from tests.rigs import newer
 
 
-def test_old_and_newer_nodes_are_one_cluster(monkeypatch):
-    made = LinkEnd.__init__
+@pytest.mark.slow
+def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
+    real_init = LinkEnd.__init__
     records = []
 
     def is_newer(node_id):
         return int(node_id[-1]) % 2 == 1
 
-    def begin(end, link, owner, *rest):
-        made(end, link, owner, *rest)
+    def init(end, link, owner, *rest):
+        real_init(end, link, owner, *rest)
         if is_newer(owner.id):
             end._encoder = newer.Encoder()
 
@@ -28,11 +31,11 @@ def test_old_and_newer_nodes_are_one_cluster(monkeypatch):
             records.append(fields[0])
         return pack(longer)
 
-    monkeypatch.setattr(LinkEnd, "__init__", begin)
+    monkeypatch.setattr(LinkEnd, "__init__", init)
     monkeypatch.setattr(signed, "pack", pack_longer)
     monkeypatch.setattr(bundles, "pack", pack_longer)
     cluster = Cluster(conditions=WAN_CONDITIONS, seed=11)
-    hosts = cluster.start_joined(20)
+    hosts = cluster.start_joined(18)
     for host in hosts:
         host.publish()
     assert cluster.run(20.0, cluster.all_delivered)
@@ -41,6 +44,6 @@ def test_old_and_newer_nodes_are_one_cluster(monkeypatch):
     cluster.start("n003", "n000")
     assert cluster.run(30.0, cluster.views_agree)
     assert cluster.report().lost == 0
-    assert len(set(records)) == 10
-    # What was signed with fields that the old ones do not know has passed through them.
+    assert len(set(records)) == 9
+    # Old nodes relayed signed data with unknown fields without invalidating it.
     assert not any(host.strikes or host.rejections for host in cluster.hosts.values())

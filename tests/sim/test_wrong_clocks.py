@@ -1,4 +1,4 @@
-"""Clusters get over machines that sleep, wall clocks that are set, and slow nodes."""
+"""Clusters recover from suspended machines, wall-clock jumps and slow nodes."""
 
 import pytest
 
@@ -8,12 +8,13 @@ from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import sim_id
+from tests.rigs.marks import rest_slow
 
 OTHERS = 5
 
 
-def ready(seed=1):
-    # Longer than anybody sleeps: what is not kept is lost to whoever slept, by design.
+def joined_cluster(seed=1):
+    # The cache outlasts every suspension here. By design, expired messages cannot be repaired.
     config = PlumtreeConfig.lan(message_cache_ttl=600.0, sync=SyncConfig(sync_interval=5.0))
     cluster = Cluster(config=config, seed=seed)
     hosts = cluster.start_joined(OTHERS + 1)
@@ -22,22 +23,22 @@ def ready(seed=1):
 
 def failed_by(cluster, host):
     return [
-        fact
-        for _, life, fact in cluster.journal.member_events
-        if life is host.run and isinstance(fact, MemberFailed)
+        event
+        for _, run, event in cluster.journal.member_events
+        if run is host.run and isinstance(event, MemberFailed)
     ]
 
 
 @pytest.mark.parametrize("seconds", [1.0, 4.0, 60.0])
-def test_a_machine_that_slept_accuses_nobody_and_gets_what_it_missed(seconds):
-    cluster, hosts = ready()
+def test_resumed_node_declares_no_failures_and_catches_up(seconds):
+    cluster, hosts = joined_cluster()
     sleeper, sender = hosts[2], hosts[0]
     before = sleeper.now()
     sleeper.suspend(seconds)
     for _ in range(4):
         sender.publish(b"while it slept")
         cluster.run(seconds / 4)
-    # Nothing has run, and its timers' clock has stood still.
+    # Nothing has run, and the monotonic clock has not advanced.
     assert sleeper.core.swim.counters.slept_ms == round(1000 * seconds)
     assert sleeper.now() == pytest.approx(before)
     cluster.run(60.0, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
@@ -46,8 +47,8 @@ def test_a_machine_that_slept_accuses_nobody_and_gets_what_it_missed(seconds):
     assert failed_by(cluster, sleeper) == []
 
 
-def test_while_a_machine_sleeps_its_timers_clock_stands_still_and_the_others_do_not():
-    cluster, hosts = ready()
+def test_monotonic_clock_stops_only_on_the_suspended_machine():
+    cluster, hosts = joined_cluster()
     awake, sleeper = hosts[0].now(), hosts[1].now()
     hosts[1].suspend(3.0)
     cluster.run(10.0)
@@ -56,11 +57,11 @@ def test_while_a_machine_sleeps_its_timers_clock_stands_still_and_the_others_do_
 
 
 @pytest.mark.parametrize("ahead_s", [-29.0, 29.0])
-def test_a_wall_clock_that_is_set_harms_nobody_within_what_signatures_allow(ahead_s):
-    cluster, hosts = ready()
+def test_clock_jump_within_the_allowed_skew_is_harmless(ahead_s):
+    cluster, hosts = joined_cluster()
     hosts[1].set_clock(ahead_s)
     assert hosts[1].wall_ms() - hosts[0].wall_ms() == 1000 * ahead_s
-    # A node looks at its clocks at least once a second.
+    # A node checks its clocks at least once per second.
     cluster.run(1.1)
     assert hosts[1].core.swim.counters.slept_ms == pytest.approx(29_000, abs=2)
     for host in hosts:
@@ -73,25 +74,25 @@ def test_a_wall_clock_that_is_set_harms_nobody_within_what_signatures_allow(ahea
     assert not any(host.rejections for host in hosts)
 
 
-def test_a_wall_clock_beyond_that_is_refused_and_the_watch_says_so():
-    cluster, hosts = ready()
+def test_clock_jump_beyond_the_allowed_skew_causes_rejections():
+    cluster, hosts = joined_cluster()
     hosts[1].set_clock(120.0)
     hosts[1].publish(b"from the future")
-    with pytest.raises(AssertionError, match="refuses what an honest peer says"):
+    with pytest.raises(AssertionError, match="rejected a message from an honest peer"):
         cluster.run(5.0)
 
 
-def test_a_slow_node_takes_its_time_and_loses_nothing():
-    cluster, hosts = ready()
+def test_slow_node_lags_but_loses_nothing():
+    cluster, hosts = joined_cluster()
     slow, sender = hosts[3], hosts[0]
     slow.slow_down(0.25, 20.0)
-    late = []
+    backlog = []
     for _ in range(20):
         bundle = sender.publish(bytes(500))
         cluster.run(0.5)
-        late.append(len(cluster.journal.missing()))
-    # It falls behind while it is slow: four frames a second are not enough for it.
-    assert max(late) >= 1
+        backlog.append(len(cluster.journal.missing()))
+    # At four frames per second, the node falls behind.
+    assert max(backlog) >= 1
     cluster.run(60.0, lambda: cluster.all_delivered() and cluster.views_agree(), poll_s=1.0)
     assert cluster.all_delivered()
     assert cluster.views_agree()
@@ -104,14 +105,14 @@ DAYS_S = 3 * 86_400
 
 
 def start_with_clock(cluster, name, ahead_s, *seeds):
-    """Start a node on a machine whose clock is wrong from the beginning."""
+    """Start a node whose wall clock is already wrong."""
 
     def set_clock(host):
         host.set_clock(ahead_s)
         host._clocks.check()
         host.driver.signer.epoch = host.wall_ms()
 
-    # Nodes reject each other's signatures meanwhile.
+    # Nodes reject each other's signatures until the clock is corrected.
     cluster.malicious.update(sim_id(each) for each in (*cluster.hosts, name))
     cluster.on_start = set_clock
     return cluster.start(name, *seeds)
@@ -123,16 +124,16 @@ def check_joined(cluster, hosts):
     for host in hosts:
         assert host.superseded is None
         assert abs(host.epoch - cluster.wall_ms()) < 3_600_000
-        got = []
-        cluster.hosts["n000"].consumer = got.append
+        received = []
+        cluster.hosts["n000"].consumer = received.append
         bundle = host.publish(b"with the right clock")
         cluster.run(1.0)
-        assert [each.bundle.raw for each in got] == [bundle.raw]
+        assert [each.bundle.raw for each in received] == [bundle.raw]
 
 
 @pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
-def test_a_member_that_restarted_with_a_wrong_clock_rejoins_after_the_correction(ahead_s):
-    cluster, _ = ready()
+def test_node_restarted_with_a_wrong_clock_rejoins_after_correction(ahead_s):
+    cluster, _ = joined_cluster()
     cluster.crash("n003")
     host = start_with_clock(cluster, "n003", ahead_s, "n000")
     host.publish(b"with the wrong clock")
@@ -142,8 +143,8 @@ def test_a_member_that_restarted_with_a_wrong_clock_rejoins_after_the_correction
     check_joined(cluster, [host])
 
 
-def test_two_nodes_that_have_met_under_one_wrong_clock_both_join():
-    cluster, _ = ready()
+def test_two_nodes_sharing_a_wrong_clock_both_join_after_correction():
+    cluster, _ = joined_cluster()
     hosts = [start_with_clock(cluster, name, DAYS_S, "n000", "x") for name in "xy"]
     cluster.run(20.0)
     hosts[0].publish(b"with the wrong clock")
@@ -154,9 +155,9 @@ def test_two_nodes_that_have_met_under_one_wrong_clock_both_join():
     check_joined(cluster, hosts)
 
 
-@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
-def test_a_member_whose_clock_goes_wrong_for_a_while_keeps_its_epoch(ahead_s):
-    cluster, hosts = ready()
+@pytest.mark.parametrize("ahead_s", rest_slow([DAYS_S, -DAYS_S]))
+def test_member_with_a_temporarily_wrong_clock_keeps_its_epoch(ahead_s):
+    cluster, hosts = joined_cluster()
     cluster.malicious.update(host.id for host in hosts)
     epoch = hosts[3].epoch
     hosts[3].set_clock(ahead_s)
@@ -168,17 +169,17 @@ def test_a_member_whose_clock_goes_wrong_for_a_while_keeps_its_epoch(ahead_s):
     assert hosts[3].epoch == epoch
 
 
-def test_a_large_message_in_progress_is_sent_again_under_the_new_epoch():
-    cluster, hosts = ready()
+def test_partly_sent_large_message_is_resent_under_the_new_epoch():
+    cluster, hosts = joined_cluster()
     host = start_with_clock(cluster, "x", DAYS_S, "n000")
-    publisher, got = host.driver.publisher, []
+    publisher, received = host.driver.publisher, []
     publisher._may_send_chunk = lambda _now: (
         publisher._large.next_index < 2 or cluster.views_agree()
     )
     done = publisher.accept_large("", bytes(4 * CHUNK_BYTES))[2]
     cluster.run(5.0)
-    hosts[0].consumer = got.append
+    hosts[0].consumer = received.append
     host.set_clock(0.0)
     cluster.run(10.0)
-    assert sorted(each.bundle.first for each in got) == [1, 2, 3, 4]
+    assert sorted(each.bundle.first for each in received) == [1, 2, 3, 4]
     assert done.result()

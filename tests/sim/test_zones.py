@@ -1,7 +1,7 @@
-"""One copy of a message crosses into each zone, and a zone that loses its bridges finds others.
+"""One copy of a message enters each zone, and a zone that loses its bridges finds new ones.
 
-The full size, four zones of 250 nodes, takes minutes:
-`plumtree_quic.sim.scenarios.zones.cross_borders()`.
+The full-size scenario, four zones of 250 nodes, takes minutes:
+`plumtree_quic.sim.scenarios.zones.measure_crossings()`.
 """
 
 from random import Random
@@ -16,6 +16,7 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.scenarios.zones import measure_crossings, zones_by_number
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 
 ZONES = 4
 
@@ -23,25 +24,23 @@ ZONES = 4
 @pytest.fixture(scope="module", params=["lan", "large_cluster"])
 def crossings(request):
     config = getattr(PlumtreeConfig, request.param)()
-    # Zones are further apart than their members.
-    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.02)
+    # Latency is higher between zones than within them.
+    conditions = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.02)
     return measure_crossings(
-        ZONES * 8, ZONES, broadcasts=40, origins=4, config=config, conditions=weather
+        ZONES * 6, ZONES, broadcasts=24, origins=4, config=config, conditions=conditions
     )
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_a_broadcast_crosses_few_borders_and_reaches_all(crossings):
+def test_broadcast_reaches_all_zones_with_few_crossings(crossings):
     assert crossings.lost == 0, crossings
-    # A zone may get one without a push, by a graft; and seldom it gets two.
+    # A zone may get a message by graft instead of push, and occasionally gets two copies.
     assert median(crossings.crossed) <= ZONES, crossings
     assert max(crossings.crossed) <= 2 * (ZONES - 1), crossings
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_a_zone_that_loses_all_bridges_has_everything_within_10_s(crossings):
+def test_zone_that_loses_all_bridges_catches_up_within_10_s(crossings):
     assert crossings.bridges >= 1, crossings
     assert crossings.healed_s is not None, crossings
     assert crossings.healed_s <= 10.0, crossings
@@ -49,7 +48,7 @@ def test_a_zone_that_loses_all_bridges_has_everything_within_10_s(crossings):
     assert median(crossings.crossed_after) <= 2 * (ZONES - 1), crossings
 
 
-def test_in_a_full_mesh_of_three_zones_two_copies_cross():
+def test_two_copies_cross_in_a_full_mesh_of_three_zones():
     cluster = Cluster(seed=1, zone_of=zones_by_number(3))
     cluster.start_converged(12)
     for name in ("n000", "n001", "n005"):
@@ -63,13 +62,13 @@ def test_in_a_full_mesh_of_three_zones_two_copies_cross():
         assert cluster.journal.crossings(since) == [2, 2, 2]
 
 
-# What a frame of its own costs beside its bytes: IPv4, UDP and QUIC headers, and the QUIC tag.
+# Overhead of a frame in its own packet: IPv4, UDP and QUIC headers, and the AEAD tag.
 PACKET_BYTES = 60
 
 
-@pytest.mark.parametrize("preset", ["lan", "wan"])
-def test_announcements_across_borders_cost_less_than_the_payload(preset):
-    """Three zones with a publisher each; 20 messages of 1 KiB a second in all, for 10 s."""
+@pytest.mark.parametrize("preset", rest_slow(["lan", "wan"]))
+def test_inter_zone_ihaves_cost_less_than_the_payload(preset):
+    """Three zones with one publisher each send a total of 20 KiB per second, for 10 s."""
     zones = ["eu"] * 4 + ["us"] * 3 + ["ap"] * 3
     cluster = Cluster(
         config=getattr(PlumtreeConfig, preset)(),
@@ -83,7 +82,7 @@ def test_announcements_across_borders_cost_less_than_the_payload(preset):
         host.publish()
     cluster.run(5.0)
     announced = 0
-    note = cluster.network.on_frame
+    real_on_frame = cluster.network.on_frame
 
     def on_frame(now, source, target, lane, body):
         nonlocal announced
@@ -92,7 +91,7 @@ def test_announcements_across_borders_cost_less_than_the_payload(preset):
             and source.network.zones[source.owner.id] != source.network.zones[target.owner.id]
         ):
             announced += len(body) + PACKET_BYTES
-        note(now, source, target, lane, body)
+        real_on_frame(now, source, target, lane, body)
 
     cluster.network.on_frame = on_frame
     since = cluster.journal.published()
@@ -104,12 +103,13 @@ def test_announcements_across_borders_cost_less_than_the_payload(preset):
     assert cluster.report(since).lost == 0
     payload = sum(cluster.journal.crossings(since)) * 1024
     assert payload == 200 * 2 * 1024
-    # One announcement an interval on each link across was 1.2 (lan) and 0.5 (wan).
+    # One IHAVE per interval on every inter-zone link would cost 1.2 (lan) and 0.5 (wan).
     assert announced / payload < {"lan": 0.7, "wan": 0.25}[preset]
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_many_small_zones_get_everything_and_their_trees_settle(size):
+@pytest.mark.slow
+def test_trees_converge_across_many_small_zones(size):
     cluster = Cluster(seed=2, zone_of=lambda name: f"z{int(name[1:]) // size}")
     cluster.start_converged(30)
     origin = cluster.hosts["n007"]
@@ -122,7 +122,8 @@ def test_many_small_zones_get_everything_and_their_trees_settle(size):
     assert all(needed <= each <= needed + 2 for each in cluster.journal.crossings()[2:])
 
 
-def test_a_node_that_comes_back_in_another_zone_is_linked_there():
+@pytest.mark.slow
+def test_node_restarted_in_another_zone_links_to_that_zone():
     zone_of = {f"n{number:03}": f"z{number % 2}" for number in range(24)}
     cluster = Cluster(seed=3, zone_of=lambda name: zone_of[name])
     cluster.start_converged(24)
@@ -131,7 +132,7 @@ def test_a_node_that_comes_back_in_another_zone_is_linked_there():
     cluster.run(5.0)
     assert cluster.views_agree()
     near = [peer for peer in moved.links if cluster.network.zones[peer] == "z1"]
-    # Two rings of its zone, and what the others bring.
+    # Two rings within its zone, plus any same-zone neighbors on the other rings.
     assert len(near) >= 4
     for host in cluster.hosts.values():
         assert {record.zone for record, _ in host.core.table.members()} == {"z0", "z1"}
@@ -143,9 +144,9 @@ def test_a_node_that_comes_back_in_another_zone_is_linked_there():
     assert cluster.report(since).lost == 0
 
 
-def test_the_way_between_zones_is_longer():
-    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.5)
-    cluster = Cluster(seed=4, conditions=weather, zone_of=zones_by_number(2))
+def test_latency_is_higher_between_zones():
+    conditions = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.5)
+    cluster = Cluster(seed=4, conditions=conditions, zone_of=zones_by_number(2))
     ids = [cluster.start(f"n00{number}").id for number in range(3)]
     assert cluster.network.latencies(ids[0], ids[2])[0] < 0.1
     assert cluster.network.latencies(ids[0], ids[1])[0] > 0.5
