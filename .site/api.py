@@ -1,4 +1,4 @@
-"""Writes docs/api.md, the page of all public names, from their docstrings."""
+"""Generates docs/api.md, the API reference, from the docstrings."""
 
 import importlib
 import re
@@ -13,7 +13,7 @@ import plumtree_quic
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "api.md"
 
-# Every public name stands in one of these groups, in the order of the page.
+# Every public name belongs to one of these groups, which are in page order.
 GROUPS = {
     "A node": "Node Delegate",
     "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage",
@@ -28,14 +28,14 @@ GROUPS = {
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
     "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError",
 }
-# Names that an application imports from modules of their own, and the page that runs examples.
-ELSEWHERE = {
+# Names that are imported from submodules, each with the page that runs their examples.
+SUBMODULES = {
     "plumtree_quic.admin.server": ("AdminServer", "embedding.md"),
     "plumtree_quic.admin.exits": ("exit_status", "embedding.md"),
     "plumtree_quic.admin.metrics": ("NodeMetrics", "monitoring.md"),
     "plumtree_quic.testing": ("cluster Net fake_nodes run_in_virtual_time", "testing.md"),
 }
-# What an application uses of classes whose other members are for the node.
+# The members to document for classes whose other members are internal.
 MEMBERS = {
     "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
     "request_any_reply request_all members health",
@@ -49,8 +49,8 @@ MEMBERS = {
     "SqliteStore": "",
     "Subscription": "dropped pending close",
 }
-# Classes that an application makes itself; the others are what a node returns.
-MADE = [
+# Classes that applications construct, so their constructors are shown.
+CONSTRUCTED = [
     "AdminServer",
     "NodeMetrics",
     "cluster",
@@ -60,10 +60,10 @@ MADE = [
     "SqliteStore",
     "MemoryStore",
 ]
-# Groups that begin with the docstring of a module.
+# Groups that start with a module docstring.
 INTRODUCTIONS = {"Errors": "errors"}
-# What runs beside the examples of a group.
-BESIDE = {
+# Commands that run in the background during a group's examples.
+BACKGROUND = {
     "From other processes": """\
 <!-- background shop -->
 ```console
@@ -72,9 +72,9 @@ $ plumtree-quic node --listen 127.0.0.1:7946 --state-dir run/shop \\
 spiffe://dev/node/c listens on 127.0.0.1:7946
 ```"""
 }
-# Classes that have the methods of another one.
-ALIKE = {"BlockingNode": "Node", "AsyncClient": "Client"}
-# Types of arguments, in words that a reader knows.
+# Classes with the same methods as another class.
+SAME_METHODS = {"BlockingNode": "Node", "AsyncClient": "Client"}
+# Expansions of type aliases and type variables.
 TYPES = {
     "Payload": "bytes",
     "Topics": "str | Topic | Collection[str]",
@@ -83,17 +83,17 @@ TYPES = {
     "_F": "Callable[[Request], bytes]",
     "_S": "Callable[[Message], object]",
     "_N": "Node",
-    "_Who": "Node | NodeId | str",
+    "_MemberRef": "Node | NodeId | str",
 }
 ERRORS = GROUPS["Errors"].split()
 HEAD = """\
 # API
 
-For a developer who looks up a name: what it takes, in which units, and what it raises. Unless the
-text says otherwise, import what has a heading here from `plumtree_quic`, and times are in seconds.
-The same text stands in the docstrings: `help(plumtree_quic.Node.broadcast)`.
+The reference for every public name: its arguments, units and exceptions. Unless stated otherwise,
+names are imported from `plumtree_quic` and times are in seconds. The text comes from the
+docstrings: `help(plumtree_quic.Node.broadcast)`.
 
-The examples build on one another, except in the last sections. They begin with a cluster of two
+Except in the last sections, the examples build on one another. They start with a cluster of two
 nodes:
 
 <!-- invisible-code-block: bash
@@ -123,6 +123,11 @@ await other.shutdown()
 await node.shutdown()
 -->
 """
+SECTION_TITLES = {
+    griffe.DocstringSectionKind.parameters: "Arguments:",
+    griffe.DocstringSectionKind.attributes: "Attributes:",
+    griffe.DocstringSectionKind.raises: "Raises:",
+}
 WIDTH = 88
 
 
@@ -140,17 +145,19 @@ def render() -> str:
         out.append(f"## {group}")
         if group in INTRODUCTIONS:
             out += _docstring(package[INTRODUCTIONS[group]], [])
-        if group in BESIDE:
-            out += ["These need a node on the same host:", BESIDE[group]]
+        if group in BACKGROUND:
+            out += ["These need a node on the same host:", BACKGROUND[group]]
         for name in names.split():
-            home = getattr(plumtree_quic, name).__module__.partition(".")[2]
-            out += _class(package[f"{home}.{name}"])
-    for module, (names, page) in ELSEWHERE.items():
+            defining_module = getattr(plumtree_quic, name).__module__.partition(".")[2]
+            out += _class(package[f"{defining_module}.{name}"])
+    for module, (names, page) in SUBMODULES.items():
         out.append(f"## From `{module}`")
         for name in names.split():
-            home = getattr(importlib.import_module(module), name).__module__.partition(".")[2]
-            thing = package[f"{home}.{name}"]
-            parts = _function(thing, f"### {name}") if thing.is_function else _class(thing)
+            defining_module = getattr(importlib.import_module(module), name).__module__.partition(
+                "."
+            )[2]
+            obj = package[f"{defining_module}.{name}"]
+            parts = _function(obj, f"### {name}") if obj.is_function else _class(obj)
             out += [
                 re.sub("^```python", f"<!-- example: {page} runs one -->\n```python", each)
                 for each in parts
@@ -159,51 +166,53 @@ def render() -> str:
     return "\n\n".join(part.strip("\n") for part in out if part.strip()) + "\n"
 
 
-def _class(thing: griffe.Class) -> list[str]:
-    """Return the paragraphs about a class."""
-    shown = _members(thing)
+def _class(obj: griffe.Class) -> list[str]:
+    """Return the Markdown paragraphs for a class."""
+    shown = _members(obj)
     fields = [each for each in shown if each.is_attribute and "property" not in each.labels]
     methods = [each for each in shown if each not in fields]
-    made = thing.members.get("__init__") if thing.name in MADE else None
-    names = [each.name for each in shown] + [each.name for each in getattr(made, "parameters", ())]
-    bases = [str(base) for base in thing.bases if str(base) in (*plumtree_quic.__all__, "str")]
-    out = [f"### {thing.name}"]
-    if thing.name in ERRORS:
-        out.append(f"A kind of {_links(f'`{bases[0]}`')}." if bases else "")
-    elif made is not None:
-        out.append(_code(_signature(made, thing.name)))
-    elif fields and thing.name not in ALIKE:
-        out.append(_code("\n    ".join([f"class {thing.name}:", *map(_field, fields)])))
-    out += _docstring(thing, names)
-    if thing.name.endswith("Config") and fields:
-        out.append("[Settings](configuration.md#fields) says what each field does.")
+    constructor = obj.members.get("__init__") if obj.name in CONSTRUCTED else None
+    names = [each.name for each in shown] + [
+        each.name for each in getattr(constructor, "parameters", ())
+    ]
+    bases = [str(base) for base in obj.bases if str(base) in (*plumtree_quic.__all__, "str")]
+    out = [f"### {obj.name}"]
+    if obj.name in ERRORS:
+        out.append(f"Subclass of {_links(f'`{bases[0]}`')}." if bases else "")
+    elif constructor is not None:
+        out.append(_code(_signature(constructor, obj.name)))
+    elif fields and obj.name not in SAME_METHODS:
+        out.append(_code("\n    ".join([f"class {obj.name}:", *map(_field, fields)])))
+    out += _docstring(obj, names)
+    if obj.name.endswith("Config") and fields:
+        out.append("[Settings](configuration.md#fields) describes each field.")
     else:
-        told = [
+        described = [
             f"- `{each.name}`: {_flow(each.docstring.value)}" for each in fields if each.docstring
         ]
-        out.append("\n".join(told))
-    alike = ALIKE.get(thing.name)
-    if alike is not None:
-        theirs = vars(getattr(plumtree_quic, alike))
+        out.append("\n".join(described))
+    original = SAME_METHODS.get(obj.name)
+    if original is not None:
+        theirs = vars(getattr(plumtree_quic, original))
         same = [f"`{each.name}`" for each in shown if each.name in theirs]
-        out.append(f"Methods as those of {_links(f'`{alike}`')}: {', '.join(same)}.")
+        out.append(f"Same methods as {_links(f'`{original}`')}: {', '.join(same)}.")
         methods = [each for each in methods if each.name not in theirs]
     for method in methods:
-        out += _function(method, f"#### {thing.name}.{method.name}")
+        out += _function(method, f"#### {obj.name}.{method.name}")
     return out
 
 
-def _function(thing: griffe.Function | griffe.Attribute, heading: str) -> list[str]:
-    """Return the paragraphs about a function, a method or a property."""
-    names = [each.name for each in getattr(thing, "parameters", ())]
-    return [heading, _code(_signature(thing)), *_docstring(thing, names)]
+def _function(obj: griffe.Function | griffe.Attribute, heading: str) -> list[str]:
+    """Return the Markdown paragraphs for a function, method or property."""
+    names = [each.name for each in getattr(obj, "parameters", ())]
+    return [heading, _code(_signature(obj)), *_docstring(obj, names)]
 
 
-def _members(thing: griffe.Class) -> list[griffe.Object]:
-    everything = {**thing.inherited_members, **thing.members}
-    names = MEMBERS.get(thing.name)
-    chosen = [name for name in thing.members if name[0] != "_"] if names is None else names.split()
-    found = [everything[name] for name in chosen]
+def _members(obj: griffe.Class) -> list[griffe.Object]:
+    available = {**obj.inherited_members, **obj.members}
+    names = MEMBERS.get(obj.name)
+    chosen = [name for name in obj.members if name[0] != "_"] if names is None else names.split()
+    found = [available[name] for name in chosen]
     return [
         each.final_target if each.is_alias else each
         for each in found
@@ -211,9 +220,9 @@ def _members(thing: griffe.Class) -> list[griffe.Object]:
     ]
 
 
-def _field(thing: griffe.Attribute) -> str:
-    value = "" if thing.value is None or "(" in str(thing.value) else f" = {thing.value}"
-    return thing.name + (f": {_type(thing.annotation)}" if thing.annotation else "") + value
+def _field(obj: griffe.Attribute) -> str:
+    value = "" if obj.value is None or "(" in str(obj.value) else f" = {obj.value}"
+    return obj.name + (f": {_type(obj.annotation)}" if obj.annotation else "") + value
 
 
 def _type(annotation: object) -> str:
@@ -222,12 +231,12 @@ def _type(annotation: object) -> str:
     return re.sub(r"\b_?[A-Z]\w*\b", lambda found: TYPES.get(found[0], found[0]), text)
 
 
-def _signature(thing: griffe.Function | griffe.Attribute, name: str = "") -> str:
-    """Return the first line of a function, or of the constructor of the class `name`."""
-    if not thing.is_function:
-        return f"{thing.name}: {_type(thing.annotation)}"
+def _signature(obj: griffe.Function | griffe.Attribute, name: str = "") -> str:
+    """Return a function's signature, or the constructor's if the class `name` is given."""
+    if not obj.is_function:
+        return f"{obj.name}: {_type(obj.annotation)}"
     parts = []
-    for parameter in thing.parameters:
+    for parameter in obj.parameters:
         kind = parameter.kind.value
         if parameter.name in ("self", "cls"):
             continue
@@ -238,13 +247,13 @@ def _signature(thing: griffe.Function | griffe.Attribute, name: str = "") -> str
         if parameter.annotation is not None:
             text += f": {_type(parameter.annotation)}"
         if parameter.default is not None and not stars:
-            text += f" = {_value(thing, str(parameter.default))}"
+            text += f" = {_value(obj, str(parameter.default))}"
         parts.append(text)
-    is_async = "async" in thing.labels and "contextlib.asynccontextmanager" not in {
-        decorator.callable_path for decorator in thing.decorators
+    is_async = "async" in obj.labels and "contextlib.asynccontextmanager" not in {
+        decorator.callable_path for decorator in obj.decorators
     }
-    start = f"{name}(" if name else f"{'async ' * is_async}def {thing.name}("
-    end = ")" if name or thing.returns is None else f") -> {_type(thing.returns)}"
+    start = f"{name}(" if name else f"{'async ' * is_async}def {obj.name}("
+    end = ")" if name or obj.returns is None else f") -> {_type(obj.returns)}"
     line = start + ", ".join(parts) + end
     if len(line) > WIDTH:
         line = start + "".join(f"\n    {part}," for part in parts) + "\n" + end
@@ -252,7 +261,7 @@ def _signature(thing: griffe.Function | griffe.Attribute, name: str = "") -> str
 
 
 def _value(function: griffe.Function, text: str) -> str:
-    """Return a default as a reader would write it: the number that a constant stands for."""
+    """Format a default value, replacing a constant's name with its value."""
     if not re.fullmatch(r"[A-Z_]+|\d+(?: << \d+)?", text):
         return text.replace("'", '"')
     module = importlib.import_module(function.module.path)
@@ -264,7 +273,7 @@ def _code(text: str, language: str = "text") -> str:
 
 
 def _example(code: str) -> str:
-    """Return a block of a docstring, which is code or a drawing."""
+    """Format a docstring's literal block, which is either code or a diagram."""
     try:
         compile(code, "docstring", "exec", flags=PyCF_ALLOW_TOP_LEVEL_AWAIT)
     except SyntaxError:
@@ -272,26 +281,32 @@ def _example(code: str) -> str:
     return _code(code, "python")
 
 
-def _docstring(thing: griffe.Object, names: list[str]) -> list[str]:
-    """Return the paragraphs of a docstring."""
+def _docstring(obj: griffe.Object, names: list[str]) -> list[str]:
+    """Return the Markdown paragraphs for a docstring."""
     out: list[str] = []
-    for section in thing.docstring.parsed if thing.docstring else ():
+    for section in obj.docstring.parsed if obj.docstring else ():
         if section.kind is griffe.DocstringSectionKind.text:
             out += _prose(section.value, names)
         elif section.kind is griffe.DocstringSectionKind.admonition:
             out += _prose(f"{section.title}:\n\n{section.value.contents}", names)
         else:
-            items = []
             is_raises = section.kind is griffe.DocstringSectionKind.raises
-            for item in section.value:
-                label = str(item.annotation if is_raises else item.name).strip("(),")
-                items.append(f"- `{label}`: {_flow(item.description)}")
-            out += ["Raises:"] * is_raises + ["\n".join(items)]
+            items = [
+                _item(str(item.annotation if is_raises else item.name), item.description)
+                for item in section.value
+            ]
+            out += [SECTION_TITLES.get(section.kind, ""), "\n".join(items)]
     return out
 
 
+def _item(names: str, description: str) -> str:
+    """Return the list item for one or more comma-separated names."""
+    labels = ", ".join(f"`{name}`" for name in names.strip("(),").split(", "))
+    return f"- {_links(labels)}: {_flow(description)}"
+
+
 def _prose(text: str, names: list[str]) -> list[str]:
-    """Turn the text of a docstring into Markdown: `NAME: what it is` becomes an item of a list."""
+    """Convert docstring text to Markdown. `NAME: description` becomes a list item."""
     out: list[str] = []
     known = "|".join(map(re.escape, {*names, *ERRORS}))
     item = rf"(?:^|(?<=[.;:] ))((?:{known})(?:, (?:{known}))*): "
@@ -309,19 +324,17 @@ def _prose(text: str, names: list[str]) -> list[str]:
                 out.append("\n".join(f"- {_flow(point)}" for point in points if point))
                 continue
             first, *rest = re.split(item, _flow(paragraph))
-            items = [
-                f"- `{name}`: {told.strip()}" for name, told in zip(*[iter(rest)] * 2, strict=True)
-            ]
+            items = [_item(*pair) for pair in zip(rest[::2], rest[1::2], strict=True)]
             out += [first.strip()] * bool(first.strip())
             if items and not first and out and out[-1].startswith("- `"):
-                out[-1] += "\n" + "\n".join(items)  # a docstring with a paragraph for each
+                out[-1] += "\n" + "\n".join(items)  # one paragraph per item
             elif items:
                 out.append("\n".join(items))
     return out
 
 
 def _flow(text: str) -> str:
-    """Return a paragraph on one line, with links to the other names of the page."""
+    """Return a paragraph on one line, with public names linked."""
     return _links(" ".join(text.replace("``", "`").split()))
 
 
@@ -332,8 +345,8 @@ def _links(text: str) -> str:
         name, _, member = found[1].partition(".")
         if name not in plumtree_quic.__all__:
             return found[0]
-        thing = getattr(getattr(plumtree_quic, name), member, None) if member else ...
-        if not (thing is ... or callable(thing) or isinstance(thing, property)):
+        obj = getattr(getattr(plumtree_quic, name), member, None) if member else ...
+        if not (obj is ... or callable(obj) or isinstance(obj, property)):
             return found[0]
         return f"[{found[0]}](#{(name + member).lower()})"
 

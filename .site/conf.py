@@ -1,4 +1,4 @@
-"""The manual as a website, made by Sphinx from the same pages: `scripts/site`."""
+"""Sphinx configuration that builds the manual as a website. Run `scripts/site`."""
 
 import shutil
 import tomllib
@@ -16,7 +16,7 @@ extensions = ["myst_parser"]
 highlight_language = "text"
 include_patterns = ["README.md", "CHANGELOG.md", "docs/*.md", "deploy/README.md"]
 root_doc = "README"
-# Pages link to headings by the names that GitHub gives them.
+# Pages link to headings by their GitHub anchors.
 myst_heading_anchors = 4
 myst_links_external_new_tab = False
 nitpicky = True
@@ -38,7 +38,7 @@ PARTS = {
 
 
 def add_contents(app, docname, source):  # noqa: ARG001
-    """Give the first page the table of contents that the sidebar shows."""
+    """Append the sidebar's table of contents to the first page."""
     if docname != root_doc:
         return
     for part, pages in PARTS.items():
@@ -47,7 +47,7 @@ def add_contents(app, docname, source):  # noqa: ARG001
 
 
 def add_index(app, error):
-    """Let a browser that opens the directory find the first page."""
+    """Copy the first page to index.html."""
     if error is None and app.builder.format == "html":
         shutil.copy(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
 

@@ -1,4 +1,4 @@
-"""Writes the table of fields in docs/configuration.md from the docstrings of the configuration."""
+"""Generates the table of fields in docs/configuration.md from the config docstrings."""
 
 import re
 from pathlib import Path
@@ -10,53 +10,50 @@ from plumtree_quic import PlumtreeConfig
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
-BEGIN = "| field | default | lan | wan | large_cluster | what it does |\n"
+HEADER = "| field | default | lan | wan | large_cluster | what it does |\n"
 PRESETS = (
     PlumtreeConfig(),
     PlumtreeConfig.lan(),
     PlumtreeConfig.wan(),
     PlumtreeConfig.large_cluster(),
 )
-# The end of a docstring has the default, which the table has in columns of its own.
-DEFAULT = re.compile(
-    r'(?:[\d.,]+( /| s|[,.]? ?\(|\.$|, )|None|True|False|"|A week|An hour|256 MiB)'
-)
+# Docstrings end with their defaults, which the table shows in separate columns.
+DEFAULT = re.compile(r" Default: .*")
 
 
 def render() -> str:
-    """Return the page with its table as the docstrings have it."""
+    """Return the page with a regenerated table."""
     source = griffe.load("plumtree_quic.config.protocol", search_paths=[str(ROOT)])
     rows = []
     for field in attrs.fields(PlumtreeConfig):
         values = [getattr(preset, field.name) for preset in PRESETS]
         if attrs.has(type(values[0])):
-            part = source[type(values[0]).__name__]
+            group = source[type(values[0]).__name__]
             for inner in attrs.fields(type(values[0])):
                 name = f"{field.name}.{inner.name}"
-                rows.append(_row(name, [getattr(v, inner.name) for v in values], part[inner.name]))
+                rows.append(_row(name, [getattr(v, inner.name) for v in values], group[inner.name]))
         else:
             rows.append(_row(field.name, values, source["PlumtreeConfig"][field.name]))
     page = PAGE.read_text()
-    start = page.index(BEGIN)
+    start = page.index(HEADER)
     end = page.index("\n\n", start)
     return (
         page[:start]
-        + BEGIN
+        + HEADER
         + "| --- | --- | --- | --- | --- | --- |\n"
         + "\n".join(rows)
         + page[end:]
     )
 
 
-def _row(name: str, values: list[object], thing: griffe.Object) -> str:
-    cells = [f"`{name}`", *map(_value, values), _text(thing)]
+def _row(name: str, values: list[object], obj: griffe.Object) -> str:
+    cells = [f"`{name}`", *map(_value, values), _text(obj)]
     return f"| {' | '.join(cells)} |"
 
 
-def _text(thing: griffe.Object) -> str:
-    text = " ".join(thing.docstring.value.split()).replace(" (guide)", "").replace("|", "\\|")
-    *sentences, last = re.split(r'(?<=\.) (?=[A-Z\d"])', text)
-    return " ".join(sentences if sentences and DEFAULT.match(last) else [*sentences, last])
+def _text(obj: griffe.Object) -> str:
+    text = " ".join(obj.docstring.value.split()).replace(" (guide)", "").replace("|", "\\|")
+    return DEFAULT.sub("", text)
 
 
 def _value(value: object) -> str:
