@@ -1,80 +1,94 @@
-"""The shape of the repository: every module says what it is, nothing names a machine."""
+"""Repository hygiene: module docstrings, the documented tree, no local paths, no private keys."""
 
 import ast
 import re
+import shutil
 import subprocess
+import tokenize
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "plumtree_quic"
-MODULES = sorted(PACKAGE.rglob("*.py"))
-# A home directory, a temporary one, a drive: they mean something on one machine only.
-MACHINE_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]:\\\\)")
+# Home directories, temporary directories and drive letters, which exist on one machine only.
+LOCAL_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]:\\\\)")
+# Every match of LOCAL_PATH contains one of these, which are much faster to search for.
+LOCAL_PATH_HINTS = ("/home/", "/root/", "/Users/", "/work/", "/tmp/venv/", ":\\\\")
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s*[A-Za-z0-9+/=]{16}")
+SOURCE_DIRECTORIES = (
+    ".ci", ".site", "benchmarks", "deploy", "docs", "plumtree_quic", "scripts", "tests",
+)  # fmt: skip
 
 
+@pytest.fixture(scope="module")
 def repository_files():
-    """What is, or is about to be, in the repository."""
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"],
-        cwd=ROOT, capture_output=True, check=False,
-    )  # fmt: skip
-    if listed.returncode == 0:
-        names = [name.decode() for name in listed.stdout.split(b"\0") if name]
-        return [ROOT / name for name in names if (ROOT / name).is_file()]
-    return [
-        path
-        for folder in ("plumtree_quic", "tests", "docs")
-        for path in (ROOT / folder).rglob("*.*")
-    ]
+    """Tracked and unignored files or, without git, the files of the source directories."""
+    if shutil.which("git"):
+        result = subprocess.run(
+            ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"],
+            cwd=ROOT, capture_output=True, check=False,
+        )  # fmt: skip
+        names = [name.decode() for name in result.stdout.split(b"\0") if name]
+        if result.returncode == 0 and names:
+            return [ROOT / name for name in names if (ROOT / name).is_file()]
+    paths = [*ROOT.glob("*.md"), *ROOT.glob("*.toml")]
+    paths += [path for directory in SOURCE_DIRECTORIES for path in (ROOT / directory).rglob("*")]
+    return [path for path in paths if path.is_file() and "__pycache__" not in path.parts]
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_module_says_in_its_first_line_what_lives_there(path):
-    text = path.read_text()
-    docstring = ast.get_docstring(ast.parse(text))
-    assert docstring
-    assert text.startswith('"""'), "the docstring is the first line"
-    assert len(docstring.splitlines()[0]) > 20
+def summary_line(path):
+    """Return the first line of the docstring that a module starts with, or ""."""
+    with path.open() as file:
+        first = next(tokenize.generate_tokens(file.readline)).string
+    return ast.literal_eval(first).partition("\n")[0] if first.startswith('"""') else ""
 
 
-def test_the_architecture_page_names_every_room_and_only_files_that_exist():
+def root_modules():
+    return {path.name for path in PACKAGE.glob("*.py") if not path.name.startswith("__")}
+
+
+def test_every_module_starts_with_a_summary_line():
+    modules = sorted(PACKAGE.rglob("*.py"))
+    assert modules
+    assert [str(path) for path in modules if len(summary_line(path)) <= 20] == []
+
+
+def test_architecture_page_lists_every_package_and_only_existing_files():
     page = (ROOT / "docs" / "architecture.md").read_text()
-    # In the picture, too.
+    # Also matches paths in the diagram, which have no backticks.
     named = set(re.findall(r"(?<![\w./])([a-z0-9_/]+(?:/|\.py))(?![\w/*])", page))
-    for name in named:
-        assert (PACKAGE / name).exists() or (ROOT / name).exists(), name
-    rooms = {f"{path.parent.relative_to(PACKAGE)}/" for path in PACKAGE.rglob("*/__init__.py")}
-    rooms |= {path.name for path in PACKAGE.glob("*.py") if not path.name.startswith("__")}
-    assert sorted(rooms - {"./"} - named) == []
+    packages = {f"{path.parent.relative_to(PACKAGE)}/" for path in PACKAGE.rglob("*/__init__.py")}
+    assert sorted((packages | root_modules()) - {"./"} - named) == []
+    missing = [name for name in named if not (PACKAGE / name).exists()]
+    assert sorted(name for name in missing if not (ROOT / name).exists()) == []
 
 
-def test_at_most_eight_modules_lie_at_the_root():
-    assert len([path for path in PACKAGE.glob("*.py") if not path.name.startswith("__")]) <= 8
+def test_package_root_has_at_most_eight_modules():
+    assert len(root_modules()) <= 8
 
 
-def test_no_file_names_a_machines_paths():
+def test_no_file_contains_a_machine_specific_path(repository_files):
     found = []
-    for path in repository_files():
+    for path in repository_files:
         try:
             text = path.read_text()
         except UnicodeDecodeError:
             continue
-        found += [f"{path.relative_to(ROOT)}: {match[0]}" for match in MACHINE_PATH.finditer(text)]
+        if any(hint in text for hint in LOCAL_PATH_HINTS):
+            found += [f"{path.relative_to(ROOT)}: {hit[0]}" for hit in LOCAL_PATH.finditer(text)]
     assert found == []
 
 
-def test_no_private_key_is_in_the_repository():
+def test_repository_contains_no_private_key(repository_files):
     found = [
         str(path.relative_to(ROOT))
-        for path in repository_files()
+        for path in repository_files
         if path.suffix == ".key" or PRIVATE_KEY.search(path.read_text(errors="replace"))
     ]
     assert found == []
 
 
-def test_the_installed_package_is_typed_and_runs_as_a_module():
+def test_package_is_typed_and_runnable_as_a_module():
     assert (PACKAGE / "py.typed").is_file()
     assert (PACKAGE / "__main__.py").is_file()

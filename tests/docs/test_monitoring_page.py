@@ -1,6 +1,6 @@
-"""docs/monitoring.md has every metric, alert and health reason of the code, and no other.
+"""docs/monitoring.md lists exactly the metrics, alerts and health reasons that exist.
 
-The alerts and the dashboard use metrics that exist, with their labels.
+The alerts and the dashboard use only existing metrics and labels.
 """
 
 import ast
@@ -8,25 +8,23 @@ import json
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 import yaml
 
 from plumtree_quic import SqliteStore
-from plumtree_quic.admin.metrics import _STATS_METRICS, NodeMetrics, render
+from plumtree_quic.admin.metrics import _STATS_METRICS, render
 from plumtree_quic.config import HealthConfig
 from tests.docs.test_delivery_page import rows as delivery_rows
-from tests.docs.test_page_names import anchors, is_printed, printed_texts, text_of
 from tests.rigs.nodes import node
-from tests.rigs.pages import is_like
+from tests.rigs.pages import ROOT, anchors, matches
+from tests.rigs.source import PACKAGE, metrics, occurs_in, scan, string_value
 
-ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "monitoring.md").read_text()
-FOLDER = ROOT / "deploy" / "monitoring"
-ALERTS = FOLDER / "alerts.yaml"
-# What memberlist-plumtree's guide has (its monitoring page, and what its source emits).
-GUIDE = [
+DIRECTORY = ROOT / "deploy" / "monitoring"
+ALERTS = DIRECTORY / "alerts.yaml"
+# The metrics of memberlist-plumtree, from the monitoring page of its guide and from its source.
+UPSTREAM_METRICS = [
     "messages_broadcast_total",
     "messages_delivered_total",
     "messages_duplicate_total",
@@ -78,109 +76,97 @@ GUIDE = [
     "peers_zombie",
     "quic_connections",
 ]
-# Prometheus puts these on everything that it collects.
-OF_PROMETHEUS = {"job", "instance", "le"}
+# Prometheus adds these labels itself.
+PROMETHEUS_LABELS = {"job", "instance", "le"}
 
 
-def metrics():
-    """Name -> (type, labels), as the code has them."""
-    return {
-        family.name + ("_total" if family.type == "counter" else ""): (
-            family.type,
-            tuple(family._labelnames),
-        )
-        for family in NodeMetrics(None).describe()
-    }
-
-
-def parts():
-    """The page as it explains what is there, and what is not."""
-    there, _, not_here = PAGE.partition("## Names in memberlist-plumtree")
-    return there, not_here
+def split_page():
+    """Split the page into our metrics and the section on memberlist-plumtree's names."""
+    ours, _, theirs = PAGE.partition("## Names in memberlist-plumtree")
+    return ours, theirs
 
 
 def section(name):
     return PAGE.partition(f"\n## {name}\n")[2].partition("\n## ")[0]
 
 
-def first_cells(text):
-    """What stands in code in the first column of the tables."""
+def first_column(text):
+    """Return the inline code in the first column of the tables in `text`."""
     cells = re.findall(r"^\| (`.*?) \|", text, re.MULTILINE)
     return [code for cell in cells for code in re.findall(r"`([^`]+)`", cell)]
 
 
-def test_the_page_has_every_metric_with_its_type_and_labels():
+def test_page_lists_every_metric_with_its_type_and_labels():
     table = re.findall(
         r"^\| `(\w+)` \| (counter|gauge|histogram) \| (.*?) ?\| (.+) \|$", PAGE, re.MULTILINE
     )
     assert len(table) == len({name for name, *_ in table})
-    explained = {
+    documented = {
         name: (kind, tuple(re.findall(r"`(\w+)`", labels))) for name, kind, labels, _ in table
     }
-    assert explained == metrics()
+    assert documented == metrics()
 
 
-def test_no_other_name_is_on_the_page_but_those_that_it_says_are_not_here():
-    there, not_here = parts()
+def test_page_names_unknown_metrics_only_as_unsupported():
+    ours, theirs = split_page()
     prefixes = {"plumtree_quic"}
     buckets = {f"{name}_bucket" for name, (kind, _) in metrics().items() if kind == "histogram"}
-    assert set(re.findall(r"plumtree_\w+", there)) - set(metrics()) - buckets - prefixes == set()
-    cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", not_here, re.MULTILINE)
+    assert set(re.findall(r"plumtree_\w+", ours)) - set(metrics()) - buckets - prefixes == set()
+    cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", theirs, re.MULTILINE)
     for old, new in cells:
         assert set(re.findall(r"plumtree_\w+", old)) & set(metrics()) == set()
         assert set(re.findall(r"plumtree_\w+", new)) - set(metrics()) == set()
 
 
-def test_every_name_of_the_guide_is_a_metric_or_said_not_to_be_here():
-    missing = set(re.findall(r"`(plumtree_\w+)`", parts()[1])) - set(metrics())
-    assert {f"plumtree_{name}" for name in GUIDE} - set(metrics()) == missing
+def test_every_upstream_metric_exists_or_is_listed_as_unsupported():
+    missing = set(re.findall(r"`(plumtree_\w+)`", split_page()[1])) - set(metrics())
+    assert {f"plumtree_{name}" for name in UPSTREAM_METRICS} - set(metrics()) == missing
 
 
-def test_every_value_of_a_label_that_needs_words_has_them():
-    for reading in _STATS_METRICS:
-        if reading.label and reading.label != "reason":
-            (row,) = re.findall(rf"^\| `{reading.name}` .*$", PAGE, re.MULTILINE)
-            values = set(reading.source) if reading.label != "lane" else set()
-            assert values - set(re.findall(r"`(\w+)`", row)) == set(), reading.name
+def test_label_values_are_documented():
+    for metric in _STATS_METRICS:
+        if metric.label and metric.label != "reason":
+            (row,) = re.findall(rf"^\| `{metric.name}` .*$", PAGE, re.MULTILINE)
+            values = set(metric.source) if metric.label != "lane" else set()
+            assert values - set(re.findall(r"`(\w+)`", row)) == set(), metric.name
     for name in ("handshakes_refused", "dials_failed", "refusals"):
-        (reading,) = [each for each in _STATS_METRICS if each.name == f"plumtree_{name}_total"]
-        (row,) = re.findall(rf"^\| `{reading.name}` .*$", PAGE, re.MULTILINE)
-        assert set(reading.source) - set(re.findall(r"`(\w+)`", row)) == set()
+        (metric,) = [each for each in _STATS_METRICS if each.name == f"plumtree_{name}_total"]
+        (row,) = re.findall(rf"^\| `{metric.name}` .*$", PAGE, re.MULTILINE)
+        assert set(metric.source) - set(re.findall(r"`(\w+)`", row)) == set()
 
 
-def test_every_counter_of_a_loss_is_a_metric():
-    read = set()
-    for reading in _STATS_METRICS:
-        read |= (
-            {reading.source} if isinstance(reading.source, str) else set(reading.source.values())
+def test_every_loss_counter_is_exported_as_a_metric():
+    exported = set()
+    for metric in _STATS_METRICS:
+        exported |= (
+            {metric.source} if isinstance(metric.source, str) else set(metric.source.values())
         )
     losses = {name for row in delivery_rows() for name in re.findall(r"`(\w+)`", row.split("|")[1])}
     assert len(losses) > 30
-    assert losses - read == set()
+    assert losses - exported == set()
 
 
 def reasons():
-    """Every sentence of health and readiness, with a NUL for each value that is put in."""
-    folder = ROOT / "plumtree_quic" / "node" / "observe"
-    for path in (folder / "health.py", folder / "readiness.py"):
-        for found in ast.walk(ast.parse(path.read_text())):
-            if isinstance(found, ast.Yield):
-                is_pair = isinstance(found.value, ast.Tuple)
-                text = text_of(found.value.elts[1] if is_pair else found.value)
-                # The first words of this one are in lost.py.
-                yield text.replace("\0, so", "this node has lost \0 of \0 members \0, so")
+    """Yield every health and readiness reason, with NUL for each interpolated value."""
+    for name in ("health.py", "readiness.py"):
+        for statement in ast.walk(ast.parse((PACKAGE / "observe" / name).read_text())):
+            if isinstance(statement, ast.Yield):
+                value = statement.value
+                text = string_value(value.elts[1] if isinstance(value, ast.Tuple) else value)
+                # This reason starts with the text from Partition.describe().
+                yield re.sub("^\0, so", "this node has lost \0 of \0 members \0, so", text)
 
 
-def test_the_page_has_every_reason_of_health_and_readiness_and_no_other():
-    # The store words its reasons itself.
-    quotes, worded = first_cells(section("Health")), list(filter(None, reasons()))
-    assert len(worded) > 30
-    assert [each for each in worded if not any(is_like(quote, each) for quote in quotes)] == []
-    texts = [*worded, *printed_texts()]
-    assert [quote for quote in quotes if not is_printed(quote, texts)] == []
+def test_page_lists_exactly_the_health_and_readiness_reasons():
+    # The store's reasons are worded in store/, so quotes may match any string in the source.
+    quotes, templates = first_column(section("Health")), list(filter(None, reasons()))
+    assert len(templates) > 30
+    assert [each for each in templates if not any(matches(quote, each) for quote in quotes)] == []
+    texts = [*templates, *scan().strings]
+    assert [quote for quote in quotes if not occurs_in(quote, texts)] == []
 
 
-def test_the_page_has_every_threshold_of_health():
+def test_page_lists_every_health_threshold():
     named = set(re.findall(r"\w+", section("Health")))
     assert {field.name for field in HealthConfig.__attrs_attrs__} - named == set()
 
@@ -194,13 +180,13 @@ def rules():
 
 
 def alerts():
-    """Name -> expression."""
+    """Return each alert's expression, by name."""
     return {rule["alert"]: rule["expr"] for rule in rules()}
 
 
-def test_every_alert_leads_to_its_section_of_the_page_and_every_section_has_its_alert():
-    explained = re.findall(r"^### (.*)", section("Alerts"), re.MULTILINE)
-    assert sorted(explained) == sorted(alerts())
+def test_alerts_and_runbook_sections_match():
+    documented = re.findall(r"^### (.*)", section("Alerts"), re.MULTILINE)
+    assert sorted(documented) == sorted(alerts())
     for rule in rules():
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
         assert anchor == rule["alert"].lower()
@@ -208,8 +194,8 @@ def test_every_alert_leads_to_its_section_of_the_page_and_every_section_has_its_
 
 
 def panels():
-    """Title -> expressions, with values where Grafana has variables."""
-    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
+    """Return each panel's expressions by title, with the Grafana variables substituted."""
+    dashboard = json.loads((DIRECTORY / "dashboard.json").read_text())
     values = {"$job": "plumtree", "$instance": ".*", "$__rate_interval": "1m"}
     shown = {}
     for panel in dashboard["panels"]:
@@ -227,26 +213,26 @@ def expressions():
         yield from ((title, each) for each in shown)
 
 
-def test_alerts_and_dashboard_use_metrics_that_exist_and_labels_that_they_have():
+def test_alerts_and_dashboard_use_existing_metrics_and_labels():
     known = metrics()
-    for where, expression in expressions():
+    for title, expression in expressions():
         labels = set()
         for name, selector in re.findall(r"\b((?:plumtree|process)_\w+)(?:\{(.*?)\})?", expression):
             if name.startswith("process_"):
-                assert f"`{name}`" in PAGE, where
+                assert f"`{name}`" in PAGE, title
                 continue
             base = re.sub(r"_(bucket|sum|count)$", "", name)
             name = base if base in known and known[base][0] == "histogram" else name
-            assert name in known, (where, name)
+            assert name in known, (title, name)
             labels |= set(known[name][1])
-            assert set(re.findall(r"(\w+)[!=]", selector)) <= labels | OF_PROMETHEUS, where
+            assert set(re.findall(r"(\w+)[!=]", selector)) <= labels | PROMETHEUS_LABELS, title
         grouped = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", expression)))
-        assert set(grouped) <= labels | OF_PROMETHEUS, where
+        assert set(grouped) <= labels | PROMETHEUS_LABELS, title
 
 
-def test_what_is_worth_a_first_look_is_on_the_dashboard():
+def test_key_metrics_are_on_the_dashboard_or_in_alerts():
     first = PAGE.partition("### First look")[2].partition("###")[0]
-    text = (FOLDER / "dashboard.json").read_text() + ALERTS.read_text()
+    text = (DIRECTORY / "dashboard.json").read_text() + ALERTS.read_text()
     shown = [name for name in re.findall(r"^\| `(\w+)`", first, re.MULTILINE) if name in text]
     assert len(shown) >= 7
 
@@ -255,21 +241,24 @@ def promtool(*arguments, **options):
     tool = shutil.which("promtool")
     if tool is None:
         pytest.skip("promtool is not installed (Debian's package prometheus has it)")
-    done = subprocess.run(
+    result = subprocess.run(
         [tool, *arguments], capture_output=True, text=True, check=False, **options
     )
-    return "" if done.returncode == 0 else done.stdout + done.stderr
+    return "" if result.returncode == 0 else result.stdout + result.stderr
 
 
-def test_prometheus_takes_the_alerts():
+@pytest.mark.slow
+def test_promtool_accepts_the_alert_rules():
     assert not promtool("check", "rules", str(ALERTS))
 
 
-def test_alerts_fire_when_they_should_and_not_before():
-    assert not promtool("test", "rules", str(FOLDER / "alerts_test.yaml"))
+@pytest.mark.slow
+def test_alerts_fire_on_time_and_not_earlier():
+    assert not promtool("test", "rules", str(DIRECTORY / "alerts_test.yaml"))
 
 
-def test_prometheus_understands_every_panel_of_the_dashboard(tmp_path):
+@pytest.mark.slow
+def test_promtool_accepts_every_dashboard_query(tmp_path):
     rules = [
         {"record": f"panel:{number}", "expr": expression}
         for number, expression in enumerate(each for shown in panels().values() for each in shown)
@@ -280,7 +269,8 @@ def test_prometheus_understands_every_panel_of_the_dashboard(tmp_path):
     assert not promtool("check", "rules", str(path))
 
 
-def test_prometheus_takes_the_configuration_on_the_page(tmp_path):
+@pytest.mark.slow
+def test_promtool_accepts_the_documented_scrape_configs(tmp_path):
     blocks = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
     assert len(blocks) == 2
     shutil.copy(ALERTS, tmp_path)
@@ -291,25 +281,26 @@ def test_prometheus_takes_the_configuration_on_the_page(tmp_path):
         assert not promtool("check", "config", str(path))
 
 
-async def test_prometheus_finds_no_fault_with_a_scrape_but_one_name_of_the_guide(pki, tmp_path):
+@pytest.mark.slow
+async def test_promtool_flags_only_the_upstream_metric_name_in_a_scrape(pki, tmp_path):
     store = SqliteStore(tmp_path / "messages.db")
     async with node(pki, store=store) as a:
         body, _ = render(a)
-    (fault,) = promtool("check", "metrics", input=body.decode()).splitlines()
-    assert fault.startswith("plumtree_peer_count ")
+    (problem,) = promtool("check", "metrics", input=body.decode()).splitlines()
+    assert problem.startswith("plumtree_peer_count ")
 
 
-def test_no_two_panels_of_the_dashboard_share_a_place_or_a_number():
-    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
-    taken = set()
+def test_dashboard_panels_have_unique_ids_and_do_not_overlap():
+    dashboard = json.loads((DIRECTORY / "dashboard.json").read_text())
+    occupied = set()
     for panel in dashboard["panels"]:
         at = panel["gridPos"]
-        places = {
+        cells = {
             (x, y)
             for x in range(at["x"], at["x"] + at["w"])
             for y in range(at["y"], at["y"] + at["h"])
         }
-        assert not places & taken, panel["title"]
+        assert not cells & occupied, panel["title"]
         assert at["x"] + at["w"] <= 24, panel["title"]
-        taken |= places
+        occupied |= cells
     assert len({panel["id"] for panel in dashboard["panels"]}) == len(dashboard["panels"])

@@ -1,46 +1,54 @@
-"""Every command and every code block of README and docs/ does what the page says."""
+"""Every command and code block in the manual behaves as its page shows."""
 
 import re
+import shutil
 
 import pytest
 
-from tests.rigs.pages import ROOT, Block, Reader, blocks, is_like
+from tests.rigs.pages import PAGES, Block, PageRunner, blocks, matches, page_id, prose
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "deploy" / "README.md"]
-# Code by indentation, which no language belongs to, so that nothing could run it.
+# Indented code has no language, so it cannot be checked.
 INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
+# These pages start many processes.
+SLOW_PAGES = {
+    "api.md", "deployment.md", "embedding.md", "examples.md", "quickstart.md", "service.md",
+    "sizing.md", "testing.md", "upgrading.md",
+}  # fmt: skip
 
 
-def name(page):
-    return str(page.relative_to(ROOT))
+def pages_to_run():
+    for page in PAGES:
+        if page.name == "service.md" and shutil.which("prometheus"):
+            continue  # test_service_page.py runs the whole page
+        marks = [pytest.mark.slow] if page.name in SLOW_PAGES else []
+        yield pytest.param(page, marks=marks, id=page_id(page))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_every_block_of_a_page_does_what_the_page_says(page, tmp_path, monkeypatch):
+@pytest.mark.parametrize("page", list(pages_to_run()))
+def test_page_examples_behave_as_shown(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with Reader(tmp_path) as reader:
+    with PageRunner(tmp_path) as runner:
         for block in blocks(page):
             try:
-                reader.read(block)
+                runner.run(block)
             except Exception as error:
                 error.add_note(f"{page.name}, line {block.line}:\n{block.text}")
                 raise
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_no_code_of_a_page_is_without_a_language(page):
-    text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    assert INDENTED.findall(text) == [], "use a ``` block"
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_page_has_no_indented_code(page):
+    assert INDENTED.findall(prose(page)) == [], "use a ``` block"
 
 
-# --- the reader itself --------------------------------------------------------------------------
+# --- the page runner ------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def reader(tmp_path, monkeypatch):
+def runner(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with Reader(tmp_path) as made:
-        yield made
+    with PageRunner(tmp_path) as instance:
+        yield instance
 
 
 @pytest.mark.parametrize(
@@ -53,7 +61,7 @@ def reader(tmp_path, monkeypatch):
         ("bash", "false\ntrue\n", ""),
         ("bash", "if\n", "needs kubernetes"),
         ("python", "assert False\n", ""),
-        ("python", "if\n", "example: it is half a program"),
+        ("python", "if\n", "example: incomplete program"),
         ("toml", "[plumtree]\nlan = true\n", ""),
         ("toml", "[other]\nkey = 1\n", ""),
         ("yaml", "a: b: c\n", "needs kubernetes"),
@@ -63,24 +71,24 @@ def reader(tmp_path, monkeypatch):
         ("", "plumtree-quic node\n", ""),
     ],
 )
-def test_a_block_that_does_not_do_what_it_says_fails(reader, language, text, mark):
-    with pytest.raises(Exception):  # noqa: B017, PT011  (each language has an error of its own)
-        reader.read(Block(language, text, mark, 1))
+def test_incorrect_block_fails(runner, language, text, mark):
+    with pytest.raises(Exception):  # noqa: B017, PT011  (the error depends on the language)
+        runner.run(Block(language, text, mark, 1))
 
 
-def test_what_python_printed_is_compared_and_names_stay(reader):
-    reader.read(Block("python", "import asyncio\nx = await asyncio.sleep(0, 'all')\n", "", 1))
-    reader.read(Block("python", "print(x, 'well')\n", "", 1))
-    reader.read(Block("text", "all ...\n", "prints", 1))
+def test_python_blocks_share_globals_and_their_output_is_checked(runner):
+    runner.run(Block("python", "import asyncio\nx = await asyncio.sleep(0, 'all')\n", "", 1))
+    runner.run(Block("python", "print(x, 'well')\n", "", 1))
+    runner.run(Block("text", "all ...\n", "prints", 1))
     with pytest.raises(AssertionError):
-        reader.read(Block("text", "all\n", "prints", 1))
+        runner.run(Block("text", "all\n", "prints", 1))
 
 
-def test_a_command_in_the_background_that_ends_too_soon_is_told_with_what_it_said(reader):
-    with pytest.raises(AssertionError, match="ended with:\nbye"):
-        reader.read(Block("console", "$ echo bye\nhello\n", "background a", 1))
+def test_early_exit_of_background_command_is_reported_with_its_output(runner):
+    with pytest.raises(AssertionError, match="exited with:\nbye"):
+        runner.run(Block("console", "$ echo bye\nhello\n", "background a", 1))
 
 
-def test_an_ellipsis_stands_for_anything_and_nothing_else_does():
-    assert is_like("a ... is here\n", "a  spiffe://dev/node/b is here")
-    assert not is_like("a is here\n", "a is there\n")
+def test_only_an_ellipsis_is_a_wildcard():
+    assert matches("a ... is here\n", "a  spiffe://dev/node/b is here")
+    assert not matches("a is here\n", "a is there\n")

@@ -1,56 +1,38 @@
-"""The README is short, and names only what exists."""
+"""The README is short, and everything it names exists."""
 
-import importlib
 import re
-from pathlib import Path
-
-import click
 
 from plumtree_quic.cli.main import COMMANDS
+from tests.rigs.pages import ROOT
+from tests.rigs.source import flags_of
 
-ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "README.md").read_text()
 
 
-def test_it_is_read_in_five_minutes():
+def test_readme_has_600_to_800_words():
     text = re.sub(r"<!--.*?-->", "", TEXT, flags=re.DOTALL)
     assert 600 <= len(text.split()) <= 800
 
 
-def test_every_file_that_the_readme_names_exists():
-    for name in re.findall(r"\]\(([^)]+)\)", TEXT):
-        assert (ROOT / name).exists(), name
-    for script in re.findall(r"scripts/\w+", TEXT):
-        assert (ROOT / script).exists(), script
-
-
-def test_every_page_of_the_documentation_is_named():
+def test_readme_links_to_every_page():
     for page in sorted((ROOT / "docs").glob("*.md")):
         assert f"(docs/{page.name})" in TEXT, page.name
 
 
-def test_every_flag_that_is_named_exists():
+def test_named_flags_exist():
     pages = [TEXT] + [
         (ROOT / each).read_text()
         for each in ("CHANGELOG.md", "docs/security.md", "docs/configuration.md")
     ]
-    commands = [importlib.import_module(module.split(":")[0]) for module, _ in COMMANDS.values()]
-    known = {
-        flag
-        for module in commands
-        for command in vars(module).values()
-        if isinstance(command, click.Command)
-        for parameter in command.params
-        for flag in parameter.opts
-    }
-    # The flags of pip are its own.
+    known = set().union(*map(flags_of, COMMANDS))
+    # Ignore the flags of pip.
     pages = [re.sub(r"`pip [^`]*`", "", page) for page in pages]
     named = {flag for page in pages for flag in re.findall(r"(?<![\w-])--[a-z][a-z-]+", page)}
     assert named - known == set()
 
 
-def test_the_scripts_can_be_called_in_the_order_in_which_they_stand():
-    # mkcerts overwrites nothing, so that a second call with a name of the first one is an error.
+def test_mkcerts_commands_can_run_in_order():
+    # mkcerts never overwrites files, so repeating a name would fail.
     names = [
         name for call in re.findall(r"scripts/mkcerts ([a-z ]+)", TEXT) for name in call.split()
     ]

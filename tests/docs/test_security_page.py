@@ -1,4 +1,4 @@
-"""docs/security.md names tests that exist, and every row of its tables names one."""
+"""Every row of the threat model in docs/security.md cites a test that exists."""
 
 import re
 from pathlib import Path
@@ -15,24 +15,24 @@ def rows():
             yield line
 
 
-def named():
+def citations():
     return re.findall(r"`(tests/[\w/]+\.py)::(test_\w+)`", PAGE)
 
 
-def test_every_row_of_the_threat_model_names_a_test():
+def test_every_threat_model_row_cites_a_test():
     found = list(rows())
     assert len(found) > 30
     assert [line for line in found if "::test_" not in line] == []
 
 
-def test_every_test_that_the_threat_model_names_exists():
+def test_tests_cited_by_the_threat_model_exist():
     missing = [
         f"{path}::{name}"
-        for path, name in named()
+        for path, name in citations()
         if f"def {name}(" not in (ROOT / path).read_text()
     ]
     assert missing == []
 
 
-def test_the_first_page_says_that_every_member_reads_every_topic():
+def test_page_opens_with_the_warning_that_topics_are_not_private():
     assert "Every member can read every topic" in PAGE[:200]

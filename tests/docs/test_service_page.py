@@ -1,4 +1,4 @@
-"""docs/service.md with the Prometheus that tests/docs/test_pages.py leaves out."""
+"""Runs docs/service.md including its Prometheus steps, which test_pages.py skips."""
 
 import re
 import shutil
@@ -9,18 +9,18 @@ import time
 import attrs
 import pytest
 
-from tests.rigs.pages import ROOT, Block, Reader, blocks
+from tests.rigs.pages import ROOT, Block, PageRunner, blocks
 from tests.rigs.waiting import WAIT_S
 
 PAGE = blocks(ROOT / "docs" / "service.md")
-OURS = "example: tests/docs/test_service_page.py runs it"
+PROMETHEUS_MARK = "example: tests/docs/test_service_page.py runs it"
 
 
-def read_until_it_holds(reader, block):
+def run_with_retries(runner, block):
     deadline = time.monotonic() + 2 * WAIT_S
     while True:
         try:
-            return reader.read(block)
+            return runner.run(block)
         except AssertionError:
             if time.monotonic() > deadline:
                 raise
@@ -34,21 +34,21 @@ def first_digest(*arguments):
 
 
 @pytest.mark.slow
-def test_the_service_takes_a_new_certificate_and_its_alert_fires_and_ends(tmp_path, monkeypatch):
+def test_service_reloads_its_certificate_and_its_alert_fires_and_clears(tmp_path, monkeypatch):
     if shutil.which("prometheus") is None:
         pytest.skip("Prometheus is not installed (Debian's package prometheus has it)")
     monkeypatch.chdir(tmp_path)
-    start, ask = [each for each in PAGE if each.mark == OURS]
-    with Reader(tmp_path) as reader:
+    start, check_alert = [each for each in PAGE if each.mark == PROMETHEUS_MARK]
+    with PageRunner(tmp_path) as runner:
         for block in PAGE:
             if block is start:
-                reader.read(attrs.evolve(block, mark="background prometheus"))
-            elif block is ask:
-                read_until_it_holds(reader, attrs.evolve(block, mark=""))
+                runner.run(attrs.evolve(block, mark="background prometheus"))
+            elif block is check_alert:
+                run_with_retries(runner, attrs.evolve(block, mark=""))
             else:
-                reader.read(block)
+                runner.run(block)
 
-        query = ask.text.splitlines()[0].removeprefix("$ ")
-        read_until_it_holds(reader, Block("bash", f'found=$({query})\ntest -z "$found"\n', "", 0))
+        query = check_alert.text.splitlines()[0].removeprefix("$ ")
+        run_with_retries(runner, Block("bash", f'found=$({query})\ntest -z "$found"\n', "", 0))
         in_use = first_digest("reload", "--state-dir", "state/north")
         assert first_digest("certs", "inspect", "certs/dev/north.crt").startswith(in_use)

@@ -1,4 +1,4 @@
-"""The manual as a website, and the page of it that is made from the docstrings."""
+"""The manual builds as a website, and the pages generated from docstrings are up to date."""
 
 import importlib.util
 import re
@@ -22,12 +22,12 @@ def load(name):
 
 
 @pytest.mark.parametrize("name", ["api", "fields"])
-def test_what_is_made_from_docstrings_says_what_they_say(name):
-    made = load(name)
-    assert made.PAGE.read_text() == made.render(), "run scripts/site"
+def test_generated_page_is_up_to_date(name):
+    generator = load(name)
+    assert generator.PAGE.read_text() == generator.render(), "run scripts/site"
 
 
-def test_each_public_name_has_its_place_on_the_page_and_in_an_example():
+def test_every_public_name_has_a_heading_and_an_example():
     page = ROOT / "docs" / "api.md"
     headings = re.findall(r"^### (\w+)$", page.read_text(), re.MULTILINE)
     assert set(plumtree_quic.__all__) | set(testing.__all__) - {"BlockingNet", "Fault"} <= set(
@@ -38,8 +38,9 @@ def test_each_public_name_has_its_place_on_the_page_and_in_an_example():
     assert [name for name in names if not re.search(rf"\b{name}\b", code)] == []
 
 
-def test_the_site_has_every_page_and_no_broken_link(tmp_path):
+@pytest.mark.slow
+def test_site_builds_with_every_page_and_no_broken_links(tmp_path):
     command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-c", SITE, ROOT]
-    made = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
-    assert made.stderr == ""
+    result = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
+    assert result.stderr == ""
     assert (tmp_path / "index.html").exists()

@@ -1,4 +1,4 @@
-"""docs/embedding.md, "Several workers": the service of the page, with the page's own commands."""
+"""Runs the "Several workers" example of docs/embedding.md with the page's own commands."""
 
 import json
 import os
@@ -6,12 +6,12 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
 import pytest
 
+from tests.rigs.gunicorn import until
 from tests.rigs.pages import ROOT, blocks
 from tests.rigs.pods import NETWORK
 from tests.rigs.waiting import WAIT_S
@@ -19,25 +19,18 @@ from tests.rigs.waiting import WAIT_S
 PAGE = blocks(ROOT / "docs" / "embedding.md")
 (APP,) = [each.text for each in PAGE if each.text.startswith("# app.py")]
 (START,) = [each.text for each in PAGE if "uvicorn app:app" in each.text]
-(ASK,) = [each.text for each in PAGE if "curl" in each.text]
+(REQUESTS,) = [each.text for each in PAGE if "curl" in each.text]
 WORKERS = 4
-# Stands for 127.0.0.1, where another program may have the ports of the page.
+# Replaces 127.0.0.1, where the page's ports may be in use.
 HOST = f"{NETWORK}.30"
-# By itself it gives up on a new worker that needs more than 5 s, as on a busy machine.
-UVICORN = {"UVICORN_HOST": HOST, "UVICORN_TIMEOUT_WORKER_HEALTHCHECK": f"{WAIT_S:.0f}"}
+# By default, Uvicorn gives up on a worker that takes over 5 s to start, as on a busy machine.
+UVICORN_ENV = {"UVICORN_HOST": HOST, "UVICORN_TIMEOUT_WORKER_HEALTHCHECK": f"{WAIT_S:.0f}"}
 
 
 def commands(text):
-    """Each command of a console block, with what it prints."""
+    """Return the (command, output) pairs of a console block."""
     pairs = [each.partition("\n") for each in text.removeprefix("$ ").split("\n$ ")]
-    return [(shlex.split(command), shown) for command, _, shown in pairs]
-
-
-def until(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    return [(shlex.split(command), output) for command, _, output in pairs]
 
 
 class Shop:
@@ -48,46 +41,46 @@ class Shop:
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
                 command, cwd=directory, stdout=log, stderr=log, start_new_session=True,
-                # Uvicorn takes from here what the command leaves out.
-                env={**environment, **UVICORN},
+                # Uvicorn reads options that the command omits from the environment.
+                env={**environment, **UVICORN_ENV},
             )  # fmt: skip
 
     def wait_for(self, line, times):
-        def has_said():
+        def is_logged():
             assert self.process.poll() is None, self.log
             return self.log.count(line) == times
 
-        until(has_said)
+        until(is_logged)
 
     @property
     def log(self):
         return self._log.read_text()
 
     def curl(self, command):
-        """What `curl` would print."""
+        """Make the request that a curl command describes, and return the parsed response."""
         assert command[0] == "curl"
         method = command[command.index("-X") + 1] if "-X" in command else "GET"
         url = f"http://{command[-1].replace('127.0.0.1', HOST)}"
         request = urllib.request.Request(url, method=method)
-        with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(request, timeout=WAIT_S) as response:
+            return json.load(response)
 
     def wait_for_all(self, command, price):
-        """Ask until each worker has answered with this price."""
+        """Poll until every worker has returned this price."""
         workers = set()
 
-        def ask():
-            answer = self.curl(command)
-            if answer["price"] == price:
-                workers.add(answer["worker"])
+        def poll():
+            response = self.curl(command)
+            if response["price"] == price:
+                workers.add(response["worker"])
             return len(workers) == WORKERS
 
-        until(ask)
+        until(poll)
 
-    def signal_all(self, number):
+    def signal_all(self, signum):
         """Send a signal to the server and its workers. Return whether there are any."""
         try:
-            os.killpg(self.process.pid, number)
+            os.killpg(self.process.pid, signum)
         except ProcessLookupError:
             return False
         return True
@@ -108,17 +101,17 @@ def shop(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_change_through_one_worker_reaches_the_caches_of_all(shop):
-    (change, nothing), (read, shown) = commands(ASK)
+def test_update_through_one_worker_reaches_every_cache(shop):
+    (update, update_output), (read, output) = commands(REQUESTS)
     shop.wait_for("Application startup complete.", WORKERS)
     shop.wait_for_all(read, None)
-    assert shop.curl(change) == json.loads(nothing)
-    shop.wait_for_all(read, json.loads(shown)["price"])
-    # Uvicorn replaces one worker after the other.
+    assert shop.curl(update) == json.loads(update_output)
+    shop.wait_for_all(read, json.loads(output)["price"])
+    # Uvicorn replaces the workers one at a time.
     shop.process.send_signal(signal.SIGHUP)
     shop.wait_for("Finished server process", WORKERS)
     shop.wait_for_all(read, 3)
-    shop.curl([each.replace("price=3", "price=4") for each in change])
+    shop.curl([each.replace("price=3", "price=4") for each in update])
     shop.wait_for_all(read, 4)
     shop.process.send_signal(signal.SIGTERM)
     assert shop.process.wait(WAIT_S) == 0

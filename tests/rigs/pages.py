@@ -1,27 +1,28 @@
-"""A page of the documentation, gone through as its reader would: block by block, in one directory.
+"""Runs the code blocks of a documentation page in order, in one directory, as a user would.
 
-What a block's language says is done with it:
+The language of a block determines how it is checked:
 
-- ``python`` is run; ``await`` may stand at its top. ``toml``, ``yaml`` and ``json`` are read; a
-  node's settings (in ``env``, too: lines of ``NAME=VALUE``) and a policy by the code that they are
-  for. ``text`` is for people alone.
-- ``console`` has commands behind ``$``, and what they print; ``bash`` has commands alone.
-- A block whose first line is a comment with a file's name (``# service.py``) is saved there.
+- ``python`` is executed, and may use top-level ``await``.
+- ``toml``, ``yaml``, ``json`` and ``env`` (``NAME=VALUE`` lines) are parsed. Node settings and
+  policies go through the real loaders.
+- ``console`` has commands after ``$``, followed by their output; ``bash`` has only commands.
+- ``text`` is ignored.
+- A block whose first line is a comment with a file name (``# service.py``) is saved to that file.
 
-In what a command printed, ``...`` stands for anything, and white space for other white space. A
-block that shows none of it does not care. A comment on the line above a block (readers of the page
-do not see it) says what else is to be done:
+In expected output, ``...`` matches anything, and all whitespace is equivalent. If a block shows no
+output, any output is accepted. An HTML comment on the line above a block is a directive:
 
-- ``<!-- background NAME -->``: the command stays, at a terminal called NAME, until the page ends.
-  What the block shows is waited for, and so it is in these three:
-- ``<!-- typed into NAME -->``, ``<!-- shown by NAME -->``, ``<!-- Ctrl-C in NAME -->`` (which must
-  end it well).
-- ``<!-- fails -->``: the last command's exit status is not 0.
-- ``<!-- prints -->``, above ``text``: what the last ``python`` block printed.
-- ``<!-- needs kubernetes -->``, ``<!-- example: REASON -->``: its syntax is checked, no more.
+- ``<!-- background NAME -->``: keep the command running in terminal NAME until the page ends, and
+  wait for the output shown.
+- ``<!-- typed into NAME -->``: type the block into that terminal.
+- ``<!-- shown by NAME -->``: wait until the terminal has printed the block.
+- ``<!-- Ctrl-C in NAME -->``: interrupt the command, which must exit with 0 and print the block.
+- ``<!-- fails -->``: the last command exits with a nonzero status.
+- ``<!-- prints -->``, above ``text``: the output of the last ``python`` block.
+- ``<!-- needs kubernetes -->``, ``<!-- example: REASON -->``: check only the syntax.
 
-``<!-- invisible-code-block: bash`` and lines up to ``-->`` are run and not seen. 127.0.0.1 with a
-port stands for a port that is free, for pages that are run side by side.
+Lines between ``<!-- invisible-code-block: bash`` and ``-->`` are run but not rendered. Every
+127.0.0.1:PORT is replaced with a free port, so that pages can run in parallel.
 """
 
 import asyncio
@@ -52,12 +53,13 @@ from tests.rigs.relay import free_port
 from tests.rigs.waiting import ASIDE, WAIT_S
 
 ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "deploy" / "README.md"]
 ADDRESS = re.compile(r"127\.0\.0\.1:([1-9]\d*)")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
 MARK = re.compile(r"<!-- ([^\n]+) -->\n\Z")
 LANGUAGES = ("python", "console", "bash", "env", "toml", "yaml", "json", "text")
-# One command takes seconds, on a busy machine many.
-COMMAND_S = 2 * WAIT_S
+# A command normally takes seconds, but much longer on a busy machine.
+COMMAND_TIMEOUT_S = 2 * WAIT_S
 
 _LEXERS = (
     FencedCodeBlockLexer("[^\n]*", mapping={"language": "language", "source": "source"}),
@@ -69,7 +71,7 @@ _LEXERS = (
 
 @attrs.frozen
 class Block:
-    """A piece of a page. mark: what the comment above it says. line: where it stands."""
+    """A code block. `mark` is the directive in the comment above it, and `line` its position."""
 
     language: str
     text: str
@@ -78,7 +80,7 @@ class Block:
 
 
 def blocks(path):
-    """All blocks of a page, in order."""
+    """Return the code blocks of a page, in order."""
 
     def parse(document):
         for lexer in _LEXERS:
@@ -96,14 +98,29 @@ def blocks(path):
     return [Block(*example.parsed, line=example.line) for example in document.examples()]
 
 
-def is_like(want, got):
-    """Whether `got` is what a page shows, with ... for whatever is not told."""
-    told = [re.escape(part.strip()) for part in " ".join(want.split()).split("...")]
-    return re.fullmatch(".*".join(told), " ".join(got.split())) is not None
+def page_id(path):
+    return str(path.relative_to(ROOT))
+
+
+def prose(path):
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"^```.*?^```$", "", path.read_text(), flags=re.DOTALL | re.MULTILINE)
+
+
+def anchors(path):
+    """Return the anchors that GitHub generates for the headings of a page."""
+    headings = re.findall(r"^#+ (.*)", prose(path), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def matches(expected, actual):
+    """Compare output, ignoring differences in whitespace. `...` in `expected` is a wildcard."""
+    parts = [re.escape(part.strip()) for part in " ".join(expected.split()).split("...")]
+    return re.fullmatch(".*".join(parts), " ".join(actual.split())) is not None
 
 
 class _Terminal:
-    """One command at a terminal of its own, with what it has printed so far."""
+    """A command that runs in its own pseudo-terminal, and its output so far."""
 
     def __init__(self, command, directory, env, number):
         self._master, slave = os.openpty()
@@ -120,43 +137,43 @@ class _Terminal:
     def text(self):
         return self._output.read_text(errors="replace")
 
-    def until(self, is_shown):
-        """Wait until what was printed is as told; say what it was when that never comes."""
+    def wait_until(self, predicate):
+        """Wait until `predicate` accepts the output. On failure, the error includes the output."""
         deadline = time.monotonic() + WAIT_S
-        while not is_shown(self.text):
-            ended = self._process.poll() is not None
-            if time.monotonic() > deadline or (ended and not is_shown(self.text)):
-                raise AssertionError(f"{'ended' if ended else 'went on'} with:\n{self.text}")
+        while not predicate(self.text):
+            exited = self._process.poll() is not None
+            if time.monotonic() > deadline or (exited and not predicate(self.text)):
+                raise AssertionError(f"{'exited' if exited else 'timed out'} with:\n{self.text}")
             time.sleep(0.02)
 
     def type(self, line):
         os.write(self._master, line.encode())
 
-    def end(self, number):
-        """Tell it, and all that it started, to end; return its exit status."""
+    def stop(self, signum):
+        """Signal the command's process group, and return its exit status."""
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, number)
+            os.killpg(self._process.pid, signum)
         return self._process.wait(WAIT_S)
 
     def close(self):
         try:
             if self._process.poll() is None:
-                self.end(signal.SIGTERM)
+                self.stop(signal.SIGTERM)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             os.close(self._master)
 
 
-class Reader:
-    """Goes through a page in `directory`, which must be the working one. A context manager."""
+class PageRunner:
+    """A context manager that runs blocks in `directory`, which must be the working directory."""
 
     def __init__(self, directory):
         self._directory = directory
         self._ports = {}
         self._terminals = {}
-        self._opened = 0
-        self._names = {"__name__": "__main__"}
+        self._terminal_count = 0
+        self._globals = {"__name__": "__main__"}
         self._printed = ""
         self._runner = asyncio.Runner()
         self._handlers = logging.getLogger("plumtree_quic").handlers[:]
@@ -169,10 +186,10 @@ class Reader:
             },
             "PATH": os.pathsep.join(path),
             "PYTHONPATH": str(ROOT),
-            # Wide, so that no table breaks an identity.
+            # Wide enough that tables do not wrap node IDs.
             "COLUMNS": "160",
         }
-        # `source .venv/bin/activate` is what a reader does first.
+        # Pages start with `source .venv/bin/activate`.
         (directory / ".venv").symlink_to(sys.prefix)
 
     def __enter__(self):
@@ -182,69 +199,69 @@ class Reader:
         for terminal in self._terminals.values():
             terminal.close()
         self._runner.close()
-        # What a page does in this process is not for the next one.
+        # Do not leak a page's logging setup into the next test.
         logging.getLogger("plumtree_quic").handlers[:] = self._handlers
 
-    def read(self, block):
-        """Do what a block says. Raises when it does not do what the page says."""
+    def run(self, block):
+        """Run a block. Raise if it does not behave as the page shows."""
         text = self._with_free_ports(block.text)
         mark, _, name = block.mark.rpartition(" ")
         if block.language not in LANGUAGES:
-            raise AssertionError(f"{block.language!r} is none of {LANGUAGES}")
+            raise AssertionError(f"{block.language!r} is not one of {LANGUAGES}")
         if block.mark == "needs kubernetes" or block.mark.startswith("example: "):
             self._check_syntax(block.language, text)
         elif block.mark == "prints":
-            assert is_like(text, self._printed), f"printed:\n{self._printed}"
+            assert matches(text, self._printed), f"printed:\n{self._printed}"
         elif mark == "background":
             self.start(name, *self._commands(text))
         elif mark in ("typed into", "shown by", "Ctrl-C in"):
-            self._at(self._terminals[name], mark, text)
+            self._use_terminal(self._terminals[name], mark, text)
         elif block.mark not in ("", "fails"):
-            raise AssertionError(f"<!-- {block.mark} --> is not known")
+            raise AssertionError(f"unknown directive <!-- {block.mark} -->")
         elif saved := FILE.match(text):
             path = self._directory / saved[1]
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
             self._check_syntax(block.language, text)
         else:
-            getattr(self, f"_read_{block.language}")(text, fails=block.mark == "fails")
+            getattr(self, f"_run_{block.language}")(text, fails=block.mark == "fails")
 
-    def start(self, name, command, want=""):
-        """Leave a command running at a terminal called `name`, and wait for what it says first."""
+    def start(self, name, command, expected=""):
+        """Start a command in the terminal `name`, and wait for its first output."""
         if name in self._terminals:
             self._terminals.pop(name).close()
-        self._opened += 1
-        terminal = _Terminal(command, self._directory, self._env, self._opened)
+        self._terminal_count += 1
+        terminal = _Terminal(command, self._directory, self._env, self._terminal_count)
         self._terminals[name] = terminal
-        terminal.until(lambda got: is_like(want + "...", got))
+        terminal.wait_until(lambda output: matches(expected + "...", output))
 
-    def _at(self, terminal, mark, text):
+    def _use_terminal(self, terminal, mark, text):
         if mark == "typed into":
             terminal.type(text)
             return
         if mark == "Ctrl-C in":
-            status = terminal.end(signal.SIGINT)
-            assert status == 0, f"ended with {status}:\n{terminal.text}"
-        terminal.until(lambda got: is_like(f"...{text}...", got))
+            status = terminal.stop(signal.SIGINT)
+            assert status == 0, f"exited with {status}:\n{terminal.text}"
+        terminal.wait_until(lambda output: matches(f"...{text}...", output))
 
     def _with_free_ports(self, text):
         for port in ADDRESS.findall(text):
             if port not in self._ports:
                 self._ports[port] = free_port(ASIDE)
-        return ADDRESS.sub(lambda found: f"{ASIDE}:{self._ports[found[1]]}", text)
+        return ADDRESS.sub(lambda match: f"{ASIDE}:{self._ports[match[1]]}", text)
 
     @staticmethod
     def _commands(text):
-        """The commands of a console block as one script, and what they print."""
-        script, shown, goes_on = "", "", False
+        """Split a console block into a script and its expected output."""
+        script, expected, is_continued = "", "", False
         for line in text.splitlines(keepends=True):
-            if goes_on or line.startswith("$ "):
-                script += line if goes_on else line[2:]
-                goes_on = line.endswith("\\\n")
+            if is_continued or line.startswith("$ "):
+                script += line if is_continued else line[2:]
+                is_continued = line.endswith("\\\n")
             else:
-                shown += line
-        assert script, "no line begins with '$ '"
-        return script, shown
+                expected += line
+        assert script, "no line starts with '$ '"
+        return script, expected
 
     def _check_syntax(self, language, text):
         if language == "python":
@@ -253,45 +270,45 @@ class Reader:
             script = self._commands(text)[0] if language == "console" else text
             subprocess.run(["bash", "-n", "-c", script], check=True)
         elif language != "text":
-            getattr(self, f"_read_{language}")(text)
+            getattr(self, f"_run_{language}")(text)
 
-    def _read_text(self, text, fails=False):
+    def _run_text(self, text, fails=False):
         pass
 
-    def _read_python(self, text, fails=False):
+    def _run_python(self, text, fails=False):
         code = compile(text, "page", "exec", flags=PyCF_ALLOW_TOP_LEVEL_AWAIT)
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
             if code.co_flags & inspect.CO_COROUTINE:
-                # What is evaluated is a coroutine then.
-                self._runner.run(eval(code, self._names))
+                # With top-level await, eval() returns a coroutine.
+                self._runner.run(eval(code, self._globals))
             else:
-                exec(code, self._names)
+                exec(code, self._globals)
         self._printed = printed.getvalue()
 
-    def _read_console(self, text, fails=False):
-        script, want = self._commands(text)
-        got = self._run(script, fails)
-        assert not want or is_like(want, got), f"printed:\n{got}"
+    def _run_console(self, text, fails=False):
+        script, expected = self._commands(text)
+        output = self._run_script(script, fails)
+        assert not expected or matches(expected, output), f"printed:\n{output}"
 
-    def _read_bash(self, text, fails=False):
-        self._run(text, fails)
+    def _run_bash(self, text, fails=False):
+        self._run_script(text, fails)
 
-    def _run(self, script, fails):
-        done = subprocess.run(
+    def _run_script(self, script, fails):
+        result = subprocess.run(
             ["bash", "-e", "-c", script],
             cwd=self._directory, env=self._env, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_S,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT_S,
             check=False,
         )  # fmt: skip
-        assert (done.returncode != 0) == fails, f"exit {done.returncode}:\n{done.stdout}"
-        return done.stdout
+        assert (result.returncode != 0) == fails, f"exit {result.returncode}:\n{result.stdout}"
+        return result.stdout
 
-    def _read_env(self, text, fails=False):
+    def _run_env(self, text, fails=False):
         lines = [line for line in text.splitlines() if line and line[0] != "#"]
         Settings.read(dict(line.split("=", 1) for line in lines))
 
-    def _read_toml(self, text, fails=False):
+    def _run_toml(self, text, fails=False):
         tables = tomllib.loads(text)
         path = self._directory / ".read.toml"
         path.write_text(text)
@@ -300,11 +317,11 @@ class Reader:
         elif "allow" in tables:
             Policy.from_toml(text, "page", NodeId("spiffe://dev/node/a"))
         else:
-            raise AssertionError("neither a [plumtree] table nor a policy: nothing reads this")
+            raise AssertionError("expected a [plumtree] table, a [node] table or a policy")
 
-    def _read_yaml(self, text, fails=False):
-        assert all(each for each in yaml.safe_load_all(text))
+    def _run_yaml(self, text, fails=False):
+        assert all(yaml.safe_load_all(text))
 
-    def _read_json(self, text, fails=False):
+    def _run_json(self, text, fails=False):
         for line in text.splitlines():
             json.loads(line)
