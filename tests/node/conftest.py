@@ -22,7 +22,9 @@ ON_BOTH_ENGINES = {
 
 
 def pytest_generate_tests(metafunc):
-    if metafunc.module.__name__.rpartition(".")[2] in ON_BOTH_ENGINES:
+    marks = metafunc.definition.iter_markers("parametrize")
+    has_chosen = any(mark.args[0] == "packet_engine" for mark in marks)
+    if metafunc.module.__name__.rpartition(".")[2] in ON_BOTH_ENGINES and not has_chosen:
         slow_qh3 = pytest.param("qh3", marks=[engines.needs_qh3, pytest.mark.slow])
         metafunc.parametrize("packet_engine", ["aioquic", slow_qh3], indirect=True)
 

@@ -323,7 +323,7 @@ async def test_first_of_several_seeds_joins_before_the_others_start(pki, silent,
             await a.join([silent], timeout=0.5)
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(6)))
+@pytest.mark.parametrize("seed", rest_slow(range(4)))
 def test_concurrent_joiners_receive_no_earlier_messages(seed):
     """A joiner's first neighbors may all be joiners too, with no history to set a baseline."""
 

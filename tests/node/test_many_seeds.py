@@ -75,7 +75,7 @@ def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
             Settings.read(environ, arguments)
 
 
-async def test_the_constructor_and_join_reject_too_many_seeds(pki):
+async def test_constructor_and_join_reject_too_many_seeds(pki):
     # They are all the node's own address, so nothing is dialed if the check is missing.
     async with node(pki) as a:
         seeds = [a.address] * (SEEDS_MAX + 1)

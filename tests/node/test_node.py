@@ -28,6 +28,9 @@ from tests.rigs.nodes import Watch, cluster, collect, node, quic
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
 
+# For tests whose subject does not depend on the packet engine.
+one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+
 
 async def test_broadcast_arrives_with_its_origin_and_id(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe("orders") as messages:
@@ -64,6 +67,7 @@ async def test_messages_of_all_publishers_arrive_once_everywhere(pki):
             assert all(message.origin != each.id for message in received)
 
 
+@one_engine
 async def test_own_broadcasts_are_delivered_with_own_true(pki):
     async with cluster(pki, "ab") as (a, _b), a.subscribe(own=True) as mine:
         await a.broadcast(b"x")
@@ -71,6 +75,7 @@ async def test_own_broadcasts_are_delivered_with_own_true(pki):
         assert message.hops == 0
 
 
+@one_engine
 async def test_subscription_receives_only_its_topic(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe("two") as messages:
         await a.broadcast(b"1", topic="one")
@@ -96,6 +101,7 @@ async def test_leave_is_seen_as_left_not_as_failed(pki):
     assert watch.failed == []
 
 
+@one_engine
 async def test_validate_stops_a_rejected_message(pki):
     class Validator(Delegate):
         def validate(self, message):
@@ -113,6 +119,7 @@ async def test_validate_stops_a_rejected_message(pki):
         assert b.stats()["messages_delivered"] == 1
 
 
+@one_engine
 async def test_delegate_exception_is_counted_and_delivery_continues(pki):
     class Broken(Delegate):
         def on_deliver(self, message):
@@ -145,6 +152,7 @@ async def test_direct_messages_and_requests(pki):
             await a.send("spiffe://test/node/nobody", b"x")
 
 
+@one_engine
 async def test_seed_that_has_left_does_not_count_for_a_later_join(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         seeds = [b.address]
@@ -156,6 +164,7 @@ async def test_seed_that_has_left_does_not_count_for_a_later_join(pki):
             await a.join(seeds, timeout=0.3)
 
 
+@one_engine
 async def test_request_without_a_handler_fails_immediately(pki):
     async with cluster(pki, "ab") as (a, b):
         with pytest.raises(NoHandler, match=r"no Delegate\.on_request"):
@@ -174,6 +183,7 @@ async def test_delegate_request_fails_when_the_member_leaves(pki, monkeypatch):
             await waiting
 
 
+@one_engine
 async def test_requests_to_a_failed_member_fail(pki, monkeypatch):
     class Server(Delegate):
         def on_request(self, sender, payload):
@@ -192,6 +202,7 @@ async def test_requests_to_a_failed_member_fail(pki, monkeypatch):
             await a.request(b.id, b"?", timeout=WAIT_S)
 
 
+@one_engine
 async def test_joining_only_itself_makes_a_node_the_first_of_its_cluster(pki):
     async with node(pki, "a") as a:
         assert await a.join([a.address]) == 0
@@ -224,6 +235,7 @@ async def test_other_cluster_name_is_rejected(pki):
         assert a.peer_count() == other.peer_count() == 0
 
 
+@one_engine
 async def test_broadcast_fails_before_start_and_after_shutdown(pki):
     closed = node(pki, "a")
     with pytest.raises(NodeClosed, match="start"):
@@ -234,6 +246,7 @@ async def test_broadcast_fails_before_start_and_after_shutdown(pki):
         await closed.broadcast(b"x")
 
 
+@one_engine
 async def test_epoch_increases_on_restart_even_if_the_clock_went_back(pki, tmp_path):
     async with node(pki, "a", state_dir=tmp_path) as a:
         first = (await a.broadcast(b"x")).id.epoch
@@ -242,6 +255,7 @@ async def test_epoch_increases_on_restart_even_if_the_clock_went_back(pki, tmp_p
         assert (await a.broadcast(b"x")).id.epoch == first + 10_000_001
 
 
+@one_engine
 async def test_saved_epoch_that_is_days_ahead_is_discarded(pki, tmp_path):
     """Peers would reject it until their own clocks caught up."""
     ahead = time.time_ns() // 1_000_000 + 2 * 86_400_000
@@ -265,6 +279,7 @@ async def test_restarted_member_receives_messages(pki):
                 assert message.payload == b"again"
 
 
+@one_engine
 async def test_wan_preset_compresses(pki):
     async with cluster(pki, "ab", PlumtreeConfig.wan()) as (a, b), b.subscribe() as messages:
         payload = b"compressible " * 2_000
@@ -274,6 +289,7 @@ async def test_wan_preset_compresses(pki):
         assert a.stats()["bundle_bytes_built"] < len(payload) / 5
 
 
+@one_engine
 async def test_events_report_new_members(pki):
     async with node(pki, "a") as a:
 
@@ -288,6 +304,7 @@ async def test_events_report_new_members(pki):
             assert event.kind in ("on_member_joined", "on_eager_promotion")
 
 
+@one_engine
 @pytest.mark.slow
 async def test_join_counts_only_the_seeds_of_this_call(pki, silent, monkeypatch):
     async with node(pki, "a") as a, node(pki, "b") as b, node(pki, "c") as c:
@@ -299,6 +316,7 @@ async def test_join_counts_only_the_seeds_of_this_call(pki, silent, monkeypatch)
             await c.join([silent], timeout=0.3)
 
 
+@one_engine
 async def test_tree_has_a_branch_for_each_origin(pki):
     async with cluster(pki, "abc") as (a, b, c), c.subscribe() as messages:
         assert c.tree() == []
@@ -314,6 +332,7 @@ async def test_tree_has_a_branch_for_each_origin(pki):
         assert set(own.children) == {b.id, c.id}
 
 
+@one_engine
 @pytest.mark.slow
 async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
     config = PlumtreeConfig.lan(probe_interval=0.2, probe_timeout=0.1, suspicion_timeout=2.0)
@@ -332,6 +351,7 @@ async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
         await asyncio.gather(a.shutdown(), b.shutdown())  # `leave` would wait for acks
 
 
+@one_engine
 @pytest.mark.slow
 async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, caplog):
     def events():
@@ -360,6 +380,7 @@ async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, 
         await until(lambda: "members.returned" in events())
 
 
+@one_engine
 async def test_members_that_leave_do_not_count_as_lost(pki):
     async with cluster(pki, "abcd") as (a, b, c, d):
         for each in (c, d):
@@ -370,6 +391,7 @@ async def test_members_that_leave_do_not_count_as_lost(pki):
         await until(lambda: not a.unsettled() and not b.unsettled())
 
 
+@one_engine
 async def test_lingering_link_to_a_dead_member_does_not_count_as_healthy(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, _):
         core = inside.core(a)
@@ -378,6 +400,7 @@ async def test_lingering_link_to_a_dead_member_does_not_count_as_healthy(pki, mo
         assert a.health().reasons[0].startswith("no links, although")
 
 
+@one_engine
 def test_health_reports_the_real_eviction_age_after_a_burst():
     async def overfill():
         async with testing.cluster(2) as (a, _):
@@ -389,6 +412,7 @@ def test_health_reports_the_real_eviction_age_after_a_burst():
     assert "messages are evicted after 15 s" in reason
 
 
+@one_engine
 async def test_unresolvable_seed_counts_as_unanswered(pki, monkeypatch):
     def getaddrinfo(*_, **__):
         raise OSError(-2, "Name or service not known")
@@ -401,6 +425,7 @@ async def test_unresolvable_seed_counts_as_unanswered(pki, monkeypatch):
         assert pending.startswith("no seed has accepted this node: nobody.invalid:7946")
 
 
+@one_engine
 async def test_seed_counts_even_if_already_known_or_advertising_a_name(pki):
     named = node(pki, "a", advertise="localhost")
     async with named as a, node(pki, "b") as b, node(pki, "c") as c:
@@ -412,6 +437,7 @@ async def test_seed_counts_even_if_already_known_or_advertising_a_name(pki):
         assert c.seeds() == {a.id, b.id}
 
 
+@one_engine
 async def test_addresses_learned_from_peers_are_never_kept_as_seeds(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         # Neighbors from a previous run are dialed like seeds, and so are dead members.

@@ -688,6 +688,7 @@ async def test_shed_joiner_tries_the_suggested_peers_until_one_has_capacity(pki,
             await c.wait_for_peers(2, timeout=20)
             await a.wait_for_peers(2, timeout=20)
             await until(lambda: inside.link(c, a.id) and inside.link(c, b.id))
+            await shut_down([a, b, c])
 
 
 async def test_failing_periodic_check_does_not_stop_later_checks(pki, monkeypatch, caplog):

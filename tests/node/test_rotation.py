@@ -21,6 +21,9 @@ from tests.rigs.nodes import Watch, running
 from tests.rigs.pki import SERVER, Pki
 from tests.rigs.waiting import until
 
+# For tests whose subject does not depend on the packet engine.
+one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+
 
 @pytest.fixture(autouse=True)
 def fast_reload(monkeypatch):
@@ -150,6 +153,7 @@ async def test_new_certificate_replaces_links_without_losing_a_message(
         assert watch.of("signature.refused") == []
 
 
+@one_engine
 @pytest.mark.slow
 async def test_replicas_renew_at_different_times_without_losing_a_message(
     tmp_path,
@@ -214,6 +218,7 @@ async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_pat
         await until(lambda: len(a.peers()) == len(b.peers()) == 2)
 
 
+@one_engine
 @pytest.mark.parametrize(
     "defect",
     rest_slow(
@@ -270,6 +275,7 @@ async def test_bad_new_credentials_are_rejected_and_reported_once(tmp_path, defe
         await until(lambda: inside.renewal(a).generation == 2 and links_are_current(a))
 
 
+@one_engine
 async def test_mismatched_key_pair_is_loaded_once_both_files_are_written(tmp_path):
     site = Site(tmp_path, "a")
     async with running(*site.nodes()) as (a,):
@@ -282,6 +288,7 @@ async def test_mismatched_key_pair_is_loaded_once_both_files_are_written(tmp_pat
         assert a.reload_credentials() is False
 
 
+@one_engine
 async def test_node_picks_up_credentials_reloaded_through_a_shared_config(tmp_path):
     site = Site(tmp_path, "a")
     quic = site.quic("a")
@@ -298,6 +305,7 @@ async def broadcast_forever(node):
         await asyncio.sleep(0.1)
 
 
+@one_engine
 @pytest.mark.slow
 async def test_broadcast_fails_while_the_certificate_is_expired(tmp_path):
     site = Site(tmp_path, "a", "b")
@@ -314,6 +322,7 @@ async def test_broadcast_fails_while_the_certificate_is_expired(tmp_path):
             assert (await anext(messages)).payload == b"late"
 
 
+@one_engine
 @pytest.mark.slow
 async def test_broadcast_fails_while_the_ca_is_expired(tmp_path):
     site = Site(tmp_path, "a")
@@ -382,6 +391,7 @@ async def test_wall_clock_jump_is_reported_and_triggers_revalidation(tmp_path, m
         assert inside.core(a).record.incarnation > record.incarnation
 
 
+@one_engine
 @pytest.mark.parametrize(
     ("lifetime_s", "remaining_s", "reported"),
     [
@@ -406,6 +416,7 @@ async def test_expiry_is_reported_once_renewal_is_overdue(
         assert bool(site.watches["a"].of("cert.expiring")) == reported
 
 
+@one_engine
 async def test_member_data_is_dropped_if_a_longer_chain_fills_the_record(
     tmp_path, monkeypatch, caplog
 ):
