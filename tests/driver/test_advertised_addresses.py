@@ -1,4 +1,4 @@
-"""Addresses that a member writes into its record are dialled, or are nothing; none raises."""
+"""Addresses in a member's record are either dialed or ignored. None of them raises."""
 
 import pytest
 
@@ -23,29 +23,32 @@ async def started(pki):
         "1.2.3.4:99999", "[::1]:", "1.2.3.4:" + "9" * 5000, "[x\0y]:7", "x\0y:7", "\u00b2:1",
         "123.456.789.1:5", "[node.invalid]:1", "", ":", "x", "-:1",
     ],
+    ids=lambda address: ascii(address[:20]),
 )  # fmt: skip
-async def test_whatever_a_record_says_the_good_address_beside_it_is_dialled(
+async def test_valid_address_is_dialed_despite_an_invalid_one(
     started, address, monkeypatch, caplog
 ):
-    asked, wanted = [], []
+    queried, dialed = [], []
 
     def getaddrinfo(host, port, **_):
-        asked.append(host)
+        queried.append(host)
         raise OSError("no such host")
 
     monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
     monkeypatch.setattr(
-        inside.endpoint(started), "want", lambda peer, addresses, now: wanted.extend(addresses)
+        inside.endpoint(started),
+        "maintain_link",
+        lambda peer, addresses, now: dialed.extend(addresses),
     )
     inside.perform(started, [Connect(PEER, (address, "127.0.0.1:9"))])
     await until(lambda: not inside.names_sought(started))
-    assert wanted == [("127.0.0.1", 9)]
+    assert dialed == [("127.0.0.1", 9)]
     assert started.stats()["errors"] == 0
     assert not caplog.records
 
 
-async def test_a_name_that_resolves_to_something_odd_raises_nowhere(started, monkeypatch, caplog):
-    """The resolver itself raises many kinds of errors for text that is no name."""
+async def test_malformed_host_name_does_not_raise(started, monkeypatch, caplog):
+    """The system resolver raises several exception types for strings that are not host names."""
     for host in ("x\0y", "x" * 300, "\ud800"):
         inside.perform(started, [Connect(PEER, (f"{host}:7",))])
     await until(lambda: not inside.names_sought(started))
@@ -53,7 +56,7 @@ async def test_a_name_that_resolves_to_something_odd_raises_nowhere(started, mon
     assert not caplog.records
 
 
-async def test_a_node_on_every_interface_links_with_whoever_has_ipv4_or_ipv6_alone(pki):
+async def test_dual_stack_node_connects_to_ipv4_only_and_ipv6_only_peers(pki):
     async with (
         node(pki, "old") as old,
         node(pki, "new", listen="[::1]:0") as new,

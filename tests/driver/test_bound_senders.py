@@ -1,4 +1,4 @@
-"""Nothing takes a sender from a frame: who sent a message is whose certificate its link has."""
+"""No frame names its sender. The sender is always identified by the link's certificate."""
 
 import attrs
 import pytest
@@ -8,19 +8,19 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import LANE_OF
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS
 
-# Who *speaks*, where that is not who sends: each of these is signed by that member.
-SPEAKERS = {"Record.node_id", "Fact.subject", "Fact.signer", "Bundle.origin"}
-# Of whom something is said or asked: never who says it.
-OBJECTS = {
-    "Announcement.origin", "DigestRow.origin", "GraftEntry.origin", "GraftRefused.origin",
-    "Prune.origins", "RecordsWanted.keys", "Row.key", "Coverage.origin", "CoverageWanted.origin",
-    "Behind.origin",
+# Fields that name an author who may not be the sender. The signature authenticates each.
+SIGNED_FIELDS = {"Record.node_id", "StateUpdate.subject", "StateUpdate.signer", "Bundle.origin"}
+# Fields that name the member that a frame is about, never its author.
+SUBJECT_FIELDS = {
+    "Announcement.origin", "DigestEntry.origin", "GraftEntry.origin", "GraftRefused.origin",
+    "Prune.origins", "RecordsRequest.keys", "MemberEntry.key", "CoverageReply.origin",
+    "CoverageQuery.origin", "Behind.origin",
 }  # fmt: skip
-EVERY = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}
+FRAME_TYPES = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}
 
 
 def classes(kind, seen=None):
-    """`kind` and every message class inside its fields."""
+    """Return `kind` and every message class nested in its fields."""
     seen = {} if seen is None else seen
     if kind in seen or not attrs.has(kind):
         return seen
@@ -32,19 +32,19 @@ def classes(kind, seen=None):
     return seen
 
 
-def names_somebody(field):
+def names_a_member(field):
     text = str(field.type)
     return any(name in text for name in (NodeId.__name__, MemberKey.__name__))
 
 
-@pytest.mark.parametrize("kind", sorted(EVERY, key=lambda each: each.__name__))
-def test_no_field_of_a_message_says_who_sends_it(kind):
+@pytest.mark.parametrize("kind", sorted(FRAME_TYPES, key=lambda each: each.__name__))
+def test_no_frame_field_names_the_sender(kind):
     for inner in classes(kind):
         for field in attrs.fields(inner):
             assert field.name not in ("sender", "source", "from_", "peer", "author")
-            if names_somebody(field):
-                assert f"{inner.__name__}.{field.name}" in SPEAKERS | OBJECTS
+            if names_a_member(field):
+                assert f"{inner.__name__}.{field.name}" in SIGNED_FIELDS | SUBJECT_FIELDS
 
 
-def test_every_message_is_walked():
-    assert set(LANE_OF) | set(messages.DATAGRAM_TYPES) == EVERY
+def test_every_frame_type_is_checked():
+    assert set(LANE_OF) | set(messages.DATAGRAM_TYPES) == FRAME_TYPES

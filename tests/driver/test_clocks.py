@@ -1,4 +1,4 @@
-"""Clocks that jump against each other."""
+"""Detection of system suspend and wall-clock steps."""
 
 import pytest
 
@@ -6,18 +6,18 @@ from plumtree_quic.driver.clocks import ClockJump, Clocks
 
 
 class Machine:
-    """Three clocks; the monotonic one stands still while the machine sleeps."""
+    """Three fake clocks. The monotonic clock stops while the machine is suspended."""
 
     def __init__(self, *, counts_sleep=True):
         self.monotonic, self.wall, self.boot = 500.0, 1_700_000_000.0, 900.0
-        # What other processes take of the machine right after each reading, in turn.
-        self.taken = []
+        # Seconds for which the process is preempted after each successive clock read.
+        self.preemptions = []
         boottime = (lambda: self.read("boot")) if counts_sleep else None
         self.clocks = Clocks(lambda: self.read("monotonic"), lambda: self.read("wall"), boottime)
 
     def read(self, clock):
         value = getattr(self, clock)
-        self.run(self.taken.pop(0) if self.taken else 0.0)
+        self.run(self.preemptions.pop(0) if self.preemptions else 0.0)
         return value
 
     def run(self, seconds):
@@ -28,7 +28,7 @@ class Machine:
         self.boot += seconds
         self.wall += seconds
 
-    def look(self):
+    def check(self):
         return self.clocks.check()
 
 
@@ -36,68 +36,68 @@ def near(slept_s, stepped_s):
     return ClockJump(pytest.approx(slept_s, abs=1e-3), pytest.approx(stepped_s, abs=1e-3))
 
 
-def test_clocks_that_go_on_together_tell_nothing():
+def test_clocks_that_advance_together_report_no_jump():
     machine = Machine()
     for _ in range(100):
         machine.run(3_600.0)
-        assert machine.look() is None
+        assert machine.check() is None
 
 
-def test_a_suspended_machine_is_told_once_with_how_long_it_slept():
+def test_suspend_is_reported_once_with_its_duration():
     machine = Machine()
     machine.run(5.0)
     machine.sleep(40.0)
-    assert machine.look() == near(40.0, 0.0)
+    assert machine.check() == near(40.0, 0.0)
     machine.run(5.0)
-    assert machine.look() is None
+    assert machine.check() is None
 
 
 @pytest.mark.parametrize("step_s", [86_400.0, -86_400.0, 3.0])
-def test_a_wall_clock_that_is_set_is_told_once_and_is_no_sleep(step_s):
+def test_wall_clock_step_is_reported_once_and_not_as_a_suspend(step_s):
     machine = Machine()
     machine.run(5.0)
     machine.wall += step_s
-    assert machine.look() == near(0.0, step_s)
+    assert machine.check() == near(0.0, step_s)
     machine.run(5.0)
-    assert machine.look() is None
+    assert machine.check() is None
 
 
-def test_without_a_clock_that_counts_sleep_the_wall_clock_shows_it():
+def test_suspend_looks_like_a_step_without_a_boot_clock():
     machine = Machine(counts_sleep=False)
     machine.sleep(40.0)
-    assert machine.look() == near(0.0, 40.0)
+    assert machine.check() == near(0.0, 40.0)
 
 
-def test_a_leap_second_and_a_moment_between_two_readings_are_no_jump():
+def test_leap_second_and_read_jitter_are_not_jumps():
     machine = Machine()
     machine.wall += 1.0
-    assert machine.look() is None
+    assert machine.check() is None
     for _ in range(100):
         machine.run(1.0)
         machine.boot += 0.3
-        assert machine.look() is None
+        assert machine.check() is None
         machine.boot -= 0.3
-        assert machine.look() is None
+        assert machine.check() is None
 
 
-def test_this_machines_clocks_agree_with_one_another():
+def test_real_clocks_agree():
     clocks = Clocks()
     jumps = [clocks.check() for _ in range(100)]
     assert jumps.count(None) > 90
 
 
-@pytest.mark.parametrize("taken", [[3.0], [0.0, 3.0], [0.0, 0.0, 3.0], [3.0, 3.0, 0.0, 3.0]])
-def test_what_other_processes_take_between_two_readings_is_no_jump(taken):
+@pytest.mark.parametrize("preemptions", [[3.0], [0.0, 3.0], [0.0, 0.0, 3.0], [3.0, 3.0, 0.0, 3.0]])
+def test_preemption_between_reads_is_not_a_jump(preemptions):
     machine = Machine()
     for _ in range(3):
         machine.run(5.0)
-        machine.taken = list(taken)
-        assert machine.look() is None
+        machine.preemptions = list(preemptions)
+        assert machine.check() is None
 
 
-def test_what_other_processes_take_while_the_clocks_are_read_first_is_no_jump_later():
+def test_preemption_during_the_initial_reads_is_not_a_later_jump():
     machine = Machine()
-    machine.taken = [3.0, 3.0, 3.0]
+    machine.preemptions = [3.0, 3.0, 3.0]
     clocks = Clocks(
         lambda: machine.read("monotonic"),
         lambda: machine.read("wall"),
@@ -107,11 +107,11 @@ def test_what_other_processes_take_while_the_clocks_are_read_first_is_no_jump_la
     assert clocks.check() is None
 
 
-def test_a_true_jump_is_told_also_when_each_reading_is_disturbed():
+def test_real_jump_is_reported_even_if_every_read_is_preempted():
     machine = Machine()
     machine.run(5.0)
     machine.sleep(40.0)
-    machine.taken = [0.02] * 60
-    jump = machine.look()
+    machine.preemptions = [0.02] * 60
+    jump = machine.check()
     assert jump.slept_s == pytest.approx(40.0, abs=0.1)
     assert jump.stepped_s == 0.0

@@ -1,4 +1,4 @@
-"""What nodes of release 0.1.0 are shown: nothing that would make them close the link."""
+"""`LegacyFilter` removes everything that would make a 0.1.0 node close the link."""
 
 from types import SimpleNamespace
 
@@ -34,8 +34,8 @@ NAMES = {member_key(each): each for each in (examples.ALPHA, examples.BETA, INST
 ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, subject=KEY_I, signer=KEY_I)
 
 
-def shown(message):
-    core = SimpleNamespace(node_id_of=NAMES.get, hearing=SimpleNamespace(unread=set()))
+def filtered(message):
+    core = SimpleNamespace(node_id_of=NAMES.get, legacy=SimpleNamespace(incompatible=set()))
     return LegacyFilter(lambda: core).apply(message)
 
 
@@ -57,50 +57,52 @@ def listed(*keys):
     )
 
 
-@pytest.mark.parametrize("carried", [Gossip, Repair, Chunk])
-def test_a_bundle_of_an_instance_is_left_out(carried):
-    assert shown(carried(1, INSTANCE_BUNDLE)) is None
-    whole = carried(1, examples.BUNDLE)
-    assert shown(whole) is whole
+@pytest.mark.parametrize("frame_type", [Gossip, Repair, Chunk])
+def test_bundle_from_an_instance_is_omitted(frame_type):
+    assert filtered(frame_type(1, INSTANCE_BUNDLE)) is None
+    whole = frame_type(1, examples.BUNDLE)
+    assert filtered(whole) is whole
 
 
-@pytest.mark.parametrize("about", [announced, grafted, lambda *keys: Prune(keys), held, listed])
-def test_a_list_goes_without_its_instances(about):
-    assert shown(about(KEY_A, KEY_I, KEY_B)) == about(KEY_A, KEY_B)
+@pytest.mark.parametrize(
+    "make_frame", [announced, grafted, lambda *keys: Prune(keys), held, listed]
+)
+def test_instances_are_removed_from_lists(make_frame):
+    assert filtered(make_frame(KEY_A, KEY_I, KEY_B)) == make_frame(KEY_A, KEY_B)
 
 
-@pytest.mark.parametrize("about", [announced, grafted, lambda *keys: Prune(keys)])
-def test_a_list_of_instances_alone_is_not_sent(about):
-    assert shown(about(KEY_I)) is None
+@pytest.mark.parametrize("make_frame", [announced, grafted, lambda *keys: Prune(keys)])
+def test_list_of_only_instances_is_not_sent(make_frame):
+    assert filtered(make_frame(KEY_I)) is None
 
 
-@pytest.mark.parametrize("about", [held, listed])
-def test_an_answer_without_rows_is_sent(about):
-    assert shown(about(KEY_I)) == about()
+@pytest.mark.parametrize("make_frame", [held, listed])
+def test_reply_is_sent_even_if_no_entries_remain(make_frame):
+    assert filtered(make_frame(KEY_I)) == make_frame()
 
 
-def test_nobody_is_asked_who_has_a_message_of_an_instance():
-    wanted = CoverageQuery(KEY_I, EPOCH, 1, 1, wide=False, timeout_s=1.0, last=1)
-    assert shown(wanted) is None
-    plain = attrs.evolve(wanted, origin=KEY_A)
-    assert shown(plain) is plain
+def test_coverage_query_for_an_instance_is_omitted():
+    query = CoverageQuery(KEY_I, EPOCH, 1, 1, wide=False, timeout_s=1.0, last=1)
+    assert filtered(query) is None
+    compatible = attrs.evolve(query, origin=KEY_A)
+    assert filtered(compatible) is compatible
 
 
-@pytest.mark.parametrize("make", [StateUpdates, lambda facts: Ping(bytes(8), facts),
-                                  lambda facts: Ack(bytes(8), facts)])  # fmt: skip
-def test_facts_of_and_about_instances_are_left_out(make):
-    facts = (examples.SUSPECT, examples.INSTANCE_FACT, ABOUT_INSTANCE)
-    assert shown(make(facts)) == make((examples.SUSPECT,))
+@pytest.mark.parametrize("make", [StateUpdates, lambda updates: Ping(bytes(8), updates),
+                                  lambda updates: Ack(bytes(8), updates)])  # fmt: skip
+def test_updates_from_or_about_instances_are_omitted(make):
+    updates = (examples.SUSPECT, examples.INSTANCE_UPDATE, ABOUT_INSTANCE)
+    assert filtered(make(updates)) == make((examples.SUSPECT,))
 
 
-def test_records_of_instances_are_left_out():
+def test_records_of_instances_are_omitted():
     records = Records(
         (examples.RECORD, examples.INSTANCE_RECORD), (examples.LEFT, ABOUT_INSTANCE), ("a:1",)
     )
-    assert shown(records) == Records((examples.RECORD,), (examples.LEFT,), ("a:1",))
+    assert filtered(records) == Records((examples.RECORD,), (examples.LEFT,), ("a:1",))
 
 
-def test_an_unknown_origin_that_an_instance_signed_is_left_out():
-    """Its record may come later than its messages."""
+def test_bundle_from_an_unknown_origin_signed_by_an_instance_is_omitted():
+    """The origin's record may arrive after its messages."""
     unknown = attrs.evolve(INSTANCE_BUNDLE, origin=bytes(16))
-    assert shown(Gossip(1, unknown)) is None
+    assert filtered(Gossip(1, unknown)) is None

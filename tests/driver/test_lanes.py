@@ -1,4 +1,4 @@
-"""What a busy cluster puts into which QUIC stream, recorded as the engines receive it."""
+"""Which frames a busy cluster sends on which QUIC stream, recorded at the receiving engines."""
 
 import asyncio
 from collections import defaultdict
@@ -21,43 +21,43 @@ DATAGRAM = 0x70
 
 
 @pytest.mark.parametrize("engine", ON_BOTH)
-async def test_gossip_ihave_and_graft_never_share_a_stream_and_probes_are_datagrams_only(
+async def test_frame_kinds_use_separate_streams_and_probes_use_datagrams(
     pki,
     monkeypatch,
     engine,
 ):
     if engine == "qh3":
-        from plumtree_quic.net.engine.qh3.engine import Qh3Engine as carrier
+        from plumtree_quic.net.engine.qh3.engine import Qh3Engine as engine_class
     else:
-        carrier = AioquicEngine
-    # The self-tests at the first start have lanes, too, with other things on them.
+        engine_class = AioquicEngine
+    # Run the engines' one-time self-tests first, so that their streams are not recorded.
     choose_engine("auto")
     streams = defaultdict(bytearray)
     datagrams = []
-    taken = carrier.next_event
+    next_event_of = engine_class.next_event
 
     def recording(link_engine):
-        event = taken(link_engine)
+        event = next_event_of(link_engine)
         if isinstance(event, StreamDataReceived):
             streams[link_engine, event.stream_id] += event.data
         elif isinstance(event, DatagramFrameReceived):
             datagrams.append(event.data)
         return event
 
-    monkeypatch.setattr(carrier, "next_event", recording)
+    monkeypatch.setattr(engine_class, "next_event", recording)
     config = PlumtreeConfig.lan(engine=engine, probe_interval=0.1, probe_timeout=0.1)
     async with cluster(pki, "abcd", config) as nodes:
-        # One of the pushes is lost now and then, so that there is something to graft.
-        driver, pushes = inside.driver(nodes[0]), inside.driver(nodes[0])._push
+        # Drop some pushes, so that there is something to graft.
+        driver, push = inside.driver(nodes[0]), inside.driver(nodes[0])._push
         pushed = 0
 
-        def forgetful(effect, now):
+        def lossy_push(effect, now):
             nonlocal pushed
             pushed += 1
             peers = effect.peers if pushed % 3 else effect.peers[1:]
-            pushes(attrs.evolve(effect, peers=peers), now)
+            push(attrs.evolve(effect, peers=peers), now)
 
-        monkeypatch.setattr(driver, "_push", forgetful)
+        monkeypatch.setattr(driver, "_push", lossy_push)
         subscriptions = [node.subscribe() for node in nodes[1:]]
         for number in range(60):
             await nodes[0].broadcast(b"%d" % number)
@@ -74,6 +74,6 @@ async def test_gossip_ihave_and_graft_never_share_a_stream_and_probes_are_datagr
         assert found <= {streams[key][0] << 4}
         assert streams[key][0] in set(Lane)
     assert datagrams
-    # 0x7f pads packet size probes; everything else is Ping or Ack.
+    # 0x7f pads path MTU probes. Everything else is Ping or Ack.
     assert {data[0] for data in datagrams} <= {0x71, 0x72, 0x7F}
     assert {0x71, 0x72} <= {data[0] for data in datagrams}

@@ -1,4 +1,4 @@
-"""One peer's storm of valid probes does not keep a node from answering other peers."""
+"""A flood of valid probes from one peer does not stop a node from answering other peers."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ PROBES = 100
 
 
 class Prober:
-    """Sends probes on a node's link to `target`, beside its own, and sees them acknowledged."""
+    """Sends extra probes on a node's link to `target`, and waits for their acknowledgment."""
 
     def __init__(self, node, target):
         self.node, self.target = node, target
@@ -31,7 +31,7 @@ class Prober:
 
 
 async def storm(node, target):
-    """Valid probes as fast as the link takes them."""
+    """Send valid probes as fast as the link accepts them."""
     loop = asyncio.get_running_loop()
     for number in range(STORM):
         link = inside.link(node, target)
@@ -41,23 +41,23 @@ async def storm(node, target):
             await asyncio.sleep(0)
 
 
-async def test_a_storm_of_probes_is_answered_up_to_a_rate_and_other_peers_lose_none(pki):
+async def test_probe_flood_is_rate_limited_without_affecting_other_peers(pki):
     async with running(node(pki, "a"), node(pki, "b"), node(pki, "evil")) as (a, b, evil):
         before = a.stats()
         prober = Prober(b, a.id)
-        raging = asyncio.ensure_future(storm(evil, a.id))
+        flooding = asyncio.ensure_future(storm(evil, a.id))
         answered = 0
-        began = asyncio.get_running_loop().time()
+        started = asyncio.get_running_loop().time()
         for _ in range(PROBES):
             answered += await prober.probe()
-        await raging
-        spent_s = asyncio.get_running_loop().time() - began
+        await flooding
+        spent_s = asyncio.get_running_loop().time() - started
         assert answered >= 0.99 * PROBES
         stats = a.stats()
-        came = stats["swim_pings_received"] - before["swim_pings_received"]
+        received = stats["swim_pings_received"] - before["swim_pings_received"]
         dropped = stats["swim_pings_dropped"] - before["swim_pings_dropped"]
-        assert came > 2 * probing.PINGS_ACKED_BURST
-        assert came - dropped <= (
+        assert received > 2 * probing.PINGS_ACKED_BURST
+        assert received - dropped <= (
             PROBES + 50 + probing.PINGS_ACKED_BURST + (spent_s + 1) * probing.PINGS_ACKED_PER_S
         )
         assert dropped > 0

@@ -1,7 +1,9 @@
-"""A member whose advertised address leads nowhere is told so; one that can be dialled is not."""
+"""A member is notified if, and only if, its advertised address cannot be dialed."""
 
 import socket
 from types import SimpleNamespace
+
+import pytest
 
 from plumtree_quic.driver.reachability import Reachability
 from plumtree_quic.messages import MIN_VERSION, Undialable
@@ -11,9 +13,10 @@ from tests.rigs.relay import Relay, free_port
 from tests.rigs.waiting import ASIDE, linked, until
 
 
-async def test_a_node_whose_address_nobody_can_dial_is_told_and_its_peers_know(pki, caplog):
+@pytest.mark.slow
+async def test_undialable_address_is_reported_to_the_node_and_its_peers(pki, caplog):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-        # Bound, so that nobody else is there, and never read.
+        # Bind the port so that no other process uses it, but never read from it.
         silent.bind((ASIDE, 0))
         nowhere = "{}:{}".format(*silent.getsockname())
         nodes = [node(pki, "a"), node(pki, "b"), node(pki, "c", advertise=nowhere)]
@@ -23,13 +26,15 @@ async def test_a_node_whose_address_nobody_can_dial_is_told_and_its_peers_know(p
             assert not inside.reach(b).is_undialable
             assert inside.reach(a).undialable == inside.reach(b).undialable == {c.id: nowhere}
             (reason,) = c.health().reasons
-            assert f"no other member can dial this node at {nowhere}" in reason
+            assert (
+                f"no other member can dial this node at its advertised address {nowhere}" in reason
+            )
             assert [each.undialable for each in a.peers() if each.node_id == c.id] == [nowhere]
     events = [each.event for each in caplog.records if hasattr(each, "event")]
     assert events.count("member.undialable") == events.count("undialable") == 2
 
 
-async def test_a_node_that_is_dialled_at_another_address_than_it_speaks_from_is_well(pki):
+async def test_advertised_address_may_differ_from_the_source_address(pki):
     async with Relay(seed=1) as relay:
         real = [f"{ASIDE}:{free_port(ASIDE)}" for _ in "ab"]
         seen = [relay.add(name, each) for name, each in zip("ab", real, strict=True)]
@@ -44,17 +49,17 @@ async def test_a_node_that_is_dialled_at_another_address_than_it_speaks_from_is_
             assert not inside.reach(b).is_undialable
 
 
-def test_a_node_is_undialable_only_when_all_who_would_say_so_have_failed():
+def test_node_is_undialable_only_if_all_capable_peers_report_it():
     links = []
     endpoint = SimpleNamespace(links=lambda: links)
-    reach = Reachability("10.0.0.1:7946", endpoint, lambda peer, message: None)
-    assert not reach.is_undialable
+    reachability = Reachability("10.0.0.1:7946", endpoint, lambda peer, message: None)
+    assert not reachability.is_undialable
     links += [SimpleNamespace(peer=peer, version=MIN_VERSION[Undialable]) for peer in "ab"]
     links.append(SimpleNamespace(peer="older", version=(1, 0)))
-    reach.on_undialable("a", Undialable("10.0.0.1:7946"))
-    reach.on_undialable("b", Undialable("an earlier address"))
-    assert not reach.is_undialable
-    reach.on_undialable("b", Undialable("10.0.0.1:7946"))
-    assert reach.is_undialable
-    reach.link_down("a")
-    assert not reach.is_undialable
+    reachability.on_undialable("a", Undialable("10.0.0.1:7946"))
+    reachability.on_undialable("b", Undialable("an earlier address"))
+    assert not reachability.is_undialable
+    reachability.on_undialable("b", Undialable("10.0.0.1:7946"))
+    assert reachability.is_undialable
+    reachability.link_down("a")
+    assert not reachability.is_undialable

@@ -1,4 +1,4 @@
-"""A nameserver that answers late, or never, delays only what needs its answer."""
+"""A slow or unresponsive nameserver delays only the operations that need its answer."""
 
 import asyncio
 import socket
@@ -17,27 +17,27 @@ from tests.rigs import inside
 from tests.rigs.nodes import node
 from tests.rigs.waiting import WAIT_S, until
 
-real = socket.getaddrinfo
+real_getaddrinfo = socket.getaddrinfo
 UNKNOWN = "Name or service not known"
 
 
 class Dns:
-    """Names that end with .slow have no answer until `answer` is called; each is 127.0.0.1."""
+    """Resolves every name to 127.0.0.1. Names ending in .slow block until `answer` is called."""
 
     def __init__(self):
-        self.asked = []
+        self.queried = []
         self._answers = threading.Semaphore(0)
 
     def answer(self, count=1_000):
         self._answers.release(count)
 
     def getaddrinfo(self, host, port, **options):
-        self.asked.append(host)
+        self.queried.append(host)
         if host.endswith(".slow"):
             self._answers.acquire()
         if host.endswith(".unknown"):
             raise socket.gaierror(socket.EAI_NONAME, UNKNOWN)
-        return real("127.0.0.1", port, **options)
+        return real_getaddrinfo("127.0.0.1", port, **options)
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def port_of(each):
     return each.address.rpartition(":")[2]
 
 
-async def test_a_node_joins_by_a_name_that_is_resolved_late(pki, dns):
+async def test_join_succeeds_when_the_seed_resolves_late(pki, dns):
     async with node(pki, "a") as a, node(pki, "b") as b:
         with pytest.raises(JoinError):
             await b.join([f"a.slow:{port_of(a)}"], timeout=0.2)
@@ -60,11 +60,11 @@ async def test_a_node_joins_by_a_name_that_is_resolved_late(pki, dns):
         await asyncio.sleep(0)
         dns.answer()
         assert await joining == 1
-        assert dns.asked == ["a.slow"], "who waits for an answer does not ask again"
+        assert dns.queried == ["a.slow"], "a pending lookup is not repeated"
 
 
-async def test_a_name_that_leads_only_to_the_node_itself_is_soon_looked_up_again(pki, dns):
-    """The name of a service may have got the addresses of its other pods meanwhile."""
+async def test_seed_that_resolves_only_to_this_node_is_soon_retried(pki, dns):
+    """By then, the service's name may also resolve to its other pods."""
     async with node(pki, "a") as a:
         own = f"a.quick:{port_of(a)}"
         await a.join([own])
@@ -73,27 +73,27 @@ async def test_a_name_that_leads_only_to_the_node_itself_is_soon_looked_up_again
         assert inside.core(a).seeds.wake_at < soon
 
 
-async def test_a_seed_whose_name_is_resolved_late_holds_up_no_other(pki, dns):
+async def test_slow_seed_lookup_does_not_delay_other_seeds(pki, dns):
     async with node(pki, "a") as a, node(pki, "b") as b:
-        seeds = [f"nobody.slow:{port_of(a)}", f"a.quick:{port_of(a)}"]
+        seeds = [f"other.slow:{port_of(a)}", f"a.quick:{port_of(a)}"]
         assert await b.join(seeds, timeout=WAIT_S) == 1
 
 
-async def test_who_waits_for_dns_reads_in_the_error_that_it_is_dns(pki, dns, monkeypatch, caplog):
+async def test_join_error_names_the_pending_dns_lookup(pki, dns, monkeypatch, caplog):
     monkeypatch.setattr("plumtree_quic.driver.resolver.SLOW_S", 0.05)
     async with node(pki, "b") as b:
-        with pytest.raises(JoinError, match=r"[ab]\.slow:9 has no address after .* nameserver"):
+        with pytest.raises(JoinError, match=r"[ab]\.slow:9 is still pending after .* nameserver"):
             await b.join(["a.slow:9", "b.slow:9"], timeout=1.0)
-    told = [each for each in caplog.records if getattr(each, "event", "") == "dns.slow"]
-    assert len(told) == 1, "one line for one nameserver, however many names wait for it"
+    logged = [each for each in caplog.records if getattr(each, "event", "") == "dns.slow"]
+    assert len(logged) == 1, "one log line, however many lookups are pending"
 
 
-async def test_the_applications_threads_stay_free_while_dns_is_slow(pki, dns):
+async def test_slow_dns_does_not_occupy_the_default_executor(pki, dns):
     with ThreadPoolExecutor(1) as threads:
         asyncio.get_running_loop().set_default_executor(threads)
         async with node(pki, "b") as b:
             inside.dialler(b).dial_seeds(["a.slow:9", "b.slow:9"])
-            await until(lambda: len(dns.asked) == 2)
+            await until(lambda: len(dns.queried) == 2)
             assert await asyncio.wait_for(asyncio.to_thread(lambda: "free"), WAIT_S) == "free"
 
 
@@ -124,7 +124,7 @@ print("over")
 """
 
 
-def test_a_process_ends_well_though_a_nameserver_never_answers(pki, tmp_path):
+def test_process_exits_cleanly_while_a_lookup_hangs(pki, tmp_path):
     cert, paths = pki.node("a"), []
     for name, pem in (("cert", cert.cert_pem), ("key", cert.key_pem), ("ca", pki.ca_pem)):
         paths.append(tmp_path / name)
@@ -135,35 +135,35 @@ def test_a_process_ends_well_though_a_nameserver_never_answers(pki, tmp_path):
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "over\n", "")
 
 
-async def test_names_beyond_what_is_looked_up_at_once_wait_and_seeds_go_first(dns):
-    lookup = Resolver(asyncio.get_running_loop(), socket.AF_INET, lambda _name, _error: None)
+async def test_excess_lookups_are_queued_and_seeds_go_first(dns):
+    resolver = Resolver(asyncio.get_running_loop(), socket.AF_INET, lambda _name, _error: None)
     found = {}
 
     def find(name, **options):
-        lookup.lookup(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
+        resolver.lookup(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
 
     for number in range(THREADS_MAX):
         find(f"{number}.slow")
     find("later.quick")
     find("seed.slow", urgent=True)
-    await until(lambda: len(dns.asked) == THREADS_MAX)
+    await until(lambda: len(dns.queried) == THREADS_MAX)
     dns.answer(1)
-    await until(lambda: len(dns.asked) > THREADS_MAX)
-    assert dns.asked[THREADS_MAX:] == ["seed.slow"]
+    await until(lambda: len(dns.queried) > THREADS_MAX)
+    assert dns.queried[THREADS_MAX:] == ["seed.slow"]
     dns.answer()
     await until(lambda: len(found) == THREADS_MAX + 2)
     assert found["later.quick"] == [("127.0.0.1", 9)]
 
 
-async def test_a_name_that_does_not_exist_is_told_to_who_asked(dns):
-    lookup, found = Resolver(asyncio.get_running_loop(), socket.AF_INET, print), []
-    lookup.lookup("seed.unknown:9", "test", found.append)
+async def test_unknown_name_is_reported_to_the_caller(dns):
+    resolver, found = Resolver(asyncio.get_running_loop(), socket.AF_INET, print), []
+    resolver.lookup("seed.unknown:9", "test", found.append)
     await until(lambda: found)
     assert isinstance(found[0], LinkError)
     assert str(found[0]) == "seed.unknown:9 does not resolve to an address: " + UNKNOWN
 
 
-async def test_a_member_whose_name_nobody_knows_is_named_where_its_link_is_missed(pki, dns):
+async def test_unsettled_names_a_member_whose_address_does_not_resolve(pki, dns):
     names = {name: f"{name}.unknown" for name in "bc"}
     async with (
         node(pki, "a") as a,

@@ -1,4 +1,4 @@
-"""Health out of plain facts: which rule finds what, and what it tells an operator to do."""
+"""Health rules: which snapshot triggers which rule, and what it tells the operator to do."""
 
 import datetime
 
@@ -20,7 +20,7 @@ def days(number):
     return datetime.timedelta(days=number)
 
 
-WELL = NodeSnapshot(
+BASELINE = NodeSnapshot(
     links=5,
     alive=5,
     bundles=1_000,
@@ -32,118 +32,134 @@ WELL = NodeSnapshot(
 )
 
 
-def judged(**facts):
-    return evaluate_health(attrs.evolve(WELL, **facts), HealthConfig())
+def health_with(**changes):
+    return evaluate_health(attrs.evolve(BASELINE, **changes), HealthConfig())
 
 
-def test_a_node_with_which_nothing_is_wrong_is_healthy_without_reasons():
-    assert judged() == attrs.evolve(judged(), status=HEALTHY, reasons=())
+def test_node_without_problems_is_healthy_with_no_reasons():
+    assert health_with() == attrs.evolve(health_with(), status=HEALTHY, reasons=())
 
 
-def test_the_first_node_is_alone_and_healthy():
-    assert judged(links=0, alive=0, seeds=2).status is HEALTHY
+def test_lone_first_node_is_healthy():
+    assert health_with(links=0, alive=0, seeds=2).status is HEALTHY
 
 
 @pytest.mark.parametrize(
-    ("facts", "status", "said"),
+    ("changes", "status", "expected"),
     [
-        ({"links": 0}, UNHEALTHY, "no link, though 5 other members live"),
-        ({"links": 0, "alive": 1}, UNHEALTHY, "no link, though 1 other member lives:"),
-        ({"links": 0, "alive": 0, "dead": 4}, UNHEALTHY, "all silent"),
-        ({"links": 0, "dial_error": "why"}, UNHEALTHY, "of its certificate (last: why)"),
-        ({"links": 0, "alive": 0, "seeds": 2, "seed_refusal": "why"}, DEGRADED, "none of 2 seeds"),
-        ({"seeds": 2, "seed_refusal": "why"}, HEALTHY, ""),
+        ({"links": 0}, UNHEALTHY, "no links, although 5 other members are alive"),
+        ({"links": 0, "alive": 1}, UNHEALTHY, "no links, although 1 other member is alive:"),
+        ({"links": 0, "alive": 0, "dead": 4}, UNHEALTHY, "had peers earlier"),
+        (
+            {"links": 0, "dial_error": "why"},
+            UNHEALTHY,
+            "certificate with `plumtree-quic connect` (last: why)",
+        ),
+        (
+            {"links": 0, "alive": 0, "seeds": 2, "seed_rejection": "why"},
+            DEGRADED,
+            "none of 2 seeds",
+        ),
+        ({"seeds": 2, "seed_rejection": "why"}, HEALTHY, ""),
         ({"links": 2}, DEGRADED, "is 3: run `plumtree-quic connect`"),
-        ({"links": 2, "dial_error": "why"}, DEGRADED, "links to 2 of 5 other members"),
+        ({"links": 2, "dial_error": "why"}, DEGRADED, "connected to only 2 of 5 other members"),
         ({"links": 2, "dial_error": "why"}, DEGRADED, "is 3 (last: why)"),
         ({"links": 1, "alive": 1}, HEALTHY, ""),
-        ({"deaf": (OLD,)}, DEGRADED, f"{OLD} cannot hear this node, whose name release 0.1.0"),
-        ({"links": 0, "alive": 1, "deaf": (OLD,)}, DEGRADED, "upgrade them"),
         (
-            {"lost": "2 of 4 members"},
+            {"incompatible": (OLD,)},
             DEGRADED,
-            "2 of 4 members, so this may be one side of a split",
+            f"{OLD} cannot receive from this node, because release 0.1.0 cannot parse its name",
         ),
-        ({"lost": "1 of 2", "links": 0, "alive": 0, "dead": 1}, UNHEALTHY, "all silent"),
-        ({"left_behind": ("b", "c")}, DEGRADED, "no longer waits for b, c, too slow"),
+        ({"links": 0, "alive": 1, "incompatible": (OLD,)}, DEGRADED, "upgrade them"),
+        ({"lost": "2 of 4 members"}, DEGRADED, "2 of 4 members, so the cluster may be partitioned"),
+        ({"lost": "1 of 2", "links": 0, "alive": 0, "dead": 1}, UNHEALTHY, "had peers earlier"),
+        ({"lagging": ("b", "c")}, DEGRADED, "no longer waits for b, c, which cannot keep up"),
         (
             {"undialable": "10.0.0.9:7946"},
             DEGRADED,
-            "no other member can dial this node at 10.0.0.9",
+            "no other member can dial this node at its advertised address 10.0.0.9",
         ),
-        ({"left_us": ("b",)}, DEGRADED, "this node was too slow for b, who published on"),
-        ({"why_revoked": "crl: is old; renew it"}, UNHEALTHY, "others cut it: crl: is old: renew"),
+        ({"lagging_behind": ("b",)}, DEGRADED, "could not keep up with b, which stopped waiting"),
+        (
+            {"revocation_reason": "crl: is old; renew it"},
+            UNHEALTHY,
+            "peers disconnect it: crl: is old: renew",
+        ),
         ({"not_after": NOW + days(7.1)}, HEALTHY, ""),
-        ({"not_after": NOW + days(6)}, DEGRADED, "in 6.0 days, on 2026-03-07 12:00 UTC: put"),
+        ({"not_after": NOW + days(6)}, DEGRADED, "in 6.0 days, on 2026-03-07 12:00 UTC: replace"),
         ({"not_after": NOW + days(0.5)}, DEGRADED, "in 12.0 hours"),
         ({"not_after": NOW + days(1 / 48)}, UNHEALTHY, "in 30 minutes"),
-        ({"not_after": NOW}, UNHEALTHY, "has ended, on 2026-03-01 12:00 UTC"),
-        (
-            {"files_error": "a.key is empty"},
-            DEGRADED,
-            "a file on the disk is unusable: a.key",
-        ),
+        ({"not_after": NOW}, UNHEALTHY, "expired on 2026-03-01 12:00 UTC"),
+        ({"files_error": "a.key is empty"}, DEGRADED, "cannot reload a file: a.key"),
         ({"store_failing": "the disk is full"}, UNHEALTHY, "the disk is full"),
         ({"store_write_errors": 2}, DEGRADED, "failed 2 times in the last minute"),
         ({"store_read_errors": 1}, DEGRADED, "see `store.unreadable` in the log"),
         ({"stalled_s": 2.9}, HEALTHY, ""),
         ({"stalled_s": 3.0, "bottleneck": "store"}, DEGRADED, "for 3 s: the store's disk"),
-        ({"store_corrupt": 1}, DEGRADED, "look after its disk"),
-        ({"store_full": 1}, DEGRADED, "a quicker disk"),
+        ({"store_corrupt": 1}, DEGRADED, "check its disk"),
+        ({"store_full": 1}, DEGRADED, "a faster disk"),
         ({"grafts_failed": 9}, HEALTHY, ""),
-        ({"grafts_failed": 10}, UNHEALTHY, "100% of what was asked for"),
-        ({"grafts_failed": 50, "repaired": 50}, DEGRADED, "50% of what was asked for"),
+        ({"grafts_failed": 10}, UNHEALTHY, "100% of repair requests failed"),
+        ({"grafts_failed": 50, "repaired": 50}, DEGRADED, "50% of repair requests failed"),
         ({"grafts_failed": 20, "repaired": 80}, HEALTHY, ""),
         ({"missing": 51}, DEGRADED, "51 announced ranges"),
-        ({"repaired": 600}, DEGRADED, "60% of what came"),
+        ({"repaired": 600}, DEGRADED, "60% of bundles"),
         ({"repaired": 40, "bundles": 49}, HEALTHY, ""),
-        ({"cached": 9_600, "cached_s": 12.0}, DEGRADED, "96% full, so messages go after 12 s"),
+        (
+            {"cached": 9_600, "cached_s": 12.0},
+            DEGRADED,
+            "96% full, so messages are evicted after 12 s",
+        ),
         ({"cached": 9_600, "has_store": True}, HEALTHY, ""),
-        ({"cached_bytes_share": 0.99}, DEGRADED, "99% full, and message_cache_ttl is 60 s: use a"),
-        ({"disbelieved": 3}, DEGRADED, "3 times in the last minute"),
+        (
+            {"cached_bytes_share": 0.99},
+            DEGRADED,
+            "99% full, while message_cache_ttl is 60 s: use a",
+        ),
+        ({"false_claims": 3}, DEGRADED, "3 times in the last minute"),
         ({"unread": (("topic 'a'", 0.04),)}, HEALTHY, ""),
         (
             {"unread": (("topic 'a'", 0.2), ("topic 'b'", 0.5))},
             DEGRADED,
-            "does not keep up with its subscription to topic 'b' (and 1 more), which is 50% full",
+            "not keeping up with its subscription to topic 'b' (and 1 more), which is 50% full",
         ),
         (
-            {"troubles": (CallbackIssue("f", "KeyError"),)},
+            {"callback_issues": (CallbackIssue("f", "KeyError"),)},
             DEGRADED,
-            "f raises again and again, last Key",
+            "f keeps raising exceptions (last: KeyError)",
         ),
         (
-            {"troubles": (CallbackIssue("f", blocked_s=2.0),)},
+            {"callback_issues": (CallbackIssue("f", blocked_s=2.0),)},
             DEGRADED,
             "f blocked the event loop",
         ),
-        ({"troubles": (CallbackIssue("f", is_stuck=True),)}, DEGRADED, "f does not return"),
+        ({"callback_issues": (CallbackIssue("f", is_stuck=True),)}, DEGRADED, "f is stuck"),
         (
-            {"troubles": (CallbackIssue("f", concurrency=9, waiting=3),)},
+            {"callback_issues": (CallbackIssue("f", concurrency=9, waiting=3),)},
             DEGRADED,
-            "f has no free place: 9 requests are at work and 3 wait",
+            "f is saturated, with 9 requests running and 3 queued",
         ),
-        ({"pause_s": 2.5}, DEGRADED, "stood still for 2.5 s"),
+        ({"pause_s": 2.5}, DEGRADED, "stalled for 2.5 s"),
         ({"pause_s": 1.9}, HEALTHY, ""),
-        ({"local_health": 6}, DEGRADED, "its local health is 6 of 8"),
+        ({"local_health": 6}, DEGRADED, "its local health score is 6 of 8"),
         ({"clock_jump_s": -120.0}, DEGRADED, "clock was set back by 120 s, and no message has"),
-        ({"clocks_ahead": ("b",)}, DEGRADED, "refuses what b sends, which is dated more than a"),
+        ({"clocks_ahead": ("b",)}, DEGRADED, "rejects messages from b, which are dated more than"),
         ({"clocks_ahead": tuple("bcdef")}, UNHEALTHY, "this machine's clock is behind"),
         (
-            {"clocks_ahead": tuple("bcdef"), "outsiders": frozenset("bcde")},
+            {"clocks_ahead": tuple("bcdef"), "non_members": frozenset("bcde")},
             DEGRADED,
             "one of the clocks is wrong",
         ),
-        ({"clocks_behind": ("b",)}, DEGRADED, "messages of b are more than a minute old"),
+        ({"clocks_behind": ("b",)}, DEGRADED, "messages from b are more than a minute old"),
         ({"clocks_behind": tuple("bcdef")}, UNHEALTHY, "this machine's clock is ahead"),
-        ({"is_draining": True}, DEGRADED, "draining: this node takes no new work until"),
+        ({"is_draining": True}, DEGRADED, "draining: this node accepts no new work until"),
     ],
 )
-def test_each_rule_finds_its_own_and_nothing_else(facts, status, said):
-    health = judged(**facts)
+def test_each_problem_triggers_exactly_its_own_rule(changes, status, expected):
+    health = health_with(**changes)
     assert health.status is status
     assert len(health.reasons) == (status is not HEALTHY)
-    assert said in " ".join(health.reasons)
+    assert expected in " ".join(health.reasons)
 
 
 HALF_FAILED = {"grafts_failed": 50, "repaired": 50}
@@ -163,24 +179,24 @@ THRESHOLDS = [
 
 
 @shows_effect_of(*(f"health.{threshold}" for threshold, *_ in THRESHOLDS))
-@pytest.mark.parametrize(("threshold", "value", "facts", "status"), THRESHOLDS)
-def test_each_threshold_decides_what_is_degraded_by_default(threshold, value, facts, status):
-    assert judged(**facts).status is DEGRADED
+@pytest.mark.parametrize(("threshold", "value", "changes", "status"), THRESHOLDS)
+def test_each_threshold_changes_the_default_status(threshold, value, changes, status):
+    assert health_with(**changes).status is DEGRADED
     limits = HealthConfig(**{threshold: value})
-    assert evaluate_health(attrs.evolve(WELL, **facts), limits).status is status
+    assert evaluate_health(attrs.evolve(BASELINE, **changes), limits).status is status
 
 
-def test_a_certificate_that_lives_for_an_hour_is_no_alarm_before_it_should_have_been_renewed():
-    """SPIRE's: renewed when half of its life is over."""
-    begun = {"not_before": NOW - datetime.timedelta(minutes=31)}
+def test_short_lived_certificate_is_healthy_until_renewal_is_overdue():
+    """SPIRE renews certificates halfway through their lifetime."""
+    issued = {"not_before": NOW - datetime.timedelta(minutes=31)}
     soon = NOW + datetime.timedelta(minutes=29)
-    assert judged(**begun, not_after=soon).status is HEALTHY
+    assert health_with(**issued, not_after=soon).status is HEALTHY
     late = NOW + datetime.timedelta(minutes=9)
-    assert judged(**begun, not_after=late).status is DEGRADED
-    assert judged(**begun, not_after=NOW + datetime.timedelta(minutes=1)).status is UNHEALTHY
+    assert health_with(**issued, not_after=late).status is DEGRADED
+    assert health_with(**issued, not_after=NOW + datetime.timedelta(minutes=1)).status is UNHEALTHY
 
 
-def test_all_reasons_are_told_the_worst_first():
-    health = judged(missing=100, links=0, pause_s=9.0, store_failing="the disk is full")
+def test_all_reasons_are_listed_with_the_most_severe_first():
+    health = health_with(missing=100, links=0, pause_s=9.0, store_failing="the disk is full")
     assert health.status is UNHEALTHY
     assert [reason.split()[0] for reason in health.reasons] == ["no", "the", "100", "the"]

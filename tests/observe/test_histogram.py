@@ -1,4 +1,4 @@
-"""Counts in buckets, and how long grafts take."""
+"""Histograms and graft latency."""
 
 import bisect
 
@@ -11,7 +11,7 @@ from plumtree_quic.observe.histogram import Histogram, quantile_bound
 from plumtree_quic.observe.measures import PENDING_GRAFTS_MAX, GraftTimes
 
 
-def test_a_value_on_a_bound_is_below_it_as_prometheus_has_it():
+def test_bucket_bounds_are_inclusive_as_in_prometheus():
     histogram = Histogram((1.0, 5.0))
     for value in (0.0, 1.0, 1.1, 5.0, 6.0):
         histogram.observe(value)
@@ -20,7 +20,7 @@ def test_a_value_on_a_bound_is_below_it_as_prometheus_has_it():
 
 
 @given(st.lists(st.tuples(st.integers(0, 100), st.integers(0, 9))))
-def test_so_many_at_once_is_one_after_the_other(values):
+def test_observing_with_a_count_equals_repeated_observations(values):
     at_once, singly = Histogram((10, 20, 50)), Histogram((10, 20, 50))
     for value, times in values:
         at_once.observe(value, times)
@@ -38,7 +38,7 @@ def graft(*firsts):
     return Graft((GraftEntry(b"o" * 16, 7, tuple((first, first) for first in firsts), False),))
 
 
-def test_a_graft_is_measured_from_the_first_question_to_the_answer():
+def test_graft_latency_is_measured_from_the_first_request():
     times = GraftTimes(Histogram((1.0, 5.0)))
     times.on_graft(graft(1, 9), 10.0)
     times.on_graft(graft(9), 12.0)
@@ -49,13 +49,13 @@ def test_a_graft_is_measured_from_the_first_question_to_the_answer():
     assert times.latency.total == 3.0
 
 
-def test_what_comes_unasked_is_not_measured():
+def test_unrequested_repair_is_not_measured():
     times = GraftTimes(Histogram((1.0,)))
     times.on_repair(b"o" * 16, 7, 1, 1.0)
     assert times.latency.count == 0
 
 
-def test_of_questions_that_nobody_answers_a_bounded_number_is_remembered():
+def test_unanswered_grafts_are_bounded():
     times = GraftTimes(Histogram((1.0,)))
     for first in range(1, PENDING_GRAFTS_MAX + 11):
         times.on_graft(graft(first), 0.0)
@@ -76,7 +76,7 @@ def test_of_questions_that_nobody_answers_a_bounded_number_is_remembered():
         ([99], 0.5, None),
     ],
 )
-def test_the_bound_of_a_share_is_the_first_that_so_many_stayed_within(values, share, bound):
+def test_quantile_bound_is_the_first_bucket_that_covers_the_share(values, share, bound):
     histogram = Histogram((1, 10))
     for value in values:
         histogram.observe(value)

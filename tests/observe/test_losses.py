@@ -1,4 +1,4 @@
-"""What is lost is told of: once, soon, and not too often."""
+"""Losses are reported promptly, once, and at a limited rate."""
 
 import asyncio
 import logging
@@ -9,21 +9,21 @@ from tests.rigs.nodes import node
 from tests.rigs.waiting import WAIT_S, until
 
 
-def test_what_counts_up_is_told_with_how_much():
+def test_counter_increase_is_reported_with_its_amount():
     watch = LossWatch()
     assert watch.poll({"order_gaps": 0}, 0.0) == []
-    what = LOSSES["order_gaps"]
-    assert watch.poll({"order_gaps": 3}, 1.0) == [Loss("order_gaps", 3, True, what)]
+    description = LOSSES["order_gaps"]
+    assert watch.poll({"order_gaps": 3}, 1.0) == [Loss("order_gaps", 3, True, description)]
     assert watch.poll({"order_gaps": 3}, 100.0) == []
 
 
-def test_what_goes_on_is_told_now_and_then_and_nothing_of_it_is_left_out():
+def test_continuing_losses_are_aggregated_per_interval():
     watch = LossWatch()
-    told = []
+    reported = []
     for second in range(26):
-        told += watch.poll({"congested": second}, float(second))
-    assert [loss.count for loss in told] == [1, 10, 10]
-    assert not any(loss.is_final for loss in told)
+        reported += watch.poll({"congested": second}, float(second))
+    assert [loss.count for loss in reported] == [1, 10, 10]
+    assert not any(loss.is_final for loss in reported)
     assert REPORT_INTERVAL_S == 10.0
 
 
@@ -31,16 +31,16 @@ def test_no_reason_is_both_a_loss_and_a_delay():
     assert not set(LOSSES) & set(DELAYS)
 
 
-async def test_a_node_tells_its_delegate_its_events_and_its_log(pki, caplog):
+async def test_loss_reaches_the_delegate_the_event_stream_and_the_log(pki, caplog):
     caplog.set_level(logging.INFO, "plumtree_quic")
-    told = []
+    reported = []
 
-    class Told(Delegate):
+    class Recorder(Delegate):
         def on_loss(self, loss):
-            told.append(loss)
+            reported.append(loss)
 
     async with (
-        node(pki, delegate=Told()) as a,
+        node(pki, delegate=Recorder()) as a,
         a.subscribe(own=True, buffer=1, when_full="drop_newest"),
     ):
         events = aiter(a.events())
@@ -48,9 +48,9 @@ async def test_a_node_tells_its_delegate_its_events_and_its_log(pki, caplog):
         await asyncio.sleep(0)
         for _ in range(5):
             await a.broadcast(b"x")
-        await until(lambda: told)
+        await until(lambda: reported)
         event = await asyncio.wait_for(following, WAIT_S)
-    assert [(loss.reason, loss.count) for loss in told] == [("subscription_dropped", 4)]
+    assert [(loss.reason, loss.count) for loss in reported] == [("subscription_dropped", 4)]
     assert (event.kind, event.detail["reason"]) == ("on_loss", "subscription_dropped")
     (line,) = [each for each in caplog.records if getattr(each, "event", "") == "loss"]
     assert (line.levelno, line.reason, line.count) == (logging.WARNING, "subscription_dropped", 4)

@@ -17,7 +17,7 @@ from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
 TRUSTING = StoredSigners(lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None)
-UNUSED_STREAM = (key("nobody"), 1)
+UNUSED_STREAM = (key("unused"), 1)
 LIMITS = {"retention_s": 1_000.0, "messages_max": 12, "bytes_max": 1 << 20}
 
 

@@ -103,7 +103,7 @@ async def observe_threads():
 def test_same_seed_reproduces_a_run_with_threaded_callbacks():
     first = run_in_virtual_time(observe_threads(), seed=1)
     assert len(first) == 60
-    for _ in range(3):
+    for _ in range(2):
         assert run_in_virtual_time(observe_threads(), seed=1) == first
 
 

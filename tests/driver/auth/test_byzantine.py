@@ -1,7 +1,7 @@
-"""A member that lies, on real links. tests/sim/test_byzantine.py has its other lies.
+"""A Byzantine member on real links. tests/sim/test_byzantine.py covers its other attacks.
 
-Three nodes over loopback QUIC, one of them turned: it says what a test wants, signed with the one
-key that it has. The rules and their bounds are those of docs/security.md.
+Three nodes use QUIC over loopback. One is compromised: it sends whatever the test wants, signed
+with its own key. docs/security.md states the rules and their limits.
 """
 
 import attrs
@@ -20,15 +20,15 @@ ALIVE, LEFT = MemberState.ALIVE, MemberState.LEFT
 
 @attrs.define
 class Scene:
-    """a is lied to about b; evil lies."""
+    """The attacker, `evil`, lies to a about b."""
 
     a: Node
     b: Node
     evil: Node
     watch: Watch
 
-    def fact(self, state, *, key_of=None):
-        """What b says of itself, signed by evil; `key_of`: it names the key of that node."""
+    def forged_update(self, state, *, key_of=None):
+        """Return an update from b that evil signed. `key_of` makes it claim that node's key ID."""
         signed = inside.author(self.evil).signing_args(update_kind(state))
         if key_of is not None:
             signed["key_id"] = inside.keys(key_of).signer.key_id
@@ -38,11 +38,11 @@ class Scene:
             subject=b, epoch=epoch, incarnation=0, state=state, signer=b, **signed
         )
 
-    def refused(self):
+    def rejections(self):
         return [(each["what"], each["reason"]) for each in self.watch.of("signature.refused")]
 
     def member(self):
-        """What a knows of b."""
+        """Return a's view of b."""
         return next(each for each in self.a.members() if each.node_id == self.b.id)
 
 
@@ -55,11 +55,11 @@ async def scene(pki):
 
 
 @pytest.mark.parametrize("state", [ALIVE, LEFT])
-async def test_nobody_speaks_for_another_on_the_wire(scene, state):
-    inside.send(scene.evil, scene.a.id, StateUpdates((scene.fact(state),)))
-    inside.send(scene.evil, scene.a.id, StateUpdates((scene.fact(state, key_of=scene.b),)))
-    await until(lambda: len(scene.refused()) == 2)
-    assert scene.refused() == [
+async def test_member_cannot_forge_updates_for_another(scene, state):
+    inside.send(scene.evil, scene.a.id, StateUpdates((scene.forged_update(state),)))
+    inside.send(scene.evil, scene.a.id, StateUpdates((scene.forged_update(state, key_of=scene.b),)))
+    await until(lambda: len(scene.rejections()) == 2)
+    assert scene.rejections() == [
         ("fact", "not signed by who is said to speak"),
         ("fact", "not signed by the key that it names"),
     ]
@@ -67,17 +67,17 @@ async def test_nobody_speaks_for_another_on_the_wire(scene, state):
     assert scene.watch.failed == scene.watch.left == []
 
 
-async def test_what_is_forged_on_a_probe_is_taken_off_and_the_probe_is_answered(scene):
-    answered = scene.a.stats()["swim_pings_received"]
-    probe = Ping(b"12345678", (scene.fact(LEFT, key_of=scene.b),))
+async def test_forged_update_on_a_probe_is_dropped_and_the_probe_answered(scene):
+    pings_before = scene.a.stats()["swim_pings_received"]
+    probe = Ping(b"12345678", (scene.forged_update(LEFT, key_of=scene.b),))
     inside.link(scene.evil, scene.a.id).send_datagram(probe, inside.now(scene.evil) + 5)
     inside.turn(scene.evil)
-    await until(scene.refused)
-    await until(lambda: scene.a.stats()["swim_pings_received"] > answered)
+    await until(scene.rejections)
+    await until(lambda: scene.a.stats()["swim_pings_received"] > pings_before)
     assert scene.member().state is ALIVE
 
 
-async def test_who_claims_to_sit_at_anothers_address_takes_nothing_from_it(scene):
+async def test_claiming_another_members_address_does_not_affect_that_member(scene):
     moved = wire.build_record(
         node_id=scene.evil.id,
         epoch=inside.author(scene.evil).epoch,
@@ -88,9 +88,9 @@ async def test_who_claims_to_sit_at_anothers_address_takes_nothing_from_it(scene
         **inside.author(scene.evil).signing_args(SignatureKind.RECORD),
     )
     inside.send(scene.evil, scene.a.id, Records((moved,)))
-    told = inside.core(scene.a).table.record_of
-    await until(lambda: told(member_key(scene.evil.id)).addresses == (scene.b.address,))
-    # Its link ends, and is dialled where it claims to be: b answers, and is not who was meant.
+    record_of_member = inside.core(scene.a).table.record_of
+    await until(lambda: record_of_member(member_key(scene.evil.id)).addresses == (scene.b.address,))
+    # a redials evil at the claimed address, where b answers with an unexpected identity.
     inside.link(scene.a, scene.evil.id).close(0x10, "again", inside.now(scene.a))
     inside.dialler(scene.a).dial_member(scene.evil.id)
     await scene.b.broadcast(b"still here")

@@ -1,4 +1,4 @@
-"""A member above its limits on real links: not looked at, demoted, cut; others are unharmed."""
+"""A peer over its quota is throttled, demoted and disconnected, without affecting others."""
 
 import asyncio
 import functools
@@ -13,14 +13,16 @@ from tests.rigs.nodes import Watch, cluster, joined, node, running
 from tests.rigs.waiting import until
 
 
-async def test_a_peer_above_its_limits_is_throttled_demoted_and_cut(pki, monkeypatch, tmp_path):
+async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(
+    pki, monkeypatch, tmp_path
+):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 1.0)
     watch, log = Watch(), tmp_path / "security.jsonl"
     async with running(
         node(pki, "a", delegate=watch, security_log=log), node(pki, "b"), node(pki, "evil")
     ) as (a, b, evil):
-        # The evil one is the parent of its own origin, until it is demoted.
+        # evil is the tree parent for its own messages until it is demoted.
         await evil.broadcast(b"mine")
         await until(lambda: a.stats()["messages_delivered"] == 1)
 
@@ -34,24 +36,24 @@ async def test_a_peer_above_its_limits_is_throttled_demoted_and_cut(pki, monkeyp
                 inside.turn(evil)
                 await asyncio.sleep(0.01)
 
-        raging = asyncio.ensure_future(flood())
+        flooding = asyncio.ensure_future(flood())
         await until(lambda: watch.of("quota.cut"))
-        raging.cancel()
+        flooding.cancel()
         assert watch.of("quota.throttled")[0]["what"] == "BucketHashes frames"
         assert len(watch.of("quota.demoted")) == len(watch.of("quota.cut")) == 1
         assert {each["peer"] for kind, each in watch.events if "quota" in kind} == {evil.id}
         stats = a.stats()
         assert stats["frames_throttled"] > 0
         assert (stats["peers_demoted"], stats["peers_cut"]) == (1, 1)
-        # Each step is in the file once an interval, not once a frame.
+        # Each step is logged once per interval, not once per frame.
         assert 3 <= len(log.read_text().splitlines()) <= 10
-        # And b has noticed nothing.
+        # b is unaffected.
         await b.broadcast(b"hello")
         await until(lambda: a.stats()["messages_delivered"] == 2)
         assert b.id in {peer.node_id for peer in a.peers()}
 
 
-async def test_what_every_limit_lets_through_is_not_in_the_way_of_honest_traffic(pki):
+async def test_quotas_do_not_throttle_honest_traffic(pki):
     async with cluster(pki, "ab") as (a, b):
         for number in range(20_000):
             await a.broadcast(b"%d" % number)
@@ -59,8 +61,8 @@ async def test_what_every_limit_lets_through_is_not_in_the_way_of_honest_traffic
         assert a.stats()["frames_throttled"] == b.stats()["frames_throttled"] == 0
 
 
-async def test_a_new_link_is_no_clean_sheet(pki):
-    """What a peer may burst, and its strikes, are its own and not its link's."""
+async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
+    """Both belong to the peer, not to its link."""
     watch = Watch()
     async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
         link = inside.link(evil, a.id)
@@ -80,8 +82,9 @@ async def test_a_new_link_is_no_clean_sheet(pki):
         await until(lambda: watch.of("limit.hit"))
 
 
-async def test_a_process_that_was_cut_does_not_return_under_a_new_instance_name(pki, monkeypatch):
+async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.driver.dialer.REJECTED_BACKOFF_S_MIN", 0.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch, stolen = Watch(), pki.node("api")
@@ -92,18 +95,18 @@ async def test_a_process_that_was_cut_does_not_return_under_a_new_instance_name(
             inside.turn(a)
             await until(lambda: inside.link(a, first.id) is None)
         async with node(pki, cert=stolen, instance="second", seeds=[a.address]) as second:
-            refused = len(watch.of("handshake.rejected"))
-            await until(lambda: len(watch.of("handshake.rejected")) > refused)
+            rejections = len(watch.of("handshake.rejected"))
+            await until(lambda: len(watch.of("handshake.rejected")) > rejections)
             assert watch.of("handshake.rejected")[-1]["reason"] == "not admitted"
             assert not a.peers()
-            # A replica with a certificate of its own is not punished for it.
+            # A replica with its own certificate is not banned.
             async with node(pki, cert=pki.node("api"), instance="third") as third:
                 await joined(a, third)
             inside.pardon(a)
             await until(lambda: second.id in [each.node_id for each in a.peers()])
 
 
-async def test_requests_above_the_quota_are_slowed_down_and_all_answered(pki, monkeypatch):
+async def test_requests_over_the_quota_are_slowed_but_all_answered(pki, monkeypatch):
     """Both directions exceed the quota, and need several windows of credit."""
     monkeypatch.setitem(LIMITS, Direct, (500.0, 50.0))
     payload = bytes(1_000)
@@ -112,18 +115,20 @@ async def test_requests_above_the_quota_are_slowed_down_and_all_answered(pki, mo
         async def echo(request):
             return request.payload
 
-        async def ask():
+        async def call_repeatedly():
             return [await a.request(b.id, payload, 60, handler="echo") for _ in range(10)]
 
         b.handler("echo", echo)
-        assert await asyncio.gather(*(ask() for _ in range(100))) == [[payload] * 10] * 100
+        assert (
+            await asyncio.gather(*(call_repeatedly() for _ in range(100))) == [[payload] * 10] * 100
+        )
         for each in (a, b):
             stats = each.stats()
             assert stats["lanes_paused"] > 0
             assert (stats["frames_throttled"], stats["links_down"]) == (0, 0)
 
 
-async def test_a_paused_peer_can_send_no_more_than_its_window(pki, monkeypatch):
+async def test_paused_peer_cannot_send_more_than_its_window(pki, monkeypatch):
     monkeypatch.setitem(LIMITS, Direct, (0.001, 1.0))
     got, watch = [], Watch()
     watch.on_direct = lambda _sender, payload: got.append(payload)
@@ -138,7 +143,7 @@ async def test_a_paused_peer_can_send_no_more_than_its_window(pki, monkeypatch):
 
         flooding = asyncio.create_task(flood())
         await until(lambda: b.stats()["lanes_paused"])
-        # Other lanes are not affected. Credit would have arrived before this answer.
+        # Other lanes are unaffected. Any credit would have arrived before this reply.
         await (await a.broadcast(b"still here")).covered(1)
         flooding.cancel()
         assert sent <= PlumtreeConfig.lan().lane_window + 10_000

@@ -1,4 +1,4 @@
-"""Signatures on real links: who speaks is proved, whoever brings it."""
+"""Signatures on real links: the origin is authenticated, whichever peer relays the message."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def delivered(nodes):
     return [each.stats()["messages_delivered"] for each in nodes]
 
 
-async def test_all_four_kinds_of_keys_sign_for_each_other(pki):
+async def test_all_four_key_types_interoperate(pki):
     kinds = ("p256", "p384", "ed25519", "rsa2048")
     nodes = [node(pki, kind, cert=pki.node(kind, key=make_key(kind))) for kind in kinds]
     async with running(*nodes):
@@ -27,7 +27,7 @@ async def test_all_four_kinds_of_keys_sign_for_each_other(pki):
         assert all(each.stats()["gate_refused"] == 0 for each in nodes)
 
 
-async def test_a_bundle_that_a_relay_alters_is_not_delivered_and_three_of_them_cut_its_link(pki):
+async def test_forged_bundles_are_rejected_and_three_disconnect_the_relay(pki):
     watch = Watch()
     a, evil, c = nodes = [node(pki, "a"), node(pki, "evil"), node(pki, "c", delegate=watch)]
     async with running(*nodes):
@@ -53,18 +53,18 @@ async def test_a_bundle_that_a_relay_alters_is_not_delivered_and_three_of_them_c
             inside.link(evil, c.id).send(Gossip(1, later))
         inside.turn(evil)
         await until(lambda: watch.of("limit.hit"))
-        refused = watch.of("signature.refused")
-        assert len(refused) == 3
-        assert {fields["peer"] for fields in refused} == {evil.id}
-        assert {fields["what"] for fields in refused} == {"bundle"}
+        rejected = watch.of("signature.refused")
+        assert len(rejected) == 3
+        assert {fields["peer"] for fields in rejected} == {evil.id}
+        assert {fields["what"] for fields in rejected} == {"bundle"}
         assert c.stats()["messages_delivered"] == 1
-        # What was forged is in nobody's way.
+        # The forgeries do not block the genuine messages with the same numbers.
         for _ in range(3):
             await a.broadcast(b"true")
         await until(lambda: c.stats()["messages_delivered"] == 4)
 
 
-async def test_an_altered_copy_of_what_is_held_is_refused_too(pki):
+async def test_altered_copy_of_a_cached_bundle_is_rejected(pki):
     watch = Watch()
     a, b = nodes = [node(pki, "a"), node(pki, "b", delegate=watch)]
     async with running(*nodes):
@@ -80,43 +80,43 @@ async def test_an_altered_copy_of_what_is_held_is_refused_too(pki):
         assert not watch.of("origin.equivocated")
 
 
-async def test_two_bundles_under_one_number_are_told_with_both_headers_and_signatures(pki):
+async def test_equivocation_is_reported_with_both_signatures(pki):
     watch = Watch()
     a, b = nodes = [node(pki, "a"), node(pki, "b", delegate=watch)]
     async with running(*nodes):
-        await a.broadcast(b"to be believed")
+        await a.broadcast(b"first version")
         await until(lambda: delivered([b]) == [1])
         other = wire.build_bundle(
             origin=member_key(a.id),
             epoch=inside.author(a).epoch,
             first=1,
-            messages=[("", b"to be doubted")],
+            messages=[("", b"second version")],
             **inside.author(a).signing_args(SignatureKind.BUNDLE),
         )
         inside.send(a, b.id, Gossip(1, other))
         await until(lambda: watch.of("origin.equivocated"))
-        (told,) = watch.of("origin.equivocated")
-        assert told["origin"] == a.id
-        assert (told["first"], told["last"]) == (1, 1)
+        (event,) = watch.of("origin.equivocated")
+        assert event["origin"] == a.id
+        assert (event["first"], event["last"]) == (1, 1)
         header, _ = other.signed_parts
-        assert (told["header"], told["signature"]) == (header.hex(), other.signature.hex())
-        assert told["held_signature"] not in ("", told["signature"])
+        assert (event["header"], event["signature"]) == (header.hex(), other.signature.hex())
+        assert event["held_signature"] not in ("", event["signature"])
         assert b.stats()["messages_delivered"] == 1
         assert b.stats()["strikes"] == 1
 
 
-async def test_a_certificate_that_is_not_known_is_fetched_from_who_brings_the_bundle(pki):
+async def test_unknown_certificate_is_fetched_from_the_relaying_peer(pki):
     a, b = nodes = [node(pki, "a"), node(pki, "b")]
     async with running(*nodes):
         del inside.keys(b).verifier._keys[inside.keys(a).signer.key_id]
-        await a.broadcast(b"under a certificate that b has forgotten")
+        await a.broadcast(b"signed with a certificate that b has evicted")
         await until(lambda: delivered([b]) == [1])
         assert b.stats()["gate_certificates_asked"] >= 1
         assert a.stats()["gate_certificates_served"] >= 1
 
 
 @pytest.mark.parametrize("unsigned", [True, False])
-async def test_a_hello_whose_record_is_not_its_subjects_own_makes_no_link(pki, unsigned):
+async def test_hello_with_an_invalid_record_signature_is_rejected(pki, unsigned):
     watch = Watch()
     a, evil = node(pki, "a", delegate=watch), node(pki, "evil")
     async with a, evil:

@@ -1,4 +1,4 @@
-"""A link on which a reply is awaited stays, whatever the overlay wants."""
+"""A link with a pending reply stays open, even if the overlay no longer wants it."""
 
 from types import SimpleNamespace
 
@@ -10,24 +10,24 @@ PEER = "spiffe://test/node/b"
 
 
 class Endpoint:
-    """Knows which links are wanted."""
+    """Records which links it has been told to maintain."""
 
     def __init__(self):
-        self.wanted = set()
+        self.maintained = set()
 
     def link(self, _peer):
         return SimpleNamespace(address=("127.0.0.1", 7946))
 
-    def want(self, peer, _addresses, _now):
-        self.wanted.add(peer)
+    def maintain_link(self, peer, _addresses, _now):
+        self.maintained.add(peer)
 
-    def unwant(self, peer, _now):
-        self.wanted.discard(peer)
+    def release_link(self, peer, _now):
+        self.maintained.discard(peer)
 
 
 @pytest.fixture
-def neighbours():
-    """The links that the overlay wants."""
+def neighbors():
+    """The peers that the overlay wants links to."""
     return set()
 
 
@@ -37,43 +37,41 @@ def endpoint():
 
 
 @pytest.fixture
-def kept(endpoint, neighbours):
-    core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbours.__contains__))
+def leases(endpoint, neighbors):
+    core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbors.__contains__))
     return LinkLeases(lambda: core, endpoint, lambda: None)
 
 
-def test_a_link_stays_until_some_time_after_the_last_reply(kept, endpoint):
-    kept.acquire(PEER, 1.0)
-    kept.acquire(PEER, 2.0)
-    kept.release(PEER, 3.0)
-    kept.expire(100.0)
-    assert endpoint.wanted == {PEER}
-    kept.release(PEER, 100.0)
-    kept.expire(100.0 + LINGER_S - 1)
-    assert endpoint.wanted == {PEER}
-    kept.expire(100.0 + LINGER_S)
-    assert not endpoint.wanted
+def test_link_lingers_after_the_last_lease_is_released(leases, endpoint):
+    leases.acquire(PEER, 1.0)
+    leases.acquire(PEER, 2.0)
+    leases.release(PEER, 3.0)
+    leases.expire(100.0)
+    assert endpoint.maintained == {PEER}
+    leases.release(PEER, 100.0)
+    leases.expire(100.0 + LINGER_S - 1)
+    assert endpoint.maintained == {PEER}
+    leases.expire(100.0 + LINGER_S)
+    assert not endpoint.maintained
 
 
-def test_a_link_that_the_overlay_gives_up_stays_while_a_reply_is_awaited(
-    kept, endpoint, neighbours
-):
-    neighbours.add(PEER)
-    endpoint.wanted.add(PEER)
-    kept.acquire(PEER, 1.0)
-    neighbours.remove(PEER)
-    kept.disconnect_if_idle(PEER, 2.0)
-    assert endpoint.wanted == {PEER}
-    kept.release(PEER, 3.0)
-    kept.expire(3.0 + LINGER_S)
-    assert not endpoint.wanted
+def test_link_dropped_by_the_overlay_stays_open_while_leased(leases, endpoint, neighbors):
+    neighbors.add(PEER)
+    endpoint.maintained.add(PEER)
+    leases.acquire(PEER, 1.0)
+    neighbors.remove(PEER)
+    leases.disconnect_if_idle(PEER, 2.0)
+    assert endpoint.maintained == {PEER}
+    leases.release(PEER, 3.0)
+    leases.expire(3.0 + LINGER_S)
+    assert not endpoint.maintained
 
 
-def test_a_link_that_the_overlay_wants_stays_for_good(kept, endpoint, neighbours):
-    kept.acquire(PEER, 1.0)
-    neighbours.add(PEER)
-    kept.release(PEER, 1.0)
-    kept.expire(1.0 + LINGER_S)
-    assert endpoint.wanted == {PEER}
-    kept.disconnect_if_idle(PEER, 100.0)
-    assert not endpoint.wanted
+def test_link_wanted_by_the_overlay_outlives_its_lease(leases, endpoint, neighbors):
+    leases.acquire(PEER, 1.0)
+    neighbors.add(PEER)
+    leases.release(PEER, 1.0)
+    leases.expire(1.0 + LINGER_S)
+    assert endpoint.maintained == {PEER}
+    leases.disconnect_if_idle(PEER, 100.0)
+    assert not endpoint.maintained

@@ -1,4 +1,4 @@
-"""Large requests and replies leave piece by piece, and only when their receivers ask."""
+"""Large requests and replies are sent in pieces, and only when the receiver requests them."""
 
 import asyncio
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ A, B = (NodeId(f"spiffe://test/node/{name}") for name in "ab")
 
 
 class Link:
-    """Keeps what is sent. The peer acknowledges nothing until `arrive` is called."""
+    """Records sent pieces. Nothing is acknowledged until `acknowledge_all` is called."""
 
     def __init__(self):
         self.sent, self.free, self._acknowledged = [], 10 * HEADROOM_BYTES, 0
@@ -24,7 +24,7 @@ class Link:
     def send(self, piece):
         self.sent.append((piece.seq, piece.index))
 
-    def room(self, lane):
+    def send_capacity(self, lane):
         assert lane is Lane.BULK
         return self.free
 
@@ -34,7 +34,7 @@ class Link:
     def acknowledged(self, _lane):
         return self._acknowledged
 
-    def arrive(self):
+    def acknowledge_all(self):
         self._acknowledged = len(self.sent)
 
     def path(self):
@@ -42,7 +42,7 @@ class Link:
 
 
 class Rig:
-    """A sender with a link to A, and one to B."""
+    """A `PieceSender` with links to A and B."""
 
     def __init__(self):
         self.links = {A: Link(), B: Link()}
@@ -52,16 +52,16 @@ class Rig:
 
     def offer(self, seq, pieces, peer=A):
         payload = bytes(pieces * PIECE_BYTES - 1)
-        sending = OutgoingTransfer(peer, False, seq, payload, lambda: self.ended.append(seq))
-        self.sender.offer(sending)
-        return sending
+        transfer = OutgoingTransfer(peer, False, seq, payload, lambda: self.ended.append(seq))
+        self.sender.offer(transfer)
+        return transfer
 
-    def pass_time(self, turns=20):
+    def advance(self, turns=20):
         for _ in range(turns):
             self.now += 0.001
             self.sender.advance(self.now)
             for link in self.links.values():
-                link.arrive()
+                link.acknowledge_all()
 
 
 @pytest.fixture
@@ -69,34 +69,34 @@ def rig():
     return Rig()
 
 
-def test_nothing_leaves_until_the_receiver_asks_and_asking_twice_changes_nothing(rig):
+def test_pieces_are_sent_once_and_only_on_request(rig):
     rig.offer(1, 3)
-    rig.pass_time()
+    rig.advance()
     assert not rig.links[A].sent
     for peer, is_reply, seq in ((B, False, 1), (A, True, 1), (A, False, 2)):
         rig.sender.on_requested(peer, is_reply, seq)
-    rig.pass_time()
+    rig.advance()
     assert not rig.links[A].sent
     for _ in range(3):
         rig.sender.on_requested(A, False, 1)
-    rig.pass_time()
+    rig.advance()
     rig.sender.on_requested(A, False, 1)
-    rig.pass_time()
+    rig.advance()
     assert rig.links[A].sent == [(1, 0), (1, 1), (1, 2)]
     assert rig.ended == [1]
     assert not rig.sender.busy
 
 
-def test_requests_to_one_peer_take_turns_and_other_peers_do_not_wait(rig):
+def test_transfers_are_round_robin_per_peer_and_peers_are_independent(rig):
     for seq, pieces, peer in ((1, 4, A), (2, 2, A), (3, 2, B)):
         rig.offer(seq, pieces, peer)
         rig.sender.on_requested(peer, False, seq)
-    rig.pass_time()
+    rig.advance()
     assert rig.links[A].sent == [(1, 0), (2, 0), (1, 1), (2, 1), (1, 2), (1, 3)]
     assert rig.links[B].sent == [(3, 0), (3, 1)]
 
 
-def test_the_next_piece_waits_until_the_last_one_has_arrived_and_as_long_again(rig):
+def test_next_piece_waits_for_the_ack_plus_an_equal_idle_time(rig):
     rig.offer(1, 9)
     rig.sender.on_requested(A, False, 1)
     sent = []
@@ -104,44 +104,44 @@ def test_the_next_piece_waits_until_the_last_one_has_arrived_and_as_long_again(r
         rig.sender.advance(step / 100)
         sent.append(len(rig.links[A].sent))
         if step == 2:
-            rig.links[A].arrive()
-    # The first piece takes 30 ms to arrive, and the next one leaves 30 ms later.
+            rig.links[A].acknowledge_all()
+    # The first piece is acknowledged after 30 ms, and the next is sent 30 ms later.
     assert sent == [1, 1, 1, 1, 1, 1, 2, 2, 2, 2, 2, 2]
 
 
-def test_pieces_leave_room_for_large_broadcasts(rig):
+def test_pieces_leave_headroom_for_large_broadcasts(rig):
     rig.offer(1, 9)
     rig.sender.on_requested(A, False, 1)
     rig.links[A].free = HEADROOM_BYTES
-    rig.pass_time()
+    rig.advance()
     assert not rig.links[A].sent
     rig.links[A].free += 1
-    rig.pass_time(1)
+    rig.advance(1)
     assert rig.links[A].sent == [(1, 0)]
 
 
-def test_what_is_dropped_sends_no_more(rig):
+def test_canceled_transfer_sends_no_more_pieces(rig):
     first, second = rig.offer(1, 9), rig.offer(2, 9)
     rig.sender.on_requested(A, False, 1)
-    rig.pass_time(1)
+    rig.advance(1)
     rig.sender.cancel(first)
     rig.sender.cancel(second)
     rig.sender.on_requested(A, False, 2)
-    rig.pass_time()
+    rig.advance()
     assert rig.links[A].sent == [(1, 0)]
     assert not first.is_complete
     assert not rig.sender.busy
 
 
-async def test_a_reply_may_be_cancelled_in_the_moment_in_which_its_last_piece_leaves(rig):
+async def test_reply_can_be_canceled_just_as_its_last_piece_is_sent(rig):
     direct = SimpleNamespace(send=lambda *_: True)
     driver = SimpleNamespace(piece_sender=rig.sender, direct=direct)
-    post = RpcTransport(B, lambda: driver, None, None, None)
-    replying = asyncio.create_task(post.send_large_reply(A, 1, bytes(2 * PIECE_BYTES)))
+    transport = RpcTransport(B, lambda: driver, None, None, None)
+    replying = asyncio.create_task(transport.send_large_reply(A, 1, bytes(2 * PIECE_BYTES)))
     await asyncio.sleep(0)
     rig.sender.on_requested(A, True, 1)
     replying.cancel()
-    rig.pass_time()
+    rig.advance()
     with pytest.raises(asyncio.CancelledError):
         await replying
     assert rig.links[A].sent == [(1, 0), (1, 1)]

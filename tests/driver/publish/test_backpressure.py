@@ -1,4 +1,4 @@
-"""Peers wait while their bundles fill a link, and no longer than that is of use."""
+"""Backpressure: a parent is paused while its bundles fill a child's link, but not indefinitely."""
 
 import pytest
 
@@ -12,13 +12,13 @@ PARENT, CHILD, OTHER = (NodeId(f"spiffe://test/node/{name}") for name in "abc")
 
 class Link:
     def __init__(self, peer):
-        self.peer, self.held, self.taken = peer, {}, 0
+        self.peer, self.held, self.consumed = peer, {}, 0
 
-    def hold(self, lane, held):
+    def withhold_credit(self, lane, held):
         self.held[lane] = held
 
     def progress(self, lane):
-        return self.taken
+        return self.consumed
 
 
 class Endpoint:
@@ -36,68 +36,66 @@ def endpoint():
 
 
 @pytest.fixture
-def pressure(endpoint):
-    """A node that pushes to CHILD what PARENT sends; since second 0 CHILD has no room."""
-    made = Backpressure(endpoint, Counters())
-    made.on_full(endpoint.link(CHILD), Lane.GOSSIP, PARENT, 0.0)
-    return made
+def backpressure(endpoint):
+    """A node that forwards from PARENT to CHILD, whose link has been full since time 0."""
+    result = Backpressure(endpoint, Counters())
+    result.on_full(endpoint.link(CHILD), Lane.GOSSIP, PARENT, 0.0)
+    return result
 
 
-def waits(endpoint, lane=Lane.GOSSIP):
+def is_parent_paused(endpoint, lane=Lane.GOSSIP):
     return endpoint.link(PARENT).held.get(lane, False)
 
 
-@pytest.mark.parametrize("end", ["room", "link down", "time"])
-def test_a_parent_waits_while_a_child_has_no_room_and_goes_on_whatever_ends_that(
-    end, endpoint, pressure
-):
-    assert waits(endpoint)
-    assert not waits(endpoint, Lane.BULK)
-    assert not pressure.is_writable(Lane.GOSSIP)
+@pytest.mark.parametrize("end", ["writable", "link down", "timeout"])
+def test_parent_is_paused_until_the_child_stops_blocking(end, endpoint, backpressure):
+    assert is_parent_paused(endpoint)
+    assert not is_parent_paused(endpoint, Lane.BULK)
+    assert not backpressure.is_writable(Lane.GOSSIP)
     match end:
-        case "room":
-            assert not pressure.on_writable(CHILD, Lane.GOSSIP)
+        case "writable":
+            assert not backpressure.on_writable(CHILD, Lane.GOSSIP)
         case "link down":
-            pressure.link_down(CHILD)
-        case "time":
-            assert pressure.due == BLOCKED_S
-            assert pressure.advance(BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
-    assert not waits(endpoint)
-    assert pressure.is_writable(Lane.GOSSIP)
-    pressure.advance(BLOCKED_S)
-    assert pressure.due == float("inf")
+            backpressure.link_down(CHILD)
+        case "timeout":
+            assert backpressure.due == BLOCKED_S
+            assert backpressure.advance(BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
+    assert not is_parent_paused(endpoint)
+    assert backpressure.is_writable(Lane.GOSSIP)
+    backpressure.advance(BLOCKED_S)
+    assert backpressure.due == float("inf")
 
 
-def test_a_parent_waits_until_the_last_full_child_has_room(endpoint, pressure):
-    pressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, PARENT, 0.0)
-    pressure.on_writable(CHILD, Lane.GOSSIP)
-    assert waits(endpoint)
-    pressure.on_writable(OTHER, Lane.GOSSIP)
-    assert not waits(endpoint)
+def test_parent_is_paused_until_the_last_full_child_is_writable(endpoint, backpressure):
+    backpressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, PARENT, 0.0)
+    backpressure.on_writable(CHILD, Lane.GOSSIP)
+    assert is_parent_paused(endpoint)
+    backpressure.on_writable(OTHER, Lane.GOSSIP)
+    assert not is_parent_paused(endpoint)
 
 
-def test_a_slow_link_that_still_moves_may_delay_others_for_longer(endpoint, pressure):
+def test_link_that_makes_progress_may_block_others_for_longer(endpoint, backpressure):
     now = 0.0
     while now + BLOCKED_S < BLOCKED_S_MAX:
         now += BLOCKED_S
-        endpoint.link(CHILD).taken += 1
-        assert pressure.advance(now) == []
-    assert pressure.advance(now + BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
+        endpoint.link(CHILD).consumed += 1
+        assert backpressure.advance(now) == []
+    assert backpressure.advance(now + BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
 
 
-def test_a_publisher_waits_once_most_links_are_congested(endpoint, pressure):
-    pressure.advance(BLOCKED_S)
-    assert pressure.is_writable(Lane.GOSSIP)
-    pressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, None, 1.0)
-    pressure.advance(1.0 + BLOCKED_S)
-    assert not pressure.is_writable(Lane.GOSSIP)
-    assert pressure.on_writable(OTHER, Lane.GOSSIP)
-    assert pressure.is_writable(Lane.GOSSIP)
+def test_publisher_waits_once_most_links_are_congested(endpoint, backpressure):
+    backpressure.advance(BLOCKED_S)
+    assert backpressure.is_writable(Lane.GOSSIP)
+    backpressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, None, 1.0)
+    backpressure.advance(1.0 + BLOCKED_S)
+    assert not backpressure.is_writable(Lane.GOSSIP)
+    assert backpressure.on_writable(OTHER, Lane.GOSSIP)
+    assert backpressure.is_writable(Lane.GOSSIP)
 
 
-def test_everybody_waits_while_the_disk_is_full(endpoint, pressure):
-    pressure.set_disk_full(True)
+def test_all_peers_are_paused_while_the_disk_is_full(endpoint, backpressure):
+    backpressure.set_disk_full(True)
     held = dict.fromkeys((Lane.GOSSIP, Lane.BULK, Lane.SYNC), True) | {Lane.DIRECT: False}
     assert [each.held for each in endpoint.links()] == [held] * 3
-    pressure.set_disk_full(False)
+    backpressure.set_disk_full(False)
     assert [any(each.held.values()) for each in endpoint.links()] == [True, False, False]

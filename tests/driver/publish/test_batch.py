@@ -1,4 +1,4 @@
-"""What no other node could decode is its caller's error, and costs no other caller a message."""
+"""A message that peers could not decode fails for its own caller and affects no other message."""
 
 import pytest
 
@@ -9,21 +9,21 @@ from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect
 
 BAD = {
-    "a topic that is nothing": (None, b"x", b""),
-    "a topic that is bytes": (b"orders", b"x", b""),
-    "a topic that is a list": (["orders"], b"x", b""),
-    "a topic with half a letter": ("\ud800", b"x", b""),
-    "a topic with a line end": ("a\nb", b"x", b""),
-    "a topic that is too long": ("é" * 128, b"x", b""),
-    "a payload that is text": ("orders", "x", b""),
-    "a payload that is a number": ("orders", 5, b""),
-    "a payload that is too long": ("orders", bytes(wire.PAYLOAD_BYTES_MAX + 1), b""),
-    "half of a trace": ("orders", b"x", bytes(wire.TRACE_BYTES - 1)),
+    "topic is None": (None, b"x", b""),
+    "topic is bytes": (b"orders", b"x", b""),
+    "topic is a list": (["orders"], b"x", b""),
+    "topic has a lone surrogate": ("\ud800", b"x", b""),
+    "topic has a newline": ("a\nb", b"x", b""),
+    "topic is too long": ("é" * 128, b"x", b""),
+    "payload is str": ("orders", "x", b""),
+    "payload is int": ("orders", 5, b""),
+    "payload is too long": ("orders", bytes(wire.PAYLOAD_BYTES_MAX + 1), b""),
+    "trace is truncated": ("orders", b"x", bytes(wire.TRACE_BYTES - 1)),
 }
 
 
 @pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
-async def test_a_message_that_nobody_could_decode_costs_its_own_caller_alone(pki, bad):
+async def test_invalid_message_fails_only_its_own_caller(pki, bad):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
         publisher = inside.publisher(a)
         topic, payload, trace = bad
@@ -36,7 +36,7 @@ async def test_a_message_that_nobody_could_decode_costs_its_own_caller_alone(pki
         assert a.stats()["errors"] == 0
 
 
-async def test_a_direct_message_that_the_peer_could_not_decode_does_not_end_the_link(pki):
+async def test_oversized_direct_message_raises_without_closing_the_link(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
         too_long = Direct(DirectKind.MESSAGE, 1, bytes(wire.PAYLOAD_BYTES_MAX + 1))
         with pytest.raises(MessageTooLarge):
@@ -46,17 +46,17 @@ async def test_a_direct_message_that_the_peer_could_not_decode_does_not_end_the_
         assert b.stats()["links_down"] == 0
 
 
-def test_a_bundle_as_full_as_it_may_be_can_be_decoded():
+def test_completely_full_bundle_can_be_decoded():
     """The longest topics, a trace for each message, and no byte to spare."""
     bundles, trace = [], bytes(range(1, wire.TRACE_BYTES + 1))
 
     def flush():
-        bundles.append(outbox.contents())
-        outbox.clear()
+        bundles.append(batch.contents())
+        batch.clear()
 
-    outbox = Batch(PlumtreeConfig(), lambda: 0.0, flush)
+    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush)
     for number in range(1_000):
-        outbox.add(f"{number % wire.TOPICS_MAX:0255d}", b"x" * 40, trace)
+        batch.add(f"{number % wire.TOPICS_MAX:0255d}", b"x" * 40, trace)
     messages, traces, headers = bundles[0]
     bundle = wire.build_bundle(
         origin=bytes(16),

@@ -1,4 +1,4 @@
-"""Pieces leave a few at a time, and rest for as long as they took to arrive."""
+"""`Pacer`: chunks are sent in bursts, each followed by an idle time as long as the burst took."""
 
 import pytest
 
@@ -10,96 +10,96 @@ from plumtree_quic.driver.publish.pacing import (
 )
 
 WAIT_S = 0.25
-LEAST, MOST = BURST_PIECES
+BURST_MIN, BURST_MAX = BURST_PIECES
 
 
 class Rig:
     def __init__(self, rtt_s=0.001):
-        self.pace = Pacer(WAIT_S)
+        self.pacer = Pacer(WAIT_S)
         self.now = 100.0
         self.rtt_s = rtt_s
-        self.arrived = False
+        self.acked = False
 
     def may_send(self):
-        return self.pace.may_send(self.now, lambda: self.arrived, lambda: self.rtt_s)
+        return self.pacer.may_send(self.now, lambda: self.acked, lambda: self.rtt_s)
 
     def burst(self):
-        """Send all that may leave now; return how much that was."""
-        self.arrived = False
+        """Send as many pieces as the pacer allows, and return the count."""
+        self.acked = False
         count = 0
         while self.may_send():
             count += 1
-            assert count <= MOST
-            if self.pace.on_sent():
+            assert count <= BURST_MAX
+            if self.pacer.on_sent():
                 break
         return count
 
 
-def test_a_few_pieces_leave_and_no_more_before_they_have_arrived():
+def test_next_burst_waits_for_the_previous_one_to_be_acked():
     rig = Rig()
-    assert rig.burst() == LEAST
+    assert rig.burst() == BURST_MIN
     rig.now += WAIT_S / 2
     assert not rig.may_send()
 
 
-def test_after_they_have_arrived_it_rests_for_as_long_as_they_took():
+def test_pacer_idles_for_as_long_as_the_burst_took():
     rig = Rig()
     rig.burst()
     rig.now += 0.02
-    rig.arrived = True
+    rig.acked = True
     assert not rig.may_send()
-    assert rig.pace.next_deadline(rig.now) == pytest.approx(rig.now + 0.02 * IDLE_RATIO)
+    assert rig.pacer.next_deadline(rig.now) == pytest.approx(rig.now + 0.02 * IDLE_RATIO)
     rig.now += 0.02 * IDLE_RATIO * 0.9
     assert not rig.may_send()
     rig.now += 0.02 * IDLE_RATIO * 0.2
     assert rig.may_send()
 
 
-def test_who_does_not_acknowledge_is_waited_for_and_rested_for_only_so_long():
+def test_ack_wait_and_idle_time_are_both_capped():
     rig = Rig()
     rig.burst()
-    assert rig.pace.next_deadline(rig.now) == rig.now + WAIT_S
+    assert rig.pacer.next_deadline(rig.now) == rig.now + WAIT_S
     rig.now += 10 * WAIT_S
     assert not rig.may_send()
-    assert rig.pace.next_deadline(rig.now) == rig.now + WAIT_S
+    assert rig.pacer.next_deadline(rig.now) == rig.now + WAIT_S
     rig.now += WAIT_S
-    assert rig.burst() == LEAST
+    assert rig.burst() == BURST_MIN
 
 
 @pytest.mark.parametrize(
     ("rtt_s", "pieces"),
     [
-        (0.0, LEAST),
-        ((MOST - 2) * RTT_PER_PIECE_S + 0.001, MOST - 2),
-        (10.0, MOST),
+        (0.0, BURST_MIN),
+        ((BURST_MAX - 2) * RTT_PER_PIECE_S + 0.001, BURST_MAX - 2),
+        (10.0, BURST_MAX),
     ],
 )
-def test_a_long_path_is_given_more_pieces_at_a_time(rtt_s, pieces):
+def test_burst_size_grows_with_the_rtt(rtt_s, pieces):
     assert Rig(rtt_s).burst() == pieces
 
 
-def test_a_burst_may_be_interrupted_and_is_no_longer_for_it():
-    # Links may have no room in the middle, or the message may end there.
+def test_interrupted_burst_resumes_without_growing():
+    # A link can fill up mid-burst, or the message can end there.
     rig = Rig(rtt_s=10.0)
     assert rig.may_send()
-    assert not rig.pace.on_sent()
+    assert not rig.pacer.on_sent()
     rig.now += 1.0
-    assert rig.pace.next_deadline(rig.now) is None
-    assert rig.burst() == MOST - 1
+    assert rig.pacer.next_deadline(rig.now) is None
+    assert rig.burst() == BURST_MAX - 1
 
 
-def test_half_of_the_time_at_most_is_for_what_is_large_however_slow_the_path():
+def test_large_messages_use_at_most_half_of_the_time_on_any_path():
     rig = Rig()
-    began = rig.now
+    started = rig.now
     sending = 0.0
     for took in (0.001, 0.05, 0.2, 0.01) * 5:
         while not rig.may_send():
-            rig.now = rig.pace.next_deadline(rig.now)
+            rig.now = rig.pacer.next_deadline(rig.now)
         rig.burst()
         rig.now += took
         sending += took
-        rig.arrived = True
+        rig.acked = True
         rig.may_send()
     while not rig.may_send():
-        rig.now = rig.pace.next_deadline(rig.now)
-    assert sending / (rig.now - began) <= 1 / (1 + IDLE_RATIO) + 0.001
+        rig.now = rig.pacer.next_deadline(rig.now)
+    assert sending / (rig.now - started) <= 1 / (1 + IDLE_RATIO) + 0.001

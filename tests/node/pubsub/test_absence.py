@@ -1,4 +1,4 @@
-"""An application hears that messages may have passed its node by, also when no later one comes."""
+"""The application is notified of possibly missed messages, even if no later message arrives."""
 
 import asyncio
 
@@ -20,6 +20,7 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 from plumtree_quic.testing import cluster, run_in_virtual_time
+from tests.rigs.marks import rest_slow
 
 A = "spiffe://test/node/a"
 
@@ -33,47 +34,47 @@ def record():
     [
         (ABSENCE_THRESHOLD_S, [], True),
         (ABSENCE_THRESHOLD_S - 1, [], False),
-        (ABSENCE_THRESHOLD_S, [MemberSuspected(A)], True),  # accused again
-        (
-            ABSENCE_THRESHOLD_S,
-            [MemberFailed(A), MemberJoined(record())],
-            False,
-        ),  # told at the return
+        (ABSENCE_THRESHOLD_S, [MemberSuspected(A)], True),  # suspected again
+        # The gap was already reported when the member rejoined.
+        (ABSENCE_THRESHOLD_S, [MemberFailed(A), MemberJoined(record())], False),
         (ABSENCE_THRESHOLD_S, [MemberLeft(A), MemberJoined(record())], False),
     ],
 )
-def test_messages_may_be_missing_when_a_member_was_silent_for_long(silent_s, between, is_long):
-    away = AbsenceDetector()
-    away.on_event(BaselineSet(), 0.0, has_baseline=True)
-    away.on_event(MemberSuspected(A), 100.0, has_baseline=True)
+def test_long_silence_of_a_member_counts_as_an_absence(silent_s, between, is_long):
+    detector = AbsenceDetector()
+    detector.on_event(BaselineSet(), 0.0, has_baseline=True)
+    detector.on_event(MemberSuspected(A), 100.0, has_baseline=True)
     for effect in between:
-        away.on_event(effect, 100.0 + silent_s / 2, has_baseline=True)
-    assert away.on_event(MemberUpdated(record()), 100.0 + silent_s, has_baseline=True) is is_long
+        detector.on_event(effect, 100.0 + silent_s / 2, has_baseline=True)
+    assert (
+        detector.on_event(MemberUpdated(record()), 100.0 + silent_s, has_baseline=True) is is_long
+    )
 
 
-def test_the_members_that_may_return_are_bounded():
-    away = AbsenceDetector()
+def test_tracked_members_are_bounded():
+    detector = AbsenceDetector()
     for number in range(2 * TRACKED_MEMBERS_MAX):
-        away.on_event(MemberSuspected(f"{A}{number}"), 0.0, has_baseline=True)
-    assert len(away._suspected_at) == TRACKED_MEMBERS_MAX
+        detector.on_event(MemberSuspected(f"{A}{number}"), 0.0, has_baseline=True)
+    assert len(detector._suspected_at) == TRACKED_MEMBERS_MAX
     for number in range(2 * TRACKED_MEMBERS_MAX):
-        away.on_event(MemberFailed(f"{A}{number}"), 0.0, has_baseline=True)
-    assert (len(away._suspected_at), len(away._failed)) == (0, TRACKED_MEMBERS_MAX)
+        detector.on_event(MemberFailed(f"{A}{number}"), 0.0, has_baseline=True)
+    assert (len(detector._suspected_at), len(detector._failed)) == (0, TRACKED_MEMBERS_MAX)
 
 
-def test_an_absence_counts_before_the_first_message_leaves_the_caches():
+def test_absence_threshold_is_shorter_than_the_repair_window():
     assert ABSENCE_THRESHOLD_S < REPAIR_WINDOW_S
 
 
 @pytest.mark.parametrize(
-    ("nodes", "cut_s", "got", "is_told"),
-    # Cut off from many, a node doubts itself, and suspects the others late.
-    [(3, 5, [b"x"], False), (3, 45, [], True), (8, 5, [b"x"], False), (8, 32, [], True)],
+    ("nodes", "partition_s", "got", "expects_gap"),
+    # In a larger cluster, an isolated node's local health drops, so it suspects the others later.
+    rest_slow(
+        [(3, 5, [b"x"], False), (3, 45, [], True), (8, 5, [b"x"], False), (8, 32, [], True)],
+        quick=2,
+    ),
 )
-def test_a_subscriber_that_was_cut_off_gets_a_quiet_publishers_message_or_hears_of_the_gap(
-    nodes, cut_s, got, is_told
-):
-    async def cut_off():
+def test_partitioned_subscriber_gets_the_message_or_a_gap(nodes, partition_s, got, expects_gap):
+    async def scenario():
         payloads, gaps = [], []
         async with cluster(nodes) as net:
             publisher, subscriber, *_ = net
@@ -85,9 +86,9 @@ def test_a_subscriber_that_was_cut_off_gets_a_quiet_publishers_message_or_hears_
             await asyncio.sleep(1)
             with net.partition(subscriber):
                 await publisher.broadcast(b"x", "orders")
-                await asyncio.sleep(cut_s)
+                await asyncio.sleep(partition_s)
             await asyncio.sleep(10)
         assert payloads == got
-        assert bool(gaps) is is_told
+        assert bool(gaps) is expects_gap
 
-    run_in_virtual_time(cut_off())
+    run_in_virtual_time(scenario())

@@ -1,4 +1,4 @@
-"""`broadcast_many()`: many messages for one call, with all that `broadcast()` promises of each."""
+"""`broadcast_many()`: many messages in one call, each with the guarantees of `broadcast()`."""
 
 import asyncio
 
@@ -40,7 +40,7 @@ async def test_many_messages_arrive_once_each_and_in_order(pki):
         assert a.stats()["messages_accepted"] == b.stats()["messages_delivered"] == 3_000
 
 
-async def test_many_messages_share_as_few_bundles_as_they_fit(pki):
+async def test_messages_are_packed_into_as_few_bundles_as_possible(pki):
     async with node(pki, "a") as a:
         await a.broadcast_many(numbered(3 * wire.BUNDLE_MESSAGES_MAX))
         assert a.stats()["bundles_built"] == 3
@@ -65,7 +65,7 @@ async def test_large_and_small_messages_of_one_call_keep_their_order(pki):
         ([b"right"], "secret", NotAllowed),
     ],
 )
-async def test_when_one_of_many_is_wrong_none_is_sent(pki, payloads, topic, error):
+async def test_one_invalid_message_prevents_sending_any(pki, payloads, topic, error):
     config = PlumtreeConfig.lan(max_message_size=100_000)
     policy = Policy.from_toml(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay"]\n'
@@ -79,14 +79,14 @@ async def test_when_one_of_many_is_wrong_none_is_sent(pki, payloads, topic, erro
         assert a.stats()["messages_accepted"] == 0
 
 
-async def test_a_call_that_runs_out_of_time_says_how_many_messages_left(pki):
+async def test_timeout_error_reports_how_many_messages_were_sent(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
         await a.broadcast(b"first")
         await collect(messages, 1)
         await asyncio.sleep(0.3)
         window = inside.core(a).tracker.flow.window()
         window.is_writable = lambda more=0: a.stats()["messages_accepted"] < 2_000
-        with pytest.raises(TimedOut, match="of 9000 messages 2048 left before, and none behind"):
+        with pytest.raises(TimedOut, match="first 2048 of 9000 messages were sent, and no later"):
             await a.broadcast_many(numbered(9_000), timeout=0.2)
         assert [each.payload for each in await collect(messages, 2_048)] == numbered(2_048)
         del window.is_writable
@@ -94,38 +94,38 @@ async def test_a_call_that_runs_out_of_time_says_how_many_messages_left(pki):
         assert [each.payload for each in await collect(messages, 1)] == [b"last"]
 
 
-async def test_all_of_many_messages_are_covered_or_none_counts(pki):
-    """More than one question may be about."""
+async def test_coverage_requires_every_message_of_the_call(pki):
+    """The call has more messages than one coverage query can include."""
     async with cluster(pki, "abc") as (a, b, c):
         receipt = await a.broadcast_many(numbered(2 * QUERY_IDS_MAX + 5))
         assert (await receipt.covered(timeout=WAIT_S)).count == 2
-        # Nobody has what comes behind them.
+        # No member has the message after the last one.
         more = attrs.evolve(receipt, last=receipt._last + 1)
         with pytest.raises(TimedOut) as caught:
             await more.covered(1, timeout=0.3)
         assert set(caught.value.missing) == {b.id, c.id}
 
 
-async def test_with_a_store_on_a_disk_all_of_many_are_there_when_the_call_returns(pki, tmp_path):
+async def test_all_messages_are_durable_when_the_call_returns(pki, tmp_path):
     async with node(pki, "a", store=SqliteStore(tmp_path / "a.db")) as a:
         receipt = await a.broadcast_many(numbered(2_500))
         assert inside.publisher(a)._durable[1] == receipt._last == 2_500
 
 
-async def test_a_topic_is_judged_again_by_a_new_policy(pki):
+async def test_topic_is_reauthorized_after_a_policy_change(pki):
     async with node(pki, "a") as a:
         await a.broadcast(b"", "t")
         allowed = inside.policy(a)
-        inside.driver(a).set_policy(Policy(name="nobody's"))
+        inside.driver(a).set_policy(Policy(name="deny-all"))
         for call in (a.broadcast(b"", "t"), a.broadcast_many([b""], "t")):
-            with pytest.raises(NotAllowed, match="nobody's"):
+            with pytest.raises(NotAllowed, match="deny-all"):
                 await call
         inside.driver(a).set_policy(allowed)
         await a.broadcast(b"", "t")
 
 
 @pytest.mark.parametrize("end", ["shutdown", "drain"])
-async def test_a_call_raises_if_the_node_ends_before_it_has_taken_all_messages(pki, end):
+async def test_call_raises_if_the_node_stops_before_accepting_all_messages(pki, end):
     async with cluster(pki, "a") as (a,):
         sending = asyncio.create_task(a.broadcast_many(numbered(5_000)))
         await asyncio.sleep(0)

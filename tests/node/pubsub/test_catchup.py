@@ -1,4 +1,4 @@
-"""What a reader's place in the store costs, whoever reads and whatever it leaves unacknowledged."""
+"""`CatchUp`: cursors stay bounded, and only real losses fail a subscription."""
 
 import pytest
 
@@ -16,38 +16,38 @@ from tests.rigs.store import TRUSTING
 RUNS = 8
 
 
-class Reader:
+class FakeSubscription:
     """Acknowledges every other message."""
 
     own = False
     is_open = True
-    on_room = None
+    on_capacity = None
 
     def __init__(self):
-        self.handed, self.errors = 0, []
+        self.delivered, self.errors = 0, []
 
-    def has_room(self, count, size=0):
+    def has_capacity(self, count, size=0):
         return True
 
-    def wants(self, topic):
+    def matches(self, topic):
         return True
 
-    def note_progress(self, kept, now):
+    def on_chunk(self, kept, now):
         pass
 
-    def take(self, kept, messages, now, last=0):
+    def deliver(self, kept, messages, now, last=0):
         for message in messages:
-            self.handed += 1
-            if self.handed % 2:
+            self.delivered += 1
+            if self.delivered % 2:
                 message.ack()
 
     def fail(self, error):
         self.errors.append(error)
 
 
-class Counting(Reader):
-    def take(self, kept, messages, now, last=0):
-        self.handed += len(messages)
+class Counting(FakeSubscription):
+    def deliver(self, kept, messages, now, last=0):
+        self.delivered += len(messages)
 
 
 def read(kept):
@@ -57,18 +57,18 @@ def read(kept):
     ]
 
 
-def catch_up(store, reader, place=None):
-    """As a node does: the reader "r" goes on where it was."""
-    if place is None:
+def catch_up(store, subscription, cursor=None):
+    """Create a `CatchUp` as a node does. By default, it resumes the durable subscription "r"."""
+    if cursor is None:
         state = store.reader("r", 1)
-        place = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
-    catching = CatchUp(
-        store, reader, place, me=node("me"), live_offset=lambda: store.head, decode=read,
+        cursor = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
+    feeder = CatchUp(
+        store, subscription, cursor, me=node("me"), live_offset=lambda: store.head, decode=read,
         clock=lambda: 0.0, wait_durable=lambda ticket: ticket,
-        assemble=lambda pieces: read(pieces[0]), chunks=ChunkBuffer(1 << 20, 10.0),
+        assemble=lambda chunks: read(chunks[0]), chunks=ChunkBuffer(1 << 20, 10.0),
         signers=TRUSTING,
     )  # fmt: skip
-    return catching, place
+    return feeder, cursor
 
 
 @pytest.fixture(autouse=True)
@@ -77,58 +77,60 @@ def bounds(monkeypatch):
         monkeypatch.setattr(module, "ACKED_RUNS_MAX", RUNS)
 
 
-@pytest.mark.parametrize("pieces", [1, 2])
-def test_a_place_is_bounded_when_some_messages_are_never_acknowledged(pieces):
-    store, reader = MemoryStore(messages_max=RUNS), Reader()
-    catching, place = catch_up(store, reader)
+@pytest.mark.parametrize("chunk_count", [1, 2])
+def test_cursor_stays_bounded_when_some_messages_are_never_acked(chunk_count):
+    store, subscription = MemoryStore(messages_max=RUNS), FakeSubscription()
+    feeder, cursor = catch_up(store, subscription)
     for seq in range(1, 401):
-        chunk = ((seq - 1) % pieces, pieces, 2 * pieces if pieces > 1 else 0)
+        chunk = ((seq - 1) % chunk_count, chunk_count, 2 * chunk_count if chunk_count > 1 else 0)
         store.put(bundle(seq, payload=b"xx", chunk=chunk), node("o"), 1, 0)
-        catching.pull()
-    assert reader.handed == 400 // pieces
+        feeder.pull()
+    assert subscription.delivered == 400 // chunk_count
     assert len(store.reader("r").acked) <= RUNS
-    assert len(place.acked) <= RUNS
+    assert len(cursor.acked) <= RUNS
 
 
-def test_what_the_store_let_go_before_it_was_read_is_told_however_much_is_not_acknowledged():
-    store, reader, handed = MemoryStore(messages_max=2 * RUNS), Reader(), []
-    catching, _ = catch_up(store, reader)
+def test_eviction_is_reported_despite_many_unacked_ranges():
+    store, subscription, delivered = MemoryStore(messages_max=2 * RUNS), FakeSubscription(), []
+    feeder, _ = catch_up(store, subscription)
     for seq in range(1, 2 * RUNS + 1):
         store.put(bundle(seq), node("o"), 1, 0)
-    reader.take = lambda _kept, messages, _now: handed.extend(messages)
-    reader.has_room = lambda *_: len(handed) < 2 * RUNS
-    catching.pull()
+    subscription.deliver = lambda _kept, messages, _now: delivered.extend(messages)
+    subscription.has_capacity = lambda *_: len(delivered) < 2 * RUNS
+    feeder.pull()
     for seq in range(2 * RUNS + 1, 5 * RUNS + 1):
         store.put(bundle(seq), node("o"), 1, 0)
-    for message in handed[::2]:
+    for message in delivered[::2]:
         message.ack()
-    later = Reader()
+    later = FakeSubscription()
     catch_up(store, later)[0].pull()
-    assert "the store let up to" in later.errors[0]
+    assert "the store evicted up to" in later.errors[0]
 
 
 @pytest.mark.parametrize("page_bytes", [1, 1 << 20])
 @pytest.mark.parametrize("gone", ["b", "c", "e"])
-def test_what_was_gone_before_a_subscription_began_does_not_end_it(monkeypatch, gone, page_bytes):
+def test_bundle_lost_before_subscribing_does_not_fail_the_subscription(
+    monkeypatch, gone, page_bytes
+):
     monkeypatch.setattr(catchup, "PAGE_BYTES", page_bytes)
-    store, reader = MemoryStore(), Counting()
+    store, subscription = MemoryStore(), Counting()
     for origin in "abcde":
         store.put(bundle(1, origin=origin), node(origin), 1, 0)
-    # As if this bundle were damaged: the store has those before it.
+    # Simulate a corrupt bundle: the store still has the earlier ones.
     store.forget((bundle(1, origin=gone).origin, 1))
-    catch_up(store, reader, Cursor(1, since_ms=0, new_from=store.head))[0].pull()
-    assert (reader.handed, reader.errors) == (4, [])
+    catch_up(store, subscription, Cursor(1, since_ms=0, new_from=store.head))[0].pull()
+    assert (subscription.delivered, subscription.errors) == (4, [])
 
 
-def test_a_subscription_is_told_what_the_store_let_go_while_it_read_the_past():
-    store, reader = MemoryStore(messages_max=4), Counting()
-    reader.has_room = lambda *_: reader.handed < 2
+def test_eviction_during_replay_fails_the_subscription():
+    store, subscription = MemoryStore(messages_max=4), Counting()
+    subscription.has_capacity = lambda *_: subscription.delivered < 2
     for seq in range(1, 5):
         store.put(bundle(seq), node("o"), 1, 0)
-    catching, _ = catch_up(store, reader, Cursor(1, since_ms=0, new_from=store.head))
-    catching.pull()
+    feeder, _ = catch_up(store, subscription, Cursor(1, since_ms=0, new_from=store.head))
+    feeder.pull()
     for seq in range(5, 8):
         store.put(bundle(seq), node("o"), 1, 0)
-    reader.has_room = lambda *_: True
-    catching.pull()
-    assert "the store let up to 1 messages" in reader.errors[0]
+    subscription.has_capacity = lambda *_: True
+    feeder.pull()
+    assert "the store evicted up to 1 messages" in subscription.errors[0]

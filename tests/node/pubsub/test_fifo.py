@@ -1,4 +1,4 @@
-"""The hold-back of ordered subscriptions: order, holes, epochs, bounds; and a property over all."""
+"""The hold-back queue of FIFO subscriptions: ordering, gaps, epochs and limits."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,10 +12,10 @@ HOLD_S, QUIET_S = 10.0, 0.5
 
 
 class Rig:
-    """A reader of everything, and a core that knows what was seen and what is announced."""
+    """A hold-back queue, and a fake core that knows which messages are seen or announced."""
 
     def __init__(self, items_max=100):
-        self.back = HoldBackQueue(gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=items_max)
+        self.queue = HoldBackQueue(gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=items_max)
         self.now = 0.0
         self.seen = {}
         self.missing = {}
@@ -27,13 +27,15 @@ class Rig:
         last = first if last is None else last
         self.see(first, last, origin, epoch)
         items = [(origin, epoch, seq) for seq in range(first, last + 1)]
-        return self.back.put(origin, epoch, first, last, items, self.now, previous)
+        return self.queue.put(origin, epoch, first, last, items, self.now, previous)
 
-    def settle(self, seconds=0.0, whole=False):
+    def advance(self, seconds=0.0, baseline=False):
         self.now += seconds
-        return self.back.release_ready(self._through, self._awaited, self.now, has_baseline=whole)
+        return self.queue.release_ready(
+            self._seen_through, self._awaited, self.now, has_baseline=baseline
+        )
 
-    def _through(self, origin, epoch, seq):
+    def _seen_through(self, origin, epoch, seq):
         return self.seen.get((origin, epoch), Intervals()).end_of(seq)
 
     def _awaited(self, origin, epoch, before):
@@ -45,20 +47,20 @@ def seqs(out):
     return [each if isinstance(each, MissingRange) else each[2] for each in out]
 
 
-def test_what_comes_in_order_is_handed_over_at_once():
+def test_in_order_messages_are_delivered_immediately():
     rig = Rig()
     assert [seqs(rig.put(1)), seqs(rig.put(2, 4)), seqs(rig.put(5))] == [[1], [2, 3, 4], [5]]
-    assert rig.back.held == 0
+    assert rig.queue.held == 0
 
 
-def test_what_comes_before_its_turn_waits_for_what_is_missing():
+def test_out_of_order_messages_wait_for_the_missing_ones():
     rig = Rig()
     rig.put(1)
     assert rig.put(4, 5) == []
     assert rig.put(3) == []
-    assert rig.back.held == 3
+    assert rig.queue.held == 3
     assert seqs(rig.put(2)) == [2, 3, 4, 5]
-    assert rig.back.held == 0
+    assert rig.queue.held == 0
 
 
 def test_origins_do_not_wait_for_one_another():
@@ -69,104 +71,104 @@ def test_origins_do_not_wait_for_one_another():
     assert seqs(rig.put(2, origin=B)) == [2]
 
 
-def test_what_is_given_up_is_told_at_its_place():
+def test_gap_is_reported_in_order_after_the_timeout():
     rig = Rig()
     rig.put(1)
     rig.put(4)
-    assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 2, 3), 4]
+    assert rig.advance(HOLD_S - 0.1) == []
+    assert seqs(rig.advance(0.1)) == [MissingRange(A, 1, 2, 3), 4]
     assert seqs(rig.put(5)) == [5]
 
 
-def test_each_hole_has_its_own_time():
+def test_each_gap_has_its_own_timeout():
     rig = Rig()
     rig.put(1)
     rig.put(3)
     rig.now += HOLD_S / 2
     rig.put(5)
-    assert seqs(rig.settle(HOLD_S / 2)) == [MissingRange(A, 1, 2, 2), 3]
-    # 4 holds others up from now on.
-    assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 4, 4), 5]
+    assert seqs(rig.advance(HOLD_S / 2)) == [MissingRange(A, 1, 2, 2), 3]
+    # The timeout for message 4 starts now.
+    assert rig.advance(HOLD_S - 0.1) == []
+    assert seqs(rig.advance(0.1)) == [MissingRange(A, 1, 4, 4), 5]
 
 
-def test_what_comes_after_it_was_given_up_is_not_handed_over_out_of_order():
+def test_message_that_arrives_after_its_gap_is_dropped_as_late():
     rig = Rig()
     rig.put(1)
     rig.put(3)
-    rig.settle(HOLD_S)
+    rig.advance(HOLD_S)
     assert rig.put(2) == []
-    assert rig.back.late == 1
+    assert rig.queue.late == 1
     assert seqs(rig.put(4)) == [4]
 
 
-def test_what_was_refused_or_before_our_time_is_no_hole():
+def test_rejected_or_pre_join_messages_are_not_a_gap():
     rig = Rig()
     rig.put(1)
     rig.put(4)
     rig.see(2, 3)
-    assert seqs(rig.settle()) == [4]
+    assert seqs(rig.advance()) == [4]
 
 
-def test_a_joiner_begins_where_its_floor_ends():
+def test_joining_node_starts_after_its_low_water_mark():
     rig = Rig()
     rig.put(12)
-    assert rig.settle() == []
+    assert rig.advance() == []
     rig.see(1, 10)
-    assert rig.settle(QUIET_S) == []
+    assert rig.advance(QUIET_S) == []
     assert seqs(rig.put(11)) == [11, 12]
 
 
-def test_a_reader_that_comes_later_begins_with_what_comes_next():
+def test_late_subscription_starts_at_the_next_message():
     rig = Rig()
     rig.see(1, 10)
-    rig.back.start_at(A, 1, 11, rig.now)
+    rig.queue.start_at(A, 1, 11, rig.now)
     assert rig.put(12) == []
     assert seqs(rig.put(11)) == [11, 12]
 
 
-def test_a_stream_of_whose_beginning_nobody_has_told_begins_with_what_came_first():
+def test_stream_with_an_unknown_start_begins_at_the_lowest_message():
     rig = Rig()
     rig.put(101)
     assert rig.put(100) == []
-    assert seqs(rig.settle(QUIET_S)) == [100, 101]
-    # Had it been before our time, nobody would have sent it: that is said.
+    assert seqs(rig.advance(QUIET_S)) == [100, 101]
+    # No peer would have sent a pre-join message, so this one is reported as a gap.
     assert rig.put(99) == [MissingRange(A, 1, 99, 99)]
 
 
-def test_a_beginning_that_is_announced_is_waited_for():
+def test_announced_start_of_a_stream_is_awaited():
     rig = Rig()
     rig.missing[A, 1] = [1]
     rig.put(3)
-    assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 1, 2), 3]
+    assert rig.advance(HOLD_S - 0.1) == []
+    assert seqs(rig.advance(0.1)) == [MissingRange(A, 1, 1, 2), 3]
 
 
-def test_a_newer_epoch_waits_until_the_older_one_is_complete():
+def test_newer_epoch_waits_until_the_older_one_is_complete():
     rig = Rig()
     rig.put(1)
     rig.put(3)
     assert rig.put(1, epoch=2) == []
-    assert rig.settle(QUIET_S) == []
+    assert rig.advance(QUIET_S) == []
     assert seqs(rig.put(2)) == [2, 3]
     rig.missing[A, 1] = [4]
-    assert rig.settle(QUIET_S) == []
+    assert rig.advance(QUIET_S) == []
     rig.missing[A, 1] = []
-    assert rig.settle(0.0) == [(A, 2, 1)]
+    assert rig.advance(0.0) == [(A, 2, 1)]
     assert rig.put(2, epoch=2) == [(A, 2, 2)]
 
 
-def test_what_comes_of_an_older_epoch_after_a_newer_one_is_told_as_a_hole():
+def test_late_messages_of_an_older_epoch_are_reported_as_a_gap():
     rig = Rig()
     rig.put(1)
     rig.put(1, epoch=2)
-    rig.settle(QUIET_S)
+    rig.advance(QUIET_S)
     assert rig.put(2, 3) == [MissingRange(A, 1, 2, 3)]
-    assert rig.back.late == 2
+    assert rig.queue.late == 2
 
 
-def test_above_the_bound_the_first_hole_of_whoever_holds_most_is_given_up_at_once():
-    # Four items in four ranges, and nothing more.
+def test_item_limit_skips_the_first_gap_of_the_largest_origin():
+    # The limit fits exactly four items in four ranges.
     rig = Rig(items_max=8)
     for origin in (A, B):
         rig.put(1, origin=origin)
@@ -174,33 +176,33 @@ def test_above_the_bound_the_first_hole_of_whoever_holds_most_is_given_up_at_onc
     rig.put(5, origin=B)
     rig.put(7, origin=B)
     assert seqs(rig.put(9, origin=B)) == [MissingRange(B, 1, 2, 2), 3]
-    assert rig.back.held == 4
+    assert rig.queue.held == 4
     assert seqs(rig.put(2)) == [2, 3]
 
 
-def test_above_the_bound_of_bytes_whoever_holds_most_of_them_gives_up_its_hole():
-    back = HoldBackQueue(
+def test_byte_limit_skips_the_first_gap_of_the_largest_origin():
+    queue = HoldBackQueue(
         gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=100, bytes_max=1_000, size_of=len
     )
     for origin in (A, B):
-        assert back.put(origin, 1, 1, 1, [b"x"], 0.0) == [b"x"]
-    assert back.put(A, 1, 3, 3, [bytes(600)], 0.0) == []
+        assert queue.put(origin, 1, 1, 1, [b"x"], 0.0) == [b"x"]
+    assert queue.put(A, 1, 3, 3, [bytes(600)], 0.0) == []
     for seq in (3, 5, 7):
-        assert back.put(B, 1, seq, seq, [bytes(100)], 0.0) == []
-    assert back.put(B, 1, 9, 9, [bytes(101)], 0.0) == [MissingRange(A, 1, 2, 2), bytes(600)]
-    # What was let go weighs nothing any more.
-    assert back.put(A, 1, 5, 5, [bytes(500)], 0.0) == []
-    assert back.put(B, 1, 2, 2, [b"y"], 0.0) == [b"y", bytes(100)]
-    assert back.held == 4
+        assert queue.put(B, 1, seq, seq, [bytes(100)], 0.0) == []
+    assert queue.put(B, 1, 9, 9, [bytes(101)], 0.0) == [MissingRange(A, 1, 2, 2), bytes(600)]
+    # Released messages no longer count against the limit.
+    assert queue.put(A, 1, 5, 5, [bytes(500)], 0.0) == []
+    assert queue.put(B, 1, 2, 2, [b"y"], 0.0) == [b"y", bytes(100)]
+    assert queue.held == 4
 
 
-def test_a_reader_that_goes_gets_what_was_held_with_its_holes():
+def test_flush_releases_held_messages_with_their_gaps():
     rig = Rig()
     rig.put(2)
     rig.put(5)
     rig.put(1, origin=B)
     rig.put(4, origin=B, epoch=2)
-    assert rig.back.flush(rig.now) == [
+    assert rig.queue.flush(rig.now) == [
         MissingRange(A, 1, 1, 1),
         (A, 1, 2),
         MissingRange(A, 1, 3, 4),
@@ -208,7 +210,7 @@ def test_a_reader_that_goes_gets_what_was_held_with_its_holes():
         MissingRange(B, 2, 1, 3),
         (B, 2, 4),
     ]
-    assert rig.back.held == 0
+    assert rig.queue.held == 0
 
 
 @given(
@@ -217,10 +219,7 @@ def test_a_reader_that_goes_gets_what_was_held_with_its_holes():
     st.sets(st.integers(0, 11)),
     st.integers(1, 40),
 )
-def test_fifo_whatever_comes_when_each_message_is_handed_over_in_order_or_told(
-    sizes, random, lost, items_max
-):
-    """Every message once, in order, or in exactly one hole at its place."""
+def test_each_message_is_delivered_in_order_or_reported_in_one_gap(sizes, random, lost, items_max):
     bundles, seq = [], 1
     for size in sizes:
         bundles.append((seq, seq + size - 1))
@@ -231,134 +230,134 @@ def test_fifo_whatever_comes_when_each_message_is_handed_over_in_order_or_told(
     out = []
     for first, last in order:
         out += rig.put(first, last)
-        out += rig.settle(random.choice((0.0, 0.1, QUIET_S, HOLD_S)))
-        assert rig.back.held <= items_max
+        out += rig.advance(random.choice((0.0, 0.1, QUIET_S, HOLD_S)))
+        assert rig.queue.held <= items_max
     for _ in range(30):
-        out += rig.settle(HOLD_S)
-    assert rig.back.held == 0
-    handed = [each[2] for each in out if not isinstance(each, MissingRange)]
-    holes = [
+        out += rig.advance(HOLD_S)
+    assert rig.queue.held == 0
+    delivered = [each[2] for each in out if not isinstance(each, MissingRange)]
+    skipped = [
         seq
         for each in out
         if isinstance(each, MissingRange)
         for seq in range(each.first, each.last + 1)
     ]
-    assert handed == sorted(set(handed))
-    assert len(holes) == len(set(holes))
-    assert not set(handed) & set(holes)
-    came = {seq for first, last in order for seq in range(first, last + 1)}
-    assert came <= set(handed) | set(holes)
+    assert delivered == sorted(set(delivered))
+    assert len(skipped) == len(set(skipped))
+    assert not set(delivered) & set(skipped)
+    arrived = {seq for first, last in order for seq in range(first, last + 1)}
+    assert arrived <= set(delivered) | set(skipped)
 
 
-def test_an_epoch_is_over_at_once_when_the_next_one_says_where_it_ended():
+def test_epoch_ends_immediately_when_the_next_states_its_last_seq():
     rig = Rig()
     rig.put(1, 2)
     assert seqs(rig.put(1, epoch=2, previous=(1, 2))) == [1]
 
 
-def test_an_epoch_waits_for_all_that_the_next_one_says_belongs_before_it():
+def test_new_epoch_waits_for_the_stated_end_of_the_previous_one():
     rig = Rig()
     rig.put(1, 2)
     assert rig.put(1, epoch=2, previous=(1, 4)) == []
-    assert rig.settle(QUIET_S * 2) == []
+    assert rig.advance(QUIET_S * 2) == []
     assert seqs(rig.put(3)) == [3]
     assert seqs(rig.put(4)) == [4, 1]
-    assert rig.back.late == 0
+    assert rig.queue.late == 0
 
 
-def test_what_an_epoch_lacks_is_a_hole_when_it_does_not_come_in_time():
+def test_missing_tail_of_an_epoch_becomes_a_gap_after_the_timeout():
     rig = Rig()
     rig.put(1, 2)
     rig.put(1, epoch=2, previous=(1, 4))
-    assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.2)) == [MissingRange(A, 1, 3, 4), 1]
+    assert rig.advance(HOLD_S - 0.1) == []
+    assert seqs(rig.advance(0.2)) == [MissingRange(A, 1, 3, 4), 1]
 
 
-def test_an_epoch_that_was_missed_whole_is_waited_for():
+def test_entirely_missed_epoch_is_awaited():
     rig = Rig()
     rig.put(1)
     assert rig.put(1, epoch=3, previous=(2, 1)) == []
-    assert rig.settle(QUIET_S * 2, whole=True) == []
+    assert rig.advance(QUIET_S * 2, baseline=True) == []
     assert seqs(rig.put(1, epoch=2, previous=(1, 1))) == [1, 1]
 
 
-def test_an_epoch_whose_first_bundle_is_missing_may_have_one_before_it():
+def test_epoch_without_its_first_bundle_waits_for_a_possible_predecessor():
     rig = Rig()
     rig.put(1)
     assert rig.put(2, epoch=3) == []
-    assert rig.settle(QUIET_S * 2, whole=True) == []
+    assert rig.advance(QUIET_S * 2, baseline=True) == []
     assert rig.put(1, epoch=3, previous=(2, 1)) == []
     assert seqs(rig.put(1, epoch=2, previous=(1, 1))) == [1, 1, 2]
 
 
-def test_an_older_epoch_comes_first_as_long_as_nothing_was_handed_over():
+def test_older_epoch_goes_first_if_nothing_was_delivered_yet():
     rig = Rig()
     assert rig.put(2, epoch=2) == []
     assert seqs(rig.put(1, epoch=1)) == [1]
     assert seqs(rig.put(1, epoch=2, previous=(1, 1))) == [1, 2]
 
 
-def test_what_was_before_our_time_is_not_waited_for_in_a_former_epoch_either():
+def test_pre_join_messages_of_a_previous_epoch_are_not_awaited():
     rig = Rig()
     rig.see(1, 7, epoch=1)
     assert rig.put(1, epoch=2, previous=(1, 7)) == []
-    assert seqs(rig.settle(whole=True)) == [1]
+    assert seqs(rig.advance(baseline=True)) == [1]
 
 
-def test_a_stream_begins_at_its_beginning_where_all_before_our_time_is_known():
+def test_stream_starts_at_its_first_message_once_the_baseline_is_set():
     rig = Rig()
     rig.put(3)
-    assert rig.settle(QUIET_S * 2, whole=True) == []
+    assert rig.advance(QUIET_S * 2, baseline=True) == []
     assert seqs(rig.put(1, 2)) == [1, 2, 3]
     rig.see(1, 4, origin=B)
     rig.put(5, origin=B)
-    assert seqs(rig.settle(whole=True)) == [5]
+    assert seqs(rig.advance(baseline=True)) == [5]
 
 
-def test_what_holds_others_up_is_not_late_while_parts_of_it_come():
+def test_arriving_chunks_extend_the_gap_timeout():
     rig = Rig()
     rig.put(1)
     rig.put(9)
     for _ in range(5):
         rig.now += HOLD_S - 1
-        rig.back.on_chunk(A, 1, 2, rig.now)
-        assert rig.settle() == []
-    rig.back.on_chunk(A, 1, 5, rig.now + 5)  # nobody waits for that yet
-    rig.back.on_chunk(A, 3, 2, rig.now)
-    rig.back.on_chunk(B, 1, 2, rig.now)
-    assert seqs(rig.settle(HOLD_S)) == [MissingRange(A, 1, 2, 8), 9]
+        rig.queue.on_chunk(A, 1, 2, rig.now)
+        assert rig.advance() == []
+    rig.queue.on_chunk(A, 1, 5, rig.now + 5)  # not the message being awaited
+    rig.queue.on_chunk(A, 3, 2, rig.now)
+    rig.queue.on_chunk(B, 1, 2, rig.now)
+    assert seqs(rig.advance(HOLD_S)) == [MissingRange(A, 1, 2, 8), 9]
 
 
-def test_who_uses_a_number_twice_has_it_once_and_stops_nobody():
+def test_reused_sequence_numbers_are_delivered_once_and_block_nothing():
     rig = Rig()
     rig.put(1)
-    assert rig.back.put(A, 1, 3, 6, [(A, 1, 3)], rig.now) == []
+    assert rig.queue.put(A, 1, 3, 6, [(A, 1, 3)], rig.now) == []
     for first, last in ((3, 3), (4, 5), (6, 9), (2, 3)):
-        assert rig.back.put(A, 1, first, last, [(A, 1, first)], rig.now) == []
-    assert rig.back.held == 1
-    assert rig.back.late == 1 + 2 + 4 + 2
+        assert rig.queue.put(A, 1, first, last, [(A, 1, first)], rig.now) == []
+    assert rig.queue.held == 1
+    assert rig.queue.late == 1 + 2 + 4 + 2
     assert seqs(rig.put(2)) == [2, 3]
     assert seqs(rig.put(7)) == [7]
 
 
-def test_an_origin_that_is_gone_is_forgotten_when_nothing_of_it_waits_any_more():
+def test_expired_origin_is_removed_once_it_has_no_held_messages():
     rig = Rig()
     rig.put(1)
     rig.put(1, origin=B)
     rig.put(3, origin=B)
-    rig.back.remove_origin(A)
-    rig.back.remove_origin(B)
-    assert rig.back.removed == [A]
-    assert seqs(rig.put(1)) == [1], "as if it had never come"
-    assert seqs(rig.settle(HOLD_S)) == [MissingRange(B, 1, 2, 2), 3]
-    assert rig.back.removed == [A, B]
+    rig.queue.remove_origin(A)
+    rig.queue.remove_origin(B)
+    assert rig.queue.removed == [A]
+    assert seqs(rig.put(1)) == [1], "treated as a new origin"
+    assert seqs(rig.advance(HOLD_S)) == [MissingRange(B, 1, 2, 2), 3]
+    assert rig.queue.removed == [A, B]
 
 
-def test_an_origin_that_comes_back_before_it_is_forgotten_is_remembered():
+def test_origin_that_returns_before_removal_keeps_its_state():
     rig = Rig()
     rig.put(1)
     rig.put(3)
-    rig.back.remove_origin(A)
+    rig.queue.remove_origin(A)
     assert seqs(rig.put(2)) == [2, 3]
-    assert rig.back.removed == []
+    assert rig.queue.removed == []
     assert rig.put(1) == [MissingRange(A, 1, 1, 1)], "it is late"

@@ -1,4 +1,4 @@
-"""`broadcast()` waits for members that lack what was sent, for as long as its caller allows."""
+"""Flow control: `broadcast()` waits for slow members, up to the caller's timeout."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.rigs import inside
 from tests.rigs.nodes import cluster
 
 
-async def test_a_broadcast_that_members_leave_no_room_for_is_not_sent(pki):
+async def test_broadcast_that_times_out_on_a_full_window_is_not_sent(pki):
     async with cluster(pki, "ab") as (a, b):
         window = inside.core(a).tracker.flow.window()
         before, window.limit = window.limit, 0
@@ -25,7 +25,7 @@ async def test_a_broadcast_that_members_leave_no_room_for_is_not_sent(pki):
             assert (await asyncio.wait_for(anext(messages), 10.0)).payload == b"later"
 
 
-async def test_callers_that_wait_together_do_not_all_send_at_once(pki):
+async def test_blocked_publishers_do_not_overrun_the_window_when_it_opens(pki):
     async with cluster(pki, "ab") as (a, _b):
         window = inside.core(a).tracker.flow.window()
         window.limit = 0
@@ -33,18 +33,18 @@ async def test_callers_that_wait_together_do_not_all_send_at_once(pki):
         await asyncio.sleep(0.3)
         assert not any(each.done() for each in waiting)
         window.limit = 100_000
-        above = []
+        overshoot = []
         send = window.on_sent
         window.on_sent = lambda *args: (
             send(*args),
-            above.append(window.unconfirmed - window.limit),
+            overshoot.append(window.unconfirmed - window.limit),
         )
         await asyncio.wait_for(asyncio.gather(*waiting), 20.0)
-        # The last message that had room may end above the limit.
-        assert max(above) < 31_000
+        # Only the last message that was admitted can exceed the limit.
+        assert max(overshoot) < 31_000
 
 
-async def test_a_large_message_waits_for_members_and_small_ones_pass_it(pki):
+async def test_small_messages_overtake_a_blocked_large_message(pki):
     size = 2_000_000
     async with (
         cluster(pki, "ab", PlumtreeConfig.lan(max_message_size=size)) as (a, b),
@@ -61,14 +61,14 @@ async def test_a_large_message_waits_for_members_and_small_ones_pass_it(pki):
         assert len((await asyncio.wait_for(anext(messages), 30.0)).payload) == size
 
 
-async def test_a_node_that_leaves_waits_until_every_member_has_its_last_messages(pki):
+async def test_drain_waits_until_every_member_has_the_last_messages(pki):
     async with cluster(pki, "abc") as (a, _b, c):
-        # A publisher waits for members that it has known for 2 s.
+        # A publisher normally waits only for members that it has known for 2 s.
         inside.core(a).tracker.flow.receivers.required(0.0)
         inside.core(a).tracker.flow.receivers._receivers.clear()
-        counting = inside.core(c).tracker._coverage
-        has, asked = counting._has, []
-        counting._has = lambda *run: asked.append(run) or (len(asked) > 5 and has(*run))
+        coverage = inside.core(c).tracker._coverage
+        has, queries = coverage._has, []
+        coverage._has = lambda *run: queries.append(run) or (len(queries) > 5 and has(*run))
         await a.broadcast(b"the last one")
         assert await a.drain()
-        assert len(asked) > 5
+        assert len(queries) > 5

@@ -1,4 +1,4 @@
-"""Headers arrive with their message, whatever way it takes, and it stays hashable."""
+"""Headers arrive with their message on every delivery path, and messages stay hashable."""
 
 import copy
 import pickle
@@ -24,7 +24,7 @@ async def test_headers_arrive_with_messages_of_every_size(pki):
         assert got == [JSON, {}, {"size": "x" * 1_017}, JSON, JSON, JSON, JSON]
 
 
-async def test_messages_with_long_headers_share_as_many_bundles_as_they_need(pki):
+async def test_long_headers_are_split_across_bundles(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe(order="fifo") as messages:
         headers = [{"number": f"{number:01015d}"} for number in range(1_024)]
         for each in headers:
@@ -33,7 +33,7 @@ async def test_messages_with_long_headers_share_as_many_bundles_as_they_need(pki
         assert b.stats()["links_down"] == 0
 
 
-async def test_equal_headers_of_many_messages_travel_once_for_each_bundle(pki):
+async def test_identical_headers_are_sent_once_per_bundle(pki):
     async with node(pki, "a") as a:
         await a.broadcast_many([b""] * 10_240, headers=JSON)
         assert a.stats()["bundles_built"] == 10
@@ -53,7 +53,7 @@ async def test_headers_survive_the_store(pki, tmp_path, durable):
             assert [each.headers for each in await collect(messages, 2)] == [JSON, JSON]
 
 
-async def test_a_member_that_joins_later_gets_headers_from_the_others(pki):
+async def test_late_joiner_receives_headers_with_the_history(pki):
     a, b = node(pki, "a", store=MemoryStore()), node(pki, "b", store=MemoryStore())
     async with a, b:
         await a.broadcast(b"old", headers=JSON)
@@ -74,14 +74,14 @@ async def test_headers_of_a_broadcast_before_the_join_arrive(pki):
         assert message.headers == JSON
 
 
-async def test_wrong_headers_send_nothing(pki):
+async def test_invalid_headers_send_nothing(pki):
     async with node(pki, "a") as a:
-        with pytest.raises(ConfigError, match="write 'content-type'"):
+        with pytest.raises(ConfigError, match="use 'content-type'"):
             await a.broadcast_many([b"1", b"2"], headers={"Content-Type": "text/plain"})
         assert a.stats()["messages_accepted"] == 0
 
 
-async def test_a_message_with_headers_is_hashable_and_can_be_copied_and_pickled(pki):
+async def test_message_with_headers_can_be_hashed_copied_and_pickled(pki):
     async with node(pki, "a") as a, a.subscribe(own=True) as messages:
         await a.broadcast(b"{}", headers=JSON)
         (message,) = await collect(messages, 1)
@@ -91,23 +91,23 @@ async def test_a_message_with_headers_is_hashable_and_can_be_copied_and_pickled(
             assert same.headers == JSON
 
 
-def test_a_test_can_make_a_message_with_headers():
+def test_message_constructor_accepts_headers():
     assert Message("o", 1, 1, "", b"", 0, 0.0, headers=JSON).headers == JSON
     assert Message("o", 1, 1, "", b"", 0, 0.0).headers == {}
 
 
-def test_a_bundle_full_of_headers_can_be_decoded():
+def test_bundle_full_of_headers_can_be_decoded():
     bundles = []
 
     def flush():
-        bundles.append(outbox.contents())
-        outbox.clear()
+        bundles.append(batch.contents())
+        batch.clear()
 
-    outbox = Batch(PlumtreeConfig(), lambda: 0.0, flush)
+    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush)
     trace = bytes(range(1, wire.TRACE_BYTES + 1))
     for number in range(200):
         headers = wire.pack_headers({"number": f"{number:01015d}"})
-        outbox.add(f"{number % wire.TOPICS_MAX:0255d}", b"", trace, headers)
+        batch.add(f"{number % wire.TOPICS_MAX:0255d}", b"", trace, headers)
     messages, traces, runs = bundles[0]
     bundle = wire.build_bundle(
         origin=bytes(16), epoch=1 << 47, first=1 << 40, messages=messages, traces=traces,

@@ -1,4 +1,4 @@
-"""A member that is left behind, and the publisher that goes on without it: both ends say so."""
+"""When a publisher stops waiting for a lagging member, both nodes report it."""
 
 import asyncio
 import contextlib
@@ -17,8 +17,8 @@ B = NodeId("spiffe://test/node/b")
 
 
 @pytest.fixture
-async def told(pki):
-    """A node, and what hands it a fact."""
+async def node_with_emit(pki):
+    """A node, and a function that passes it an event from the core."""
     async with node(pki, "a") as each:
         yield each, inside.driver(each)._listener.core_event
 
@@ -28,6 +28,7 @@ async def publishing(publisher):
     async def publish():
         while True:
             await publisher.broadcast(bytes(60_000))
+            await asyncio.sleep(0.02)
 
     task = asyncio.create_task(publish())
     yield
@@ -35,9 +36,8 @@ async def publishing(publisher):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_member_that_takes_no_messages_is_named_by_health_until_it_keeps_up(
-    pki, monkeypatch
-):
+@pytest.mark.slow
+async def test_health_names_a_lagging_member_until_it_catches_up(pki, monkeypatch):
     async with cluster(pki, "ab", PlumtreeConfig.lan(message_cache_ttl=2.0)) as (a, b):
         receive = inside.core(b).receive
 
@@ -51,16 +51,18 @@ async def test_a_member_that_takes_no_messages_is_named_by_health_until_it_keeps
             async with publishing(a):
                 await until(lambda: a.stats()["members_behind"] and b.stats()["fell_behind"])
                 assert any(f"no longer waits for {b.id}" in each for each in a.health().reasons)
-                assert any(f"too slow for {a.id}" in each for each in b.health().reasons)
+                assert any(f"could not keep up with {a.id}" in each for each in b.health().reasons)
         async with publishing(a):
             await until(lambda: a.stats()["members_caught_up"] == 1)
             assert not any("no longer waits" in each for each in a.health().reasons)
 
 
-async def test_a_member_that_was_left_behind_and_failed_is_no_concern_any_more(told, monkeypatch):
-    each, _ = told
+async def test_lagging_member_no_longer_degrades_health_once_it_is_dead(
+    node_with_emit, monkeypatch
+):
+    each, _ = node_with_emit
     state = MemberState.ALIVE
-    monkeypatch.setattr(inside.core(each).tracker, "left_behind", lambda: [B])
+    monkeypatch.setattr(inside.core(each).tracker, "lagging_members", lambda: [B])
     monkeypatch.setattr(inside.core(each).table, "state_of", lambda _: state)
     assert each.health().status is HealthStatus.DEGRADED
     state = MemberState.DEAD
@@ -68,27 +70,27 @@ async def test_a_member_that_was_left_behind_and_failed_is_no_concern_any_more(t
     assert each.stats()["members_behind"] == 0
 
 
-async def test_a_node_that_was_left_behind_is_degraded_for_a_minute(told, monkeypatch):
-    node, tell = told
-    tell(FellBehind(B))
+async def test_node_that_fell_behind_is_degraded_for_a_minute(node_with_emit, monkeypatch):
+    node, emit = node_with_emit
+    emit(FellBehind(B))
     health = node.health()
     assert health.status is HealthStatus.DEGRADED
-    assert f"too slow for {B}" in health.reasons[0]
+    assert f"could not keep up with {B}" in health.reasons[0]
     assert node.stats()["fell_behind"] == 1
     monkeypatch.setattr(inside.status(node)._lagging_behind, "window_s", 0.0)
     assert node.health().status is HealthStatus.HEALTHY
 
 
-async def test_each_of_it_is_one_warning_that_names_the_other_end(told, caplog):
-    _, tell = told
-    facts = {
+async def test_each_lag_event_logs_one_warning_that_names_the_peer(node_with_emit, caplog):
+    _, emit = node_with_emit
+    effects = {
         "member.left_behind": MemberLagging(B),
         "member.caught_up": CaughtUp(B),
         "fell_behind": FellBehind(B),
     }
-    for event, fact in facts.items():
+    for event, effect in effects.items():
         caplog.clear()
-        tell(fact)
+        emit(effect)
         (line,) = [each for each in caplog.records if each.levelno >= logging.WARNING]
         assert (line.event, line.peer) == (event, B)
         assert B in line.getMessage()

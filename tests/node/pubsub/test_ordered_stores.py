@@ -1,4 +1,4 @@
-"""Ordered readers that are fed by a store: nothing that is still to come is taken for lost."""
+"""Store-backed FIFO subscriptions never report a gap for a message that is still coming."""
 
 import time
 from functools import partial
@@ -11,30 +11,30 @@ from tests.rigs import inside
 from tests.rigs.nodes import collect, node
 
 
-class HeldStore(MemoryStore):
-    """As a disk does, it says later what is safe, and answers later: when it is told to."""
+class ManualStore(MemoryStore):
+    """A durable store whose commits and reads complete only when the test says so."""
 
     durable = True
     ticket = 0
 
     def put(self, *args, **options):
         self.ticket, at = super().put(*args, **options)
-        self.answers = getattr(self, "answers", [])
+        self.pending_reads = getattr(self, "pending_reads", [])
         return self.ticket, at
 
     def commit(self):
         self._on_commit(Committed(self.ticket))
 
     def read_from(self, at, bytes_max, done):
-        self.answers.append(partial(super().read_from, at, 1, done))
+        self.pending_reads.append(partial(super().read_from, at, 1, done))
 
-    def answer(self):
-        self.answers.pop(0)()
+    def complete_read(self):
+        self.pending_reads.pop(0)()
 
 
-def come(to, origin, *places):
-    """As if the core had delivered (epoch, seq) of `origin`, in this order."""
-    for epoch, seq in places:
+def inject(to, origin, *positions):
+    """Simulate the core delivering these (epoch, seq) pairs from `origin`, in this order."""
+    for epoch, seq in positions:
         bundle = wire.build_bundle(
             origin=member_key(origin.id),
             epoch=epoch,
@@ -47,80 +47,80 @@ def come(to, origin, *places):
         )
 
 
-def saw(node, origin, epoch, last):
-    """As if the core had seen 1 .. last."""
+def mark_seen(node, origin, epoch, last):
+    """Simulate the core having seen messages 1 to `last`."""
     inside.tree(inside.core(node)).streams.recover(
         (member_key(origin.id), epoch), ((1, last),), (), ()
     )
 
 
-def places(items):
+def positions(items):
     return [
         (each.epoch, each.first, each.last) if isinstance(each, Gap) else (each.epoch, each.seq)
         for each in items
     ]
 
 
-async def test_an_ordered_reader_of_the_store_is_told_gaps_and_given_newer_epochs(pki):
+async def test_store_backed_fifo_reports_gaps_and_follows_new_epochs(pki):
     async with node(pki, "a") as a, node(pki, "b", store=MemoryStore()) as b:
         options = {"order": "fifo", "ack": "manual", "gap_timeout": 0.2}
         async with b.subscribe("t", **options) as messages:
-            come(b, a, (1, 1), (1, 4))
-            assert places(await collect(messages, 3)) == [(1, 1), (1, 2, 3), (1, 4)]
-            come(b, a, (2, 1))
-            assert places(await collect(messages, 1)) == [(2, 1)]
+            inject(b, a, (1, 1), (1, 4))
+            assert positions(await collect(messages, 3)) == [(1, 1), (1, 2, 3), (1, 4)]
+            inject(b, a, (2, 1))
+            assert positions(await collect(messages, 1)) == [(2, 1)]
 
 
-async def test_a_small_buffer_makes_no_gap_of_what_stands_late_in_the_store(pki):
+async def test_small_buffer_causes_no_gap_for_a_message_stored_late(pki):
     async with node(pki, "a") as a, node(pki, "b", store=MemoryStore()) as b:
-        # Number 1 was the last to come, as a large message is that was begun before others.
-        come(b, a, *((1, seq) for seq in (*range(2, 52), 1)))
+        # Message 1 arrives last, as a large message does when smaller ones overtake it.
+        inject(b, a, *((1, seq) for seq in (*range(2, 52), 1)))
         async with b.subscribe(order="fifo", since=0, buffer=10) as messages:
             assert [item.seq for item in await collect(messages, 51)] == list(range(1, 52))
             assert messages.gaps == 0
 
 
-async def test_what_waits_for_the_disk_is_not_taken_for_lost(pki):
-    store = HeldStore()
+async def test_uncommitted_message_is_not_reported_as_a_gap(pki):
+    store = ManualStore()
     async with (
         node(pki, "a") as a,
         node(pki, "b", store=store) as b,
         b.subscribe("t", order="fifo", ack="manual") as messages,
     ):
-        come(b, a, (1, 1))
+        inject(b, a, (1, 1))
         store.commit()
-        assert places(await collect(messages, 1)) == [(1, 1)]
-        come(b, a, (1, 3))
+        assert positions(await collect(messages, 1)) == [(1, 1)]
+        inject(b, a, (1, 3))
         store.commit()
-        come(b, a, (1, 2))
-        saw(b, a, 1, 3)
+        inject(b, a, (1, 2))
+        mark_seen(b, a, 1, 3)
         inside.reading(b).release_ordered()
         assert messages.pending == 0
         store.commit()
-        assert places(await collect(messages, 2)) == [(1, 2), (1, 3)]
+        assert positions(await collect(messages, 2)) == [(1, 2), (1, 3)]
 
 
-async def test_what_is_still_to_be_read_from_the_store_is_not_taken_for_lost(pki):
-    store = HeldStore()
+async def test_message_not_yet_read_from_the_store_is_not_reported_as_a_gap(pki):
+    store = ManualStore()
     async with node(pki, "a") as a, node(pki, "b", store=store) as b:
         b.subscribe("t", order="fifo", ack="manual").close()
-        come(b, a, (1, 1), (1, 3), (1, 2))
+        inject(b, a, (1, 1), (1, 3), (1, 2))
         store.commit()
-        saw(b, a, 1, 3)
+        mark_seen(b, a, 1, 3)
         async with b.subscribe("t", order="fifo", ack="manual") as messages:
-            store.answer()
-            store.answer()
+            store.complete_read()
+            store.complete_read()
             inside.reading(b).release_ordered()
             assert (messages.pending, messages.held) == (1, 1)
-            store.answer()
-            assert places(await collect(messages, 3)) == [(1, 1), (1, 2), (1, 3)]
+            store.complete_read()
+            assert positions(await collect(messages, 3)) == [(1, 1), (1, 2), (1, 3)]
 
 
-async def test_a_newer_epoch_that_stands_before_an_older_one_in_the_store_comes_after_it(pki):
+async def test_epochs_are_delivered_in_order_regardless_of_store_order(pki):
     async with node(pki, "a") as a, node(pki, "b", store=MemoryStore()) as b:
         b.subscribe("t", order="fifo", ack="manual").close()
-        come(b, a, (2, 1), (1, 1))
-        saw(b, a, 1, 1)
-        saw(b, a, 2, 1)
+        inject(b, a, (2, 1), (1, 1))
+        mark_seen(b, a, 1, 1)
+        mark_seen(b, a, 2, 1)
         async with b.subscribe("t", order="fifo", ack="manual") as messages:
-            assert places(await collect(messages, 2)) == [(1, 1), (2, 1)]
+            assert positions(await collect(messages, 2)) == [(1, 1), (2, 1)]

@@ -1,4 +1,4 @@
-"""Subscriptions above a limit on their patterns are rejected, with the limit in the error."""
+"""Subscriptions that exceed a pattern limit are rejected, and the error states the limit."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from plumtree_quic.node.node import subscribe_to
 from tests.rigs.nodes import node
 
 
-async def test_a_subscription_with_too_many_or_too_long_patterns_is_rejected(pki):
+async def test_too_many_or_too_long_patterns_are_rejected(pki):
     async with node(pki) as a:
         a.subscribe(["a"] * SUBSCRIPTION_PATTERNS_MAX).close()
         with pytest.raises(ConfigError, match=f"the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics"):
@@ -19,7 +19,7 @@ async def test_a_subscription_with_too_many_or_too_long_patterns_is_rejected(pki
 
 
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
-async def test_the_subscriptions_of_a_node_share_one_limit(pki, monkeypatch, order):
+async def test_segment_limit_is_shared_by_all_subscriptions_of_a_node(pki, monkeypatch, order):
     monkeypatch.setattr("plumtree_quic.node.pubsub.registry.NODE_SEGMENTS_MAX", 5)
     async with node(pki) as a, a.subscribe(["a.*", "b"], own=True) as first:
         with pytest.raises(ConfigError, match="the limit is 5 segments"):
@@ -35,12 +35,12 @@ def subscribe_as(owner, uid, topic):
     return subscribe_to(owner, SubscribeOptions.parse(topic=topic, uid=uid, **options))
 
 
-async def test_another_local_user_cannot_use_up_the_limit_of_others(pki, monkeypatch):
+async def test_segment_limit_applies_to_each_local_user_separately(pki, monkeypatch):
     for name in ("NODE_SEGMENTS_MAX", "GUEST_SEGMENTS_MAX"):
         monkeypatch.setattr(f"plumtree_quic.node.pubsub.registry.{name}", 2)
     async with node(pki) as a:
         held = [subscribe_as(a, uid, "a.*") for uid in (1001, 1002, None)]
-        with pytest.raises(ConfigError, match="2 segments in all subscriptions of a user"):
+        with pytest.raises(ConfigError, match="2 segments across all subscriptions of a user"):
             subscribe_as(a, 1001, "b")
         held[0].close()
         subscribe_as(a, 1001, "b").close()

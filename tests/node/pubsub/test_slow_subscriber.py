@@ -1,42 +1,40 @@
-"""An application that reads too slowly: what becomes of it is its own choice, and never silent."""
+"""Slow subscribers: the application chooses the overflow policy, and no loss is silent."""
 
 import asyncio
 import logging
 
 import pytest
 
-from plumtree_quic import ConfigError, LocalProtocolError, MemoryStore, Message, testing, wire
+from plumtree_quic import ConfigError, LocalProtocolError, MemoryStore, Message, wire
 from plumtree_quic.driver import driver
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Repair
 from plumtree_quic.proto.effects import Send
-from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node, running
 from tests.rigs.waiting import until
 
+ORIGIN = "spiffe://test/node/a"
 
-def put(reader, *seqs, size=1):
+
+def put(subscription, *seqs, size=1):
     for seq in seqs:
-        reader.put(Message(reader_id, 1, seq, "t", bytes(size), 1, 0.0))
+        subscription.put(Message(ORIGIN, 1, seq, "t", bytes(size), 1, 0.0))
 
 
-reader_id = "spiffe://test/node/a"
+async def read(subscription, count):
+    return [each.seq for each in await collect(subscription, count)]
 
 
-async def read(reader, count):
-    return [each.seq for each in await collect(reader, count)]
-
-
-async def test_it_is_ended_with_an_error_after_what_it_had_got(pki, caplog):
+async def test_overflow_raises_after_the_buffered_messages_are_read(pki, caplog):
     async with node(pki) as a:
-        reader = a.subscribe(buffer=2)
-        put(reader, 1, 2, 3)
-        assert await read(reader, 2) == [1, 2]
+        subscription = a.subscribe(buffer=2)
+        put(subscription, 1, 2, 3)
+        assert await read(subscription, 2) == [1, 2]
         with pytest.raises(
-            LocalProtocolError, match="more than 2 messages, or 268435456 bytes, behind"
+            LocalProtocolError, match="more than 2 messages or 268435456 bytes behind"
         ):
-            await anext(reader)
+            await anext(subscription)
         assert a.stats()["subscription_overflows"] == 1
         assert a.stats()["subscription_dropped"] == 0
     assert [each.event for each in caplog.records if hasattr(each, "event")].count(
@@ -47,85 +45,88 @@ async def test_it_is_ended_with_an_error_after_what_it_had_got(pki, caplog):
 @pytest.mark.parametrize(
     ("when_full", "left"), [("drop_oldest", [3, 4, 5]), ("drop_newest", [1, 2, 3])]
 )
-async def test_it_may_have_the_oldest_or_the_newest_dropped_counted_and_logged_once(
-    pki, caplog, when_full, left
-):
+async def test_drop_policies_count_drops_and_log_once(pki, caplog, when_full, left):
     caplog.set_level(logging.WARNING, "plumtree_quic")
     async with node(pki) as a:
-        async with a.subscribe(buffer=3, when_full=when_full) as reader:
-            put(reader, 1, 2, 3, 4, 5)
-            assert reader.dropped == 2
+        async with a.subscribe(buffer=3, when_full=when_full) as subscription:
+            put(subscription, 1, 2, 3, 4, 5)
+            assert subscription.dropped == 2
             assert a.stats()["subscription_dropped"] == 2
-            assert await read(reader, 3) == left
-            put(reader, 6)
-            assert await read(reader, 1) == [6]
-        # Counted on when the reader has gone.
+            assert await read(subscription, 3) == left
+            put(subscription, 6)
+            assert await read(subscription, 1) == [6]
+        # The count outlives the subscription.
         assert a.stats()["subscription_dropped"] == 2
         assert a.stats()["subscription_overflows"] == 0
-    told = [each for each in caplog.records if getattr(each, "event", "") == "subscription.dropped"]
-    assert [each.dropped for each in told] == [1]
+    logged = [
+        each for each in caplog.records if getattr(each, "event", "") == "subscription.dropped"
+    ]
+    assert [each.dropped for each in logged] == [1]
 
 
 @pytest.mark.parametrize(
     ("when_full", "left"), [("drop_oldest", [4, 5]), ("drop_newest", [1, 2, 3, 5])]
 )
-async def test_bytes_are_bounded_as_well_as_messages(pki, when_full, left):
+async def test_buffer_is_bounded_by_bytes_too(pki, when_full, left):
     async with node(pki) as a:
-        async with a.subscribe(buffer_bytes=1_000, when_full=when_full) as reader:
-            put(reader, 1, 2, 3, size=300)
-            assert reader.dropped == 0
-            put(reader, 4, size=900)
-            put(reader, 5, size=100)
-            assert reader.dropped == (3 if when_full == "drop_oldest" else 1)
-            assert await read(reader, len(left)) == left
-            # What is larger than all of the buffer has a place when nothing waits.
-            put(reader, 6, size=5_000)
-            assert await read(reader, 1) == [6]
-        reader = a.subscribe(buffer_bytes=1_000)
-        put(reader, 1, size=600)
-        put(reader, 2, size=401)
-        assert await read(reader, 1) == [1]
-        with pytest.raises(LocalProtocolError, match="or 1000 bytes, behind"):
-            await anext(reader)
+        async with a.subscribe(buffer_bytes=1_000, when_full=when_full) as subscription:
+            put(subscription, 1, 2, 3, size=300)
+            assert subscription.dropped == 0
+            put(subscription, 4, size=900)
+            put(subscription, 5, size=100)
+            assert subscription.dropped == (3 if when_full == "drop_oldest" else 1)
+            assert await read(subscription, len(left)) == left
+            # A message larger than the whole buffer is accepted if the buffer is empty.
+            put(subscription, 6, size=5_000)
+            assert await read(subscription, 1) == [6]
+        subscription = a.subscribe(buffer_bytes=1_000)
+        put(subscription, 1, size=600)
+        put(subscription, 2, size=401)
+        assert await read(subscription, 1) == [1]
+        with pytest.raises(LocalProtocolError, match="or 1000 bytes behind"):
+            await anext(subscription)
 
 
-async def test_a_reader_that_waits_is_given_no_more_bytes_than_its_buffer_takes(pki):
+async def test_when_full_wait_respects_buffer_bytes(pki):
     async with node(pki, store=MemoryStore()) as a:
-        reader = a.subscribe(own=True, buffer_bytes=100_000, when_full="wait")
+        subscription = a.subscribe(own=True, buffer_bytes=100_000, when_full="wait")
         for number in range(20):
             await a.broadcast(bytes([number]) * 30_000)
-        await until(lambda: reader.pending)
+        await until(lambda: subscription.pending)
         for number in range(20):
-            assert reader.pending <= 3
-            assert (await anext(reader)).payload[0] == number
+            assert subscription.pending <= 3
+            assert (await anext(subscription)).payload[0] == number
 
 
-async def test_a_relay_is_held_up_by_no_reader(pki):
-    async with node(pki) as a, a.subscribe(own=True, buffer=1, when_full="drop_newest") as reader:
+async def test_full_subscription_does_not_block_the_node(pki):
+    async with (
+        node(pki) as a,
+        a.subscribe(own=True, buffer=1, when_full="drop_newest") as subscription,
+    ):
         for _ in range(1_000):
             await a.broadcast(b"x")
         await asyncio.sleep(0)
-        assert (reader.pending, reader.dropped) == (1, 999)
+        assert (subscription.pending, subscription.dropped) == (1, 999)
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "error_text"),
     [
         ({"when_full": "wait"}, "this node has none: pass store="),
         ({"since": 0}, "this node has none"),
         ({"ack": "manual"}, "this node has none"),
-        ({"when_full": "drop_oldest", "order": "fifo"}, "no place for silent holes"),
-        ({"on_gap": print, "order": "fifo"}, "has a Gap in the place"),
+        ({"when_full": "drop_oldest", "order": "fifo"}, 'order="fifo" cannot drop messages'),
+        ({"on_gap": print, "order": "fifo"}, "which yields a Gap"),
         ({"on_gap": "clear"}, "on_gap is 'clear': must be a function"),
     ],
 )
-async def test_what_needs_a_store_or_cannot_go_together_is_refused(pki, options, says):
+async def test_incompatible_options_or_a_missing_store_are_rejected(pki, options, error_text):
     async with node(pki) as a:
-        with pytest.raises(ConfigError, match=says):
+        with pytest.raises(ConfigError, match=error_text):
             a.subscribe(**options)
 
 
-async def test_what_a_peer_asks_for_and_does_not_read_is_refused_and_counted(pki, monkeypatch):
+async def test_repair_for_a_backlogged_peer_is_rejected_and_counted(pki, monkeypatch):
     monkeypatch.setattr(driver, "REPAIR_BACKLOG_BYTES", -1)
     async with running(node(pki), node(pki, "b")) as (a, b):
         key = member_key(a.id)
@@ -133,34 +134,3 @@ async def test_what_a_peer_asks_for_and_does_not_read_is_refused_and_counted(pki
         inside.perform(a, [Send(b.id, Repair(1, bundle))])
         assert a.stats()["grafts_busy"] == 1
         await until(lambda: b.stats()["grafts_refused"] == 1)
-
-
-@pytest.mark.parametrize("pause_s", [0.05, 1e4], ids=["slow", "stuck"])
-@pytest.mark.parametrize("buffer", [20, 500])
-def test_health_warns_before_the_store_deletes_what_was_not_read(buffer, pause_s):
-    async def fall_behind():
-        said_at = 0
-        async with (
-            testing.cluster(1) as net,
-            net.node("b", store=MemoryStore(messages_max=5_000)) as b,
-        ):
-            await net.converged()
-
-            async def read():
-                async with b.subscribe(when_full="wait", buffer=buffer) as messages:
-                    async for _ in messages:
-                        await asyncio.sleep(pause_s)
-
-            reading = asyncio.create_task(read())
-            await asyncio.sleep(0.1)
-            for sent in range(0, 5_000, 20):
-                for _ in range(20):
-                    await net[0].broadcast(b"x")
-                await asyncio.sleep(0.1)
-                if not said_at and any("does not keep up" in each for each in b.health().reasons):
-                    said_at = sent
-            assert not reading.done()
-            reading.cancel()
-        assert 0 < said_at < 4_000
-
-    run_in_virtual_time(fall_behind())

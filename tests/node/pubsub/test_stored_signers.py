@@ -1,4 +1,4 @@
-"""Stored messages are checked again when a subscription reads them: their signer may be revoked."""
+"""Stored messages are revalidated when they are read, because their signer may be revoked."""
 
 import contextlib
 
@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from plumtree_quic import Node, PlumtreeConfig, SqliteStore
 from plumtree_quic.security.certs import DevCa
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALL, Site
 from tests.rigs.waiting import until
@@ -23,7 +24,7 @@ REJECT = {
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
+def fast_checks(monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
@@ -50,10 +51,8 @@ async def worker_with_backlog(site):
 
 
 @pytest.mark.parametrize("how", REJECT)
-@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=["any order", "fifo"])
-async def test_unacknowledged_messages_of_a_rejected_signer_are_not_redelivered(
-    tmp_path, how, order
-):
+@pytest.mark.parametrize("order", rest_slow([{}, {"order": "fifo"}]), ids=["any order", "fifo"])
+async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, how, order):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
@@ -67,7 +66,7 @@ async def test_unacknowledged_messages_of_a_rejected_signer_are_not_redelivered(
     assert [(each["origin"].name, each["messages"]) for each in events] == [("stolen", 1)] * 2
 
 
-async def test_a_running_node_replays_nothing_of_a_revoked_signer(tmp_path):
+async def test_running_node_does_not_replay_a_revoked_signers_messages(tmp_path):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site) as worker:
         assert len(await collect(worker.subscribe(since=0), 3)) == 3
@@ -76,7 +75,7 @@ async def test_a_running_node_replays_nothing_of_a_revoked_signer(tmp_path):
         assert [each.payload for each in await collect(worker.subscribe(since=0), 1)] == [b"ship"]
 
 
-async def test_closed_withholds_stored_messages_until_their_status_is_known(tmp_path):
+async def test_fail_closed_withholds_messages_until_their_status_is_known(tmp_path):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
@@ -94,7 +93,7 @@ async def test_closed_withholds_stored_messages_until_their_status_is_known(tmp_
         assert worker.stats()["messages_revoked"] == 0
 
 
-async def test_messages_withheld_for_a_missing_allow_rule_return_when_it_is_added(tmp_path):
+async def test_withheld_messages_are_delivered_once_an_allow_rule_is_added(tmp_path):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
@@ -107,7 +106,7 @@ async def test_messages_withheld_for_a_missing_allow_rule_return_when_it_is_adde
 
 
 @pytest.mark.parametrize("how", ["crl", "deny list"])
-async def test_a_revocation_outlives_the_removal_of_its_ca(tmp_path, how):
+async def test_revocation_outlives_the_removal_of_its_ca(tmp_path, how):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass

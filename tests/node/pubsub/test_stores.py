@@ -1,4 +1,4 @@
-"""Running nodes with a store: who was away, who comes late, who is slow, and who acknowledges."""
+"""Nodes with a store: restarts, history replay, slow subscribers and acknowledgments."""
 
 import asyncio
 import datetime
@@ -22,16 +22,17 @@ from plumtree_quic import (
     StoreError,
     wire,
 )
-from plumtree_quic.driver import persistence as ledger
+from plumtree_quic.driver import persistence
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.broadcast.sync.pull import PullPacer
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_spoiled
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, joined, running
 from tests.rigs.store import Faulty
 from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
 
-# What is older than this can be served by a store alone.
+# Only a store can serve messages that are older than this.
 SHORT = PlumtreeConfig.lan(message_cache_ttl=0.1)
 
 
@@ -39,7 +40,7 @@ def node(pki, name, store=None, config=SHORT):
     return nodes.node(pki, name, config, store=store)
 
 
-def texts(messages):
+def numbers_of(messages):
     return [int(each.payload) for each in messages]
 
 
@@ -49,30 +50,28 @@ async def publish(origin, *numbers, topic="t"):
         await asyncio.sleep(0)
 
 
-async def forgotten(origin):
-    """The cache has let everything go."""
+async def cache_expired(origin):
+    """Wait until the message cache is empty."""
     await until(lambda: origin.stats()["cache_messages"] == 0)
 
 
-async def test_who_was_away_is_given_what_only_stores_still_hold(pki):
+async def test_restarted_node_is_repaired_from_a_peers_store(pki):
     store = MemoryStore()
     async with node(pki, "a", MemoryStore()) as a:
         async with node(pki, "b", store) as b, b.subscribe() as messages:
             await joined(a, b)
             await publish(a, 1, 2)
-            assert texts(await collect(messages, 2)) == [1, 2]
+            assert numbers_of(await collect(messages, 2)) == [1, 2]
         await publish(a, *range(3, 303))
-        await forgotten(a)
+        await cache_expired(a)
         async with node(pki, "b", store) as b, b.subscribe() as messages:
             await b.join([a.address])
-            assert sorted(texts(await collect(messages, 300))) == list(range(3, 303))
+            assert sorted(numbers_of(await collect(messages, 300))) == list(range(3, 303))
             assert messages.pending == 0
         assert a.stats()["repairs_from_store"] > 0
 
 
-async def test_what_it_costs_to_handle_what_others_serve_is_measured_and_nothing_else(
-    pki, monkeypatch
-):
+async def test_pull_pacer_measures_only_the_work_on_repairs(pki, monkeypatch):
     spent = []
     monkeypatch.setattr(PullPacer, "record_work", lambda _, spent_s: spent.append(spent_s))
     store = MemoryStore()
@@ -83,7 +82,7 @@ async def test_what_it_costs_to_handle_what_others_serve_is_measured_and_nothing
             await collect(messages, 2)
         assert spent == []
         await publish(a, *range(3, 303))
-        await forgotten(a)
+        await cache_expired(a)
         async with node(pki, "b", store) as b, b.subscribe() as messages:
             await b.join([a.address])
             await collect(messages, 300)
@@ -91,23 +90,23 @@ async def test_what_it_costs_to_handle_what_others_serve_is_measured_and_nothing
         assert min(spent) > 0
 
 
-async def test_who_joins_late_is_given_history_only_where_it_is_asked_for(pki):
+async def test_late_joiner_receives_history_only_with_since(pki):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1, 2, 3)
-        await forgotten(a)
+        await cache_expired(a)
         async with node(pki, "b", MemoryStore()) as b:
             await joined(a, b)
             async with b.subscribe() as live, b.subscribe("t", since=0) as replay:
-                assert sorted(texts(await collect(replay, 3))) == [1, 2, 3]
+                assert sorted(numbers_of(await collect(replay, 3))) == [1, 2, 3]
                 await publish(a, 4)
-                assert texts(await collect(live, 1)) == [4]
-                assert texts(await collect(replay, 1)) == [4]
-            # It has them now, for the next who asks, and for others.
+                assert numbers_of(await collect(live, 1)) == [4]
+                assert numbers_of(await collect(replay, 1)) == [4]
+            # The history is now in b's store, for later subscriptions and for peers.
             async with b.subscribe(since=0) as again:
-                assert sorted(texts(await collect(again, 4))) == [1, 2, 3, 4]
+                assert sorted(numbers_of(await collect(again, 4))) == [1, 2, 3, 4]
 
 
-async def test_since_is_a_time_of_the_origin(pki):
+async def test_since_filters_by_the_origins_timestamp(pki):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)
         await asyncio.sleep(0.02)
@@ -115,41 +114,41 @@ async def test_since_is_a_time_of_the_origin(pki):
         await asyncio.sleep(0.02)
         await publish(a, 2)
         async with a.subscribe(own=True, since=between) as messages:
-            assert texts(await collect(messages, 1)) == [2]
+            assert numbers_of(await collect(messages, 1)) == [2]
         async with a.subscribe(own=True, since=between.timestamp()) as messages:
-            assert texts(await collect(messages, 1)) == [2]
-        with pytest.raises(ConfigError, match="a time without a zone"):
+            assert numbers_of(await collect(messages, 1)) == [2]
+        with pytest.raises(ConfigError, match="a datetime without a time zone"):
             a.subscribe(since=between.replace(tzinfo=None))
-        with pytest.raises(ConfigError, match="seconds since 1970"):
+        with pytest.raises(ConfigError, match="Unix time in seconds"):
             a.subscribe(since=-1)
 
 
-@pytest.mark.parametrize("order", ["unordered", "fifo"])
-async def test_a_slow_reader_that_waits_loses_nothing_and_keeps_nothing_in_memory(pki, order):
+@pytest.mark.parametrize("order", rest_slow(["fifo", "unordered"]))
+async def test_slow_subscription_with_when_full_wait_loses_nothing(pki, order):
     a, b = node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())
     async with running(a, b), b.subscribe(order=order, when_full="wait", buffer=10) as messages:
         await publish(a, *range(500))
         await until(lambda: b.stats()["messages_delivered"] == 500)
         assert messages.pending <= 1_024
-        assert texts(await collect(messages, 500)) == list(range(500))
+        assert numbers_of(await collect(messages, 500)) == list(range(500))
         await publish(a, 500)
-        assert texts(await collect(messages, 1)) == [500]
+        assert numbers_of(await collect(messages, 1)) == [500]
 
 
-async def test_a_reader_that_the_store_cannot_wait_for_is_told(pki):
+async def test_subscription_fails_when_the_store_evicts_unread_messages(pki):
     store = MemoryStore(messages_max=50)
     async with running(node(pki, "a"), node(pki, "b", store)) as (a, b):
         async with b.subscribe(when_full="wait", buffer=10) as messages:
             await publish(a, *range(200))
             await until(lambda: b.stats()["messages_delivered"] == 200)
-            with pytest.raises(LocalProtocolError, match="the store let up to"):
+            with pytest.raises(LocalProtocolError, match="the store evicted up to"):
                 await collect(messages, 200)
         async with b.subscribe(when_full="wait") as messages:
             await publish(a, 200)
-            assert texts(await collect(messages, 1)) == [200]
+            assert numbers_of(await collect(messages, 1)) == [200]
 
 
-async def test_what_was_not_acknowledged_comes_again_marked_and_nothing_else(pki):
+async def test_only_unacked_messages_are_redelivered_and_marked(pki):
     store = MemoryStore()
     async with node(pki, "a", MemoryStore()) as a:
         async with node(pki, "b", store) as b:
@@ -160,29 +159,29 @@ async def test_what_was_not_acknowledged_comes_again_marked_and_nothing_else(pki
                 assert not any(each.redelivered for each in got)
                 for each in got[::2]:
                     await each.ack()
-                with pytest.raises(LocalProtocolError, match="is open"):
+                with pytest.raises(LocalProtocolError, match="is already open"):
                     b.subscribe(ack="manual")
                 with pytest.raises(LocalProtocolError, match="is open"):
                     b.forget_reader("default")
             async with b.subscribe("t", ack="manual") as messages:
                 await publish(a, 5)
                 got = await collect(messages, 3)
-                assert texts(got) == [2, 4, 5]
+                assert numbers_of(got) == [2, 4, 5]
                 assert [each.redelivered for each in got] == [True, True, False]
                 await got[0].ack()
         async with node(pki, "b", store) as b, b.subscribe("t", ack="manual") as messages:
             got = await collect(messages, 2)
-            assert texts(got) == [4, 5]
+            assert numbers_of(got) == [4, 5]
             assert all(each.redelivered for each in got)
             for each in got:
                 await each.ack()
         async with node(pki, "b", store) as b, b.subscribe("t", ack="manual") as messages:
             await joined(a, b)
             await publish(a, 6)
-            assert texts(await collect(messages, 1)) == [6]
+            assert numbers_of(await collect(messages, 1)) == [6]
 
 
-async def test_messages_stay_marked_after_a_subscription_that_read_fewer_of_them(pki):
+async def test_redelivered_flag_survives_a_subscription_that_read_less(pki):
     async with node(pki, "a", MemoryStore()) as a:
         subscribe = partial(a.subscribe, own=True, ack="manual", buffer=2)
         async with subscribe() as messages:
@@ -193,7 +192,7 @@ async def test_messages_stay_marked_after_a_subscription_that_read_fewer_of_them
             assert [each.redelivered for each in await collect(messages, 6)] == [True] * 6
 
 
-async def test_a_name_that_is_refused_leaves_no_reader_behind(pki):
+async def test_rejected_name_leaves_no_subscription_behind(pki):
     async with node(pki, "a", MemoryStore()) as a:
         for name, error in (("\n", StoreError), ("", ConfigError)):
             with pytest.raises(error, match="name"):
@@ -201,21 +200,21 @@ async def test_a_name_that_is_refused_leaves_no_reader_behind(pki):
         assert [*inside.readers(a)] == []
 
 
-async def test_since_leaves_out_nothing_that_comes_from_now_on(pki):
+async def test_since_never_filters_out_new_messages(pki):
     async with running(node(pki, "a"), node(pki, "b", MemoryStore())) as (a, b):
-        # As if the clock of b were an hour ahead of that of a.
+        # Simulate b's clock being an hour ahead of a's.
         ahead = time.time() + 3_600
         async with b.subscribe(since=ahead) as messages:
             await publish(a, 1)
-            assert texts(await collect(messages, 1)) == [1]
+            assert numbers_of(await collect(messages, 1)) == [1]
         async with b.subscribe(since=ahead) as messages:
             await publish(a, 2)
-            assert texts(await collect(messages, 1)) == [2]
-        with pytest.raises(ConfigError, match="seconds since 1970"):
+            assert numbers_of(await collect(messages, 1)) == [2]
+        with pytest.raises(ConfigError, match="Unix time in seconds"):
             b.subscribe(since=1_000 * time.time())
 
 
-async def test_since_takes_nothing_from_a_name_that_was_used_before(pki):
+async def test_since_does_not_skip_messages_for_an_existing_name(pki):
     store = MemoryStore(messages_max=10)
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
         async with b.subscribe(ack="manual", since=0) as messages:
@@ -228,20 +227,20 @@ async def test_since_takes_nothing_from_a_name_that_was_used_before(pki):
         await publish(a, *range(3, 40))
         await until(lambda: b.stats()["messages_delivered"] == 39)
         async with b.subscribe(ack="manual", since=0) as messages:
-            with pytest.raises(LocalProtocolError, match="the store let up to"):
+            with pytest.raises(LocalProtocolError, match="the store evicted up to"):
                 await collect(messages, 10)
         async with b.subscribe(ack="manual", since=0) as messages:
-            assert texts(await collect(messages, 10)) == list(range(30, 40))
+            assert numbers_of(await collect(messages, 10)) == list(range(30, 40))
 
 
-@pytest.mark.parametrize("since", [None, "now"])
-async def test_what_a_name_has_fetched_from_others_and_not_acknowledged_comes_again(pki, since):
+@pytest.mark.parametrize("since", rest_slow([None, "now"]))
+async def test_unacked_history_is_redelivered(pki, since):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)
         b = node(pki, "b", MemoryStore())
         async with b, b.subscribe(ack="manual", since=0) as messages:
             await b.join([a.address])
-            assert texts(await collect(messages, 1)) == [1]
+            assert numbers_of(await collect(messages, 1)) == [1]
             messages.close()
             later = time.time() + 60 if since else None
             async with b.subscribe(ack="manual", since=later) as messages:
@@ -253,39 +252,39 @@ async def test_what_a_name_has_fetched_from_others_and_not_acknowledged_comes_ag
                 ]
 
 
-async def test_what_a_name_has_fetched_comes_again_after_a_restart_without_since(pki):
+async def test_unacked_history_is_redelivered_after_a_restart_without_since(pki):
     store = MemoryStore()
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)
         async with node(pki, "b", store) as b, b.subscribe(ack="manual", since=0) as messages:
             await b.join([a.address])
-            assert texts(await collect(messages, 1)) == [1]
+            assert numbers_of(await collect(messages, 1)) == [1]
         async with node(pki, "b", store) as b, b.subscribe(ack="manual", own=True) as messages:
             await publish(b, 2)
-            assert texts(await collect(messages, 1)) == [1]
+            assert numbers_of(await collect(messages, 1)) == [1]
 
 
-async def test_a_message_that_is_too_large_for_readers_of_the_store_is_counted(pki):
+async def test_oversized_stored_message_is_skipped_and_counted_once(pki):
     small = PlumtreeConfig.lan(max_message_size=1)
     async with running(node(pki, "a"), node(pki, "b", MemoryStore(), small)) as (a, b):
         b.subscribe(ack="manual").close()
         await publish(a, 10, 1)
         await until(lambda: b.stats()["messages_oversized"] == 1)
         async with b.subscribe(ack="manual") as messages:
-            assert texts(await collect(messages, 1)) == [1]
+            assert numbers_of(await collect(messages, 1)) == [1]
         assert b.stats()["messages_oversized"] == 1
 
 
-async def test_what_was_gone_before_a_name_was_used_is_no_loss_to_it(pki):
+async def test_eviction_before_a_name_is_first_used_is_not_a_loss(pki):
     async with node(pki, "a", MemoryStore(messages_max=10)) as a:
         await publish(a, *range(30))
         for _ in range(2):
             async with a.subscribe(own=True, ack="manual", since=0) as messages:
-                assert texts(await collect(messages, 10)) == list(range(20, 30))
+                assert numbers_of(await collect(messages, 10)) == list(range(20, 30))
 
 
 @pytest.mark.parametrize("durable", [False, True])
-async def test_who_reads_from_the_store_goes_on_behind_what_cannot_be_read(
+async def test_store_backed_subscription_skips_a_malformed_bundle(
     pki, tmp_path, monkeypatch, durable
 ):
     store = SqliteStore(tmp_path / "b.db") if durable else MemoryStore()
@@ -300,12 +299,12 @@ async def test_who_reads_from_the_store_goes_on_behind_what_cannot_be_read(
         await until(lambda: b.stats()["messages_delivered"] == 3)
         assert b.stats()["bundles_malformed"] == 0
         async with b.subscribe(since=0) as messages, b.subscribe(since=0, order="fifo") as ordered:
-            for reader in (messages, ordered):
-                assert texts(await collect(reader, 2)) == [1, 3]
+            for subscription in (messages, ordered):
+                assert numbers_of(await collect(subscription, 2)) == [1, 3]
         assert b.stats()["bundles_malformed"] == 2
 
 
-async def test_a_node_that_could_not_start_can_try_again_with_its_store(pki, tmp_path):
+async def test_failed_start_can_be_retried_with_the_same_store(pki, tmp_path):
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind((ASIDE, 0))
         listen = f"{ASIDE}:{other.getsockname()[1]}"
@@ -317,7 +316,7 @@ async def test_a_node_that_could_not_start_can_try_again_with_its_store(pki, tmp
         assert (await a.broadcast(b"1")).id.seq == 1
 
 
-async def test_a_reader_of_another_name_has_a_place_of_its_own(pki):
+async def test_each_durable_name_has_its_own_position(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())) as (a, b):
         async with (
             b.subscribe("t", ack="manual", name="one") as one,
@@ -328,14 +327,14 @@ async def test_a_reader_of_another_name_has_a_place_of_its_own(pki):
                 await each.ack()
             await (await collect(two, 2))[0].ack()
         async with b.subscribe("t", ack="manual", name="two") as two:
-            assert texts(await collect(two, 1)) == [2]
+            assert numbers_of(await collect(two, 1)) == [2]
         b.forget_reader("two")
         async with b.subscribe("t", ack="manual", name="two") as two:
             await publish(a, 3)
-            assert texts(await collect(two, 1)) == [3]
+            assert numbers_of(await collect(two, 1)) == [3]
 
 
-async def test_other_topics_need_no_acknowledgement(pki):
+async def test_other_topics_are_acknowledged_automatically(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())) as (a, b):
         async with b.subscribe("t", ack="manual") as messages:
             await publish(a, *range(5), topic="other")
@@ -354,16 +353,16 @@ async def test_only_a_manual_subscription_can_acknowledge(pki):
             message.ack()
 
 
-async def test_own_broadcasts_are_read_by_who_asks_for_them_alone(pki):
+async def test_own_broadcasts_are_replayed_only_with_own(pki):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1, 2)
         async with a.subscribe(own=True, since=0) as mine, a.subscribe(since=0) as others:
-            assert texts(await collect(mine, 2)) == [1, 2]
+            assert numbers_of(await collect(mine, 2)) == [1, 2]
             assert others.pending == 0
         assert a.stats()["messages_delivered"] == 0
 
 
-async def test_an_ordered_reader_of_the_store_waits_for_nothing_that_it_has(pki):
+async def test_store_backed_fifo_does_not_wait_for_a_rejected_message(pki):
     store = MemoryStore()
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
         await publish(a, 1)
@@ -371,16 +370,16 @@ async def test_an_ordered_reader_of_the_store_waits_for_nothing_that_it_has(pki)
         bundles = {each.bundle.first: each for each in store._order}
         assert list(bundles) == [1]
         async with b.subscribe(order="fifo", when_full="wait", gap_timeout=60.0) as messages:
-            # Number 2 was refused, so nobody is given it, and 3 is next.
+            # Simulate message 2 being rejected: it is seen but never delivered, so 3 is next.
             streams = inside.tree(inside.core(b)).streams.by_key
             streams[member_key(a.id), inside.author(a).epoch].seen.add(2, 2)
             inside.publisher(a)._next_seq = 3
             await publish(a, 3)
-            assert texts(await collect(messages, 1)) == [3]
+            assert numbers_of(await collect(messages, 1)) == [3]
 
 
-async def test_a_disk_that_is_behind_holds_links_and_broadcasts_back(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(ledger, "WRITE_BACKLOG_BYTES_MAX", 20_000)
+async def test_slow_disk_applies_backpressure_to_links_and_broadcasts(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr(persistence, "WRITE_BACKLOG_BYTES_MAX", 20_000)
     broken = []
 
     class Full(Faulty):
@@ -403,43 +402,43 @@ async def test_a_disk_that_is_behind_holds_links_and_broadcasts_back(pki, tmp_pa
         assert any("disk is full" in reason for reason in b.health().reasons)
         with pytest.raises(StoreError, match="disk is full"):
             await b.broadcast(b"x")
-        # As if it had not failed yet, and were only slow.
+        # Simulate a disk that is slow but has not failed.
         monkeypatch.setattr(store, "failing", "")
         with pytest.raises(TimeoutError, match="nothing was sent"):
             await b.broadcast(b"x", timeout=0.01)
         monkeypatch.setattr(inside.pressure(b), "is_disk_full", False)
-        with pytest.raises(TimeoutError, match="message 1 is on its way, and not yet in the"):
+        with pytest.raises(TimeoutError, match="message 1 is being sent but is not yet stored"):
             await b.broadcast(b"1", timeout=0.01)
         broken.clear()
-        assert texts(await collect(messages, 200)) == list(range(200))
+        assert numbers_of(await collect(messages, 200)) == list(range(200))
         assert (await b.broadcast(b"x")).id.seq == 2
         assert b.stats()["messages_delivered"] == 200
 
 
-async def test_a_restart_from_the_disk_brings_back_what_was_accepted(pki, tmp_path):
+async def test_accepted_broadcasts_survive_a_restart(pki, tmp_path):
     async with node(pki, "a", SqliteStore(tmp_path / "a.db")) as a:
         accepted = [(await a.broadcast(b"%d" % number, topic="t")).id for number in range(10)]
     async with node(pki, "a", SqliteStore(tmp_path / "a.db")) as a, node(pki, "b") as b:
         async with b.subscribe() as messages:
             await b.join([a.address])
-            # Nobody was there to take them: they are from before the time of b.
+            # The first ten were published before b joined, so b does not receive them.
             await linked([a, b])
             new = await a.broadcast(b"10", topic="t")
             assert new.id.epoch > accepted[0].epoch
             assert new.id.seq == 1
-            assert texts(await collect(messages, 1)) == [10]
+            assert numbers_of(await collect(messages, 1)) == [10]
         async with a.subscribe(own=True, since=0) as messages:
             assert [each.id for each in await collect(messages, 11)] == [*accepted, new.id]
 
 
-async def test_a_store_that_cannot_be_opened_starts_no_node(pki, tmp_path):
+async def test_node_does_not_start_if_its_store_cannot_be_opened(pki, tmp_path):
     (tmp_path / "b.db").write_bytes(b"x" * 10_000)
     with pytest.raises(StoreError, match=r"b\.db"):
         async with node(pki, "b", SqliteStore(tmp_path / "b.db")):
             pass
 
 
-async def test_an_acknowledgement_of_a_node_that_has_ended_or_a_reader_that_is_forgotten(pki):
+async def test_ack_is_ignored_after_forget_reader_and_raises_after_shutdown(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())) as (a, b):
         async with b.subscribe("t", ack="manual") as messages:
             await publish(a, 1, 2)
@@ -452,7 +451,7 @@ async def test_an_acknowledgement_of_a_node_that_has_ended_or_a_reader_that_is_f
 
 @pytest.fixture
 def failing(tmp_path, monkeypatch):
-    """A store, and a list: once that has an item, the store cannot write."""
+    """A store and a list. Appending to the list makes the store's writes fail."""
     monkeypatch.setattr("plumtree_quic.store.sqlite.CLOSE_TIMEOUT_S", 0.1)
     broken = []
 
@@ -465,10 +464,10 @@ def failing(tmp_path, monkeypatch):
     return SqliteStore(tmp_path / "b.db", connect=partial(sqlite3.connect, factory=Full)), broken
 
 
-async def test_a_large_broadcast_that_waits_for_the_disk_alone_ends_with_its_node(pki, failing):
+async def test_shutdown_fails_a_large_broadcast_that_waits_for_the_disk(pki, failing):
     store, broken = failing
     async with node(pki, "b", store, PlumtreeConfig.lan(max_message_size=100_000)) as b:
-        await b.broadcast(b"behind what the start writes")
+        await b.broadcast(b"flushes the startup writes")
         broken.append(True)
         waiting = asyncio.create_task(b.broadcast(bytes(100_000), timeout=WAIT_S))
         await until(lambda: b.stats()["chunks_sent"] == 4 or waiting.done())
@@ -477,7 +476,7 @@ async def test_a_large_broadcast_that_waits_for_the_disk_alone_ends_with_its_nod
             await waiting
 
 
-async def test_who_awaits_what_cannot_become_safe_any_more_is_told(pki, failing):
+async def test_shutdown_fails_an_ack_that_is_not_yet_durable(pki, failing):
     store, broken = failing
     async with running(node(pki, "a"), node(pki, "b", store)) as (a, b):
         async with b.subscribe("t", ack="manual") as messages:
@@ -486,11 +485,11 @@ async def test_who_awaits_what_cannot_become_safe_any_more_is_told(pki, failing)
             broken.append(True)
             waiting = message.ack()
         await b.shutdown()
-        with pytest.raises(NodeClosed, match="the node was shut down before that was in its store"):
+        with pytest.raises(NodeClosed, match="shut down before the write reached its store"):
             await waiting
 
 
-async def test_a_node_that_cannot_start_leaves_its_store_to_others(pki, tmp_path):
+async def test_failed_start_releases_the_store(pki, tmp_path):
     path = tmp_path / "a.db"
     (tmp_path / "state").write_text("no directory")
     with pytest.raises(ConfigError, match="state_dir"):
@@ -499,7 +498,7 @@ async def test_a_node_that_cannot_start_leaves_its_store_to_others(pki, tmp_path
         pass
 
 
-async def test_what_was_acknowledged_and_let_go_is_missed_by_nobody(pki):
+async def test_eviction_of_acked_messages_is_not_a_loss(pki):
     store = MemoryStore(messages_max=10)
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
         async with b.subscribe("t", ack="manual") as messages:
@@ -510,12 +509,12 @@ async def test_what_was_acknowledged_and_let_go_is_missed_by_nobody(pki):
         assert b.stats()["store_evicted"] >= 20
         async with b.subscribe("t", ack="manual") as messages:
             await publish(a, 30)
-            assert texts(await collect(messages, 1)) == [30]
+            assert numbers_of(await collect(messages, 1)) == [30]
         assert b.stats()["store_unacked_evicted"] == 0
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-async def test_a_store_may_keep_messages_for_ever(pki, tmp_path, is_durable):
+async def test_retention_can_be_infinite(pki, tmp_path, is_durable):
     make = partial(SqliteStore, tmp_path / "messages.db") if is_durable else MemoryStore
     store = make(retention_s=math.inf)
     async with nodes.cluster(pki, "a") as (a,), nodes.node(pki, "b", store=store) as b:

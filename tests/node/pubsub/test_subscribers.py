@@ -1,4 +1,4 @@
-"""Functions that are called with each message, and told when some may be missing."""
+"""Subscriber callbacks: delivery, error handling, gap notifications and shutdown."""
 
 import asyncio
 import threading
@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, NodeId
+from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, NodeId, testing
 from plumtree_quic.api.message import AlreadyDone
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.messages import MemberState
@@ -23,8 +23,7 @@ from plumtree_quic.proto.effects import (
     MemberLeft,
 )
 from tests.rigs import inside
-from tests.rigs.nodes import behind, cluster, joined, node
-from tests.rigs.relay import Relay
+from tests.rigs.nodes import cluster, joined, node
 from tests.rigs.waiting import WAIT_S, until
 
 A, B = NodeId("spiffe://test/node/a"), NodeId("spiffe://test/node/b")
@@ -35,25 +34,30 @@ def message(number, topic="orders"):
 
 
 class Source:
-    """Subscriptions without a node."""
+    """Creates subscriptions without a node."""
 
     def __init__(self, buffer=9):
-        self.readers, self.buffer, self.error = [], buffer, None
+        self.subscriptions, self.buffer, self.error = [], buffer, None
 
-    def subscribe(self, wanted):
+    def subscribe(self, options):
         if self.error is not None:
             raise self.error
-        self.readers.append(Subscription(lambda _: None, wanted.topic, False, self.buffer))
-        return self.readers[-1]
+        self.subscriptions.append(Subscription(lambda _: None, options.topic, False, self.buffer))
+        return self.subscriptions[-1]
 
     def put(self, *items):
         for each in items:
-            self.readers[-1].put(each)
+            self.subscriptions[-1].put(each)
 
     def end(self):
         self.error = NodeClosed("the node was shut down")
-        for each in self.readers:
+        for each in self.subscriptions:
             each.close()
+
+
+@pytest.fixture(autouse=True)
+def fast_checks(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 @pytest.fixture
@@ -71,10 +75,10 @@ def subscribers(source, callbacks):
     return Subscribers(source.subscribe, callbacks)
 
 
-def wanted(**changes):
-    given = dict.fromkeys(("topic", "since", "gap_timeout", "when_full"))
-    given |= {"own": False, "buffer": 9, "buffer_bytes": 9, "order": "unordered", "ack": "auto"}
-    return SubscribeOptions.parse(**{**given, "name": "default", **changes})
+def options(**changes):
+    defaults = dict.fromkeys(("topic", "since", "gap_timeout", "when_full"))
+    defaults |= {"own": False, "buffer": 9, "buffer_bytes": 9, "order": "unordered", "ack": "auto"}
+    return SubscribeOptions.parse(**{**defaults, "name": "default", **changes})
 
 
 async def finish(source, subscribers):
@@ -87,26 +91,26 @@ async def finish(source, subscribers):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("is_early", [False, True])
-async def test_a_function_gets_one_message_at_a_time_in_a_thread_or_on_the_loop(
-    source, subscribers, is_async, is_early
+@pytest.mark.parametrize("is_added_before_start", [False, True])
+async def test_callback_gets_one_message_at_a_time_in_a_thread_or_on_the_loop(
+    source, subscribers, is_async, is_added_before_start
 ):
-    got, here, busy = [], threading.current_thread(), threading.Lock()
+    got, loop_thread, busy = [], threading.current_thread(), threading.Lock()
 
-    def take(message):
+    def handle(message):
         assert busy.acquire(blocking=False)
-        got.append((message.seq, threading.current_thread() is here))
+        got.append((message.seq, threading.current_thread() is loop_thread))
         time.sleep(0.001)
         busy.release()
 
-    async def take_later(message):
+    async def handle_async(message):
         await asyncio.sleep(0.001)
-        take(message)
+        handle(message)
 
-    if not is_early:
+    if not is_added_before_start:
         subscribers.start()
-    subscribers.add(wanted(), take_later if is_async else take, None)
-    if is_early:
+    subscribers.add(options(), handle_async if is_async else handle, None)
+    if is_added_before_start:
         subscribers.start()
     source.put(*map(message, range(5)))
     await finish(source, subscribers)
@@ -114,23 +118,23 @@ async def test_a_function_gets_one_message_at_a_time_in_a_thread_or_on_the_loop(
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_an_exception_is_logged_with_function_and_topic_and_the_next_message_follows(
+async def test_callback_exception_is_logged_and_delivery_continues(
     source, subscribers, callbacks, caplog, is_async
 ):
     got = []
 
     def fail(message):
         got.append(message.seq)
-        # What a function raises may look like the end of its task or of its iteration.
+        # Some of these could be mistaken for the end of the task or of the iteration.
         raise (ValueError, StopIteration, asyncio.CancelledError, SystemExit)[message.seq]
 
-    async def fail_later(message):
+    async def fail_async(message):
         if message.seq == 1:
             got.append(1)
             raise ValueError
         fail(message)
 
-    subscribers.add(wanted(topic="orders"), fail_later if is_async else fail, None)
+    subscribers.add(options(topic="orders"), fail_async if is_async else fail, None)
     subscribers.start()
     source.put(*map(message, range(4)))
     await finish(source, subscribers)
@@ -144,48 +148,48 @@ async def test_an_exception_is_logged_with_function_and_topic_and_the_next_messa
     assert errors[0].exc_info
 
 
-async def test_health_names_a_subscriber_that_raises_again_and_again(pki):
+async def test_health_names_a_subscriber_that_keeps_raising(pki):
     async def fails(_message):
         raise KeyError("tea")
 
     async with node(pki, "a") as a:
         a.subscriber("orders", fails, own=True)
         await a.broadcast_many([b""] * 5, "orders")
-        await until(lambda: "fails (topic 'orders') raises again" in "".join(a.health().reasons))
+        await until(lambda: "fails (topic 'orders') keeps raising" in "".join(a.health().reasons))
 
 
-async def test_a_function_that_never_waits_lets_the_loop_go_on(source, subscribers):
-    turns = 0
+async def test_callback_that_never_awaits_does_not_starve_the_loop(source, subscribers):
+    iterations = 0
 
     async def work(_message):
         time.sleep(YIELD_INTERVAL_S / 2)
 
-    async def count_turns():
-        nonlocal turns
+    async def count_iterations():
+        nonlocal iterations
         while True:
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
 
-    subscribers.add(wanted(), work, None)
+    subscribers.add(options(), work, None)
     subscribers.start()
     source.put(*map(message, range(9)))
-    counting = asyncio.create_task(count_turns())
+    counting = asyncio.create_task(count_iterations())
     await finish(source, subscribers)
     counting.cancel()
-    assert turns >= 4
+    assert iterations >= 4
 
 
 async def test_messages_can_be_acknowledged_in_a_thread(pki):
     got = []
 
-    def take(message):
+    def handle(message):
         got.append((message.payload, message.redelivered))
         if message.payload == b"done":
             message.ack()
 
     store = MemoryStore()
     async with node(pki, "a", store=store) as a:
-        a.subscriber("orders", take, own=True, ack="manual", name="billing")
+        a.subscriber("orders", handle, own=True, ack="manual", name="billing")
         for payload in (b"done", b"not done"):
             await a.broadcast(payload, topic="orders")
         await until(lambda: len(got) == 2)
@@ -216,7 +220,7 @@ def joins(node_id):
         ([joins(A), MemberFailed(A), MemberLeft(A), joins(A)], 1),
         ([joins(A), MemberLeft(A), joins(A)], 1),
     ],
-    ids=["join", "too slow", "return", "two members", "failure", "failure and end", "leave"],
+    ids=["join", "too slow", "rejoin", "two members", "failure", "failure then leave", "leave"],
 )
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_on_gap_is_called_after_the_join_and_when_a_failed_member_returns(
@@ -224,32 +228,30 @@ async def test_on_gap_is_called_after_the_join_and_when_a_failed_member_returns(
 ):
     called = []
 
-    async def later():
+    async def on_gap_async():
         called.append(None)
 
-    subscribers.add(wanted(), print, later if is_async else lambda: called.append(None))
+    subscribers.add(options(), print, on_gap_async if is_async else lambda: called.append(None))
     subscribers.start()
     for effect in effects:
         subscribers.on_event(effect, has_baseline=True)
-        # Without a message: a cache is stale also while nothing comes.
+        # No message is sent: a cache can be stale even when nothing arrives.
         await until(lambda: not subscribers.busy())
     await finish(source, subscribers)
     assert len(called) == gaps
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_on_gap_runs_where_the_function_does_so_that_both_can_use_a_cache(
-    source, subscribers, is_async
-):
+async def test_on_gap_runs_on_the_same_thread_as_the_callback(source, subscribers, is_async):
     threads = set()
 
-    def take(*_message):
+    def handle(*_message):
         threads.add(threading.current_thread())
 
-    async def take_here(message):
-        take(message)
+    async def handle_async(message):
+        handle(message)
 
-    subscribers.add(wanted(), take_here if is_async else take, take)
+    subscribers.add(options(), handle_async if is_async else handle, handle)
     subscribers.start()
     subscribers.on_event(BaselineSet(), has_baseline=True)
     source.put(message(1))
@@ -258,9 +260,9 @@ async def test_on_gap_runs_where_the_function_does_so_that_both_can_use_a_cache(
     assert (threading.current_thread() in threads) == is_async
 
 
-async def test_nothing_is_missing_while_a_node_only_begins_to_join(source, subscribers):
+async def test_on_gap_is_not_called_before_the_baseline_is_set(source, subscribers):
     called = []
-    subscribers.add(wanted(), print, lambda: called.append(None))
+    subscribers.add(options(), print, lambda: called.append(None))
     subscribers.start()
     subscribers.on_event(joins(A), has_baseline=False)
     await asyncio.sleep(0)
@@ -272,11 +274,9 @@ async def test_nothing_is_missing_while_a_node_only_begins_to_join(source, subsc
 @pytest.mark.parametrize(
     ("seconds", "gaps"), [(ABSENCE_THRESHOLD_S, 1), (ABSENCE_THRESHOLD_S - 1, 0)]
 )
-async def test_on_gap_is_called_after_a_long_pause_of_the_process(
-    source, subscribers, seconds, gaps
-):
+async def test_on_gap_is_called_after_a_long_process_stall(source, subscribers, seconds, gaps):
     called = []
-    subscribers.add(wanted(), print, lambda: called.append(None))
+    subscribers.add(options(), print, lambda: called.append(None))
     subscribers.start()
     subscribers.on_stall(seconds)
     await until(lambda: not subscribers.busy())
@@ -287,7 +287,7 @@ async def test_on_gap_is_called_after_a_long_pause_of_the_process(
 @pytest.mark.parametrize(("reason", "gaps"), [("tree_ids_missed", 1), ("tree_refused", 0)])
 async def test_on_gap_is_called_when_the_node_has_lost_messages(source, subscribers, reason, gaps):
     called = []
-    subscribers.add(wanted(), print, lambda: called.append(None))
+    subscribers.add(options(), print, lambda: called.append(None))
     subscribers.start()
     subscribers.on_losses([Loss(reason, 1, True, "")])
     await until(lambda: len(called) >= gaps)
@@ -295,38 +295,36 @@ async def test_on_gap_is_called_when_the_node_has_lost_messages(source, subscrib
     assert len(called) == gaps
 
 
-async def test_a_function_that_was_too_slow_is_told_of_the_gap_and_goes_on(
-    source, subscribers, caplog
-):
+async def test_slow_callback_is_notified_of_the_gap_and_continues(source, subscribers, caplog):
     got = []
 
-    async def take(message):
+    async def handle(message):
         got.append(message.seq)
 
-    subscribers.add(wanted(topic="orders"), take, lambda: got.append("gap"))
+    subscribers.add(options(topic="orders"), handle, lambda: got.append("gap"))
     subscribers.start()
     source.put(*map(message, range(12)))
-    await until(lambda: len(source.readers) == 2)
+    await until(lambda: len(source.subscriptions) == 2)
     source.put(message(12))
     await finish(source, subscribers)
     assert got == [*range(9), "gap", 12]
-    assert "take (topic 'orders') has missed messages" in caplog.text
+    assert "handle (topic 'orders') has missed messages" in caplog.text
 
 
-async def test_a_gap_in_the_order_is_told_at_its_place(source, subscribers):
+async def test_fifo_gap_is_reported_in_order(source, subscribers):
     got = []
 
-    async def take(message):
+    async def handle(message):
         got.append(message.seq)
 
-    subscribers.add(wanted(order="fifo"), take, lambda: got.append("gap"))
+    subscribers.add(options(order="fifo"), handle, lambda: got.append("gap"))
     subscribers.start()
     source.put(message(1), Gap(A, 1, 2, 3), message(4))
     await finish(source, subscribers)
     assert got == [1, "gap", 4]
 
 
-async def test_a_cache_is_cleared_after_the_join_and_not_before_a_change_can_be_heard(pki):
+async def test_subscriber_gets_on_gap_after_the_join_and_before_any_message(pki):
     calls = []
     async with node(pki, "a") as a:
         b = node(pki, "b", seeds=[a.address])
@@ -343,7 +341,7 @@ async def test_a_cache_is_cleared_after_the_join_and_not_before_a_change_can_be_
             assert calls[-1] == b"coffee"
 
 
-async def test_a_subscription_calls_on_gap_after_the_join(pki):
+async def test_subscription_calls_on_gap_after_the_join(pki):
     calls = []
     async with node(pki, "a") as a, node(pki, "b") as b:
         prices = b.subscribe("prices", on_gap=lambda: calls.append("gap"))
@@ -354,41 +352,43 @@ async def test_a_subscription_calls_on_gap_after_the_join(pki):
         assert (await reading).payload == b"coffee"
 
 
-async def test_a_cache_is_cleared_after_a_partition(pki):
-    calls = []
-    async with Relay(seed=1) as relay:
-        a, b = behind(relay, pki, "ab")
-        b.subscriber("prices", takes, on_gap=lambda: calls.append("gap"))
-        async with a, b:
-            await joined(a, b)
-            await until(lambda: calls)
-            relay.part("a", "b")
-            await until(lambda: not b.peer_count())
-            calls.clear()
-            relay.heal()
-            await until(lambda: calls)
+def test_on_gap_is_called_after_a_partition_heals():
+    async def scenario():
+        calls = []
+        async with testing.cluster(1) as net:
+            b = net.node("b")
+            b.subscriber("prices", ignore, on_gap=lambda: calls.append("gap"))
+            async with b:
+                await until(lambda: calls)
+                await net.converged()
+                with net.partition(b):
+                    await until(lambda: not b.peer_count())
+                    calls.clear()
+                await until(lambda: calls)
+
+    testing.run_in_virtual_time(scenario())
 
 
-async def test_a_cache_is_cleared_when_its_node_has_lost_messages(pki):
+async def test_running_node_reports_lost_messages_to_on_gap(pki):
     calls = []
     async with node(pki, "a") as a:
-        a.subscriber("prices", takes, on_gap=lambda: calls.append("gap"))
+        a.subscriber("prices", ignore, on_gap=lambda: calls.append("gap"))
         inside.core(a).broadcasts.counters.tree_ids_missed += 1
         await until(lambda: calls)
 
 
-# --- the end ------------------------------------------------------------------------------------
+# --- shutdown -------------------------------------------------------------------------------------
 
 
-async def test_functions_finish_what_came_before_the_end(pki):
+async def test_shutdown_waits_for_callbacks_to_process_queued_messages(pki):
     got = []
 
-    async def take(message):
+    async def handle(message):
         await asyncio.sleep(0.001)
         got.append(message.payload)
 
     async with cluster(pki, "ab") as (a, b):
-        b.subscriber(None, take)
+        b.subscriber(None, handle)
         for number in range(50):
             await a.broadcast(b"%d" % number)
         await until(lambda: got)
@@ -396,21 +396,21 @@ async def test_functions_finish_what_came_before_the_end(pki):
         await b.shutdown()
         assert len(got) == 50
         with pytest.raises(NodeClosed):
-            b.subscriber(None, take)
+            b.subscriber(None, handle)
 
 
-async def test_on_gap_may_shut_its_node_down(pki):
+async def test_on_gap_can_shut_down_its_node(pki):
     async with node(pki, "a") as a:
 
-        async def take(_message):
+        async def handle(_message):
             pass
 
-        a.subscriber(None, take, on_gap=a.shutdown)
+        a.subscriber(None, handle, on_gap=a.shutdown)
         inside.core(a).broadcasts.counters.tree_ids_missed += 1
         assert await asyncio.wait_for(a.wait_closed(), WAIT_S) is None
 
 
-async def test_a_function_may_shut_its_node_down(pki):
+async def test_callback_can_shut_down_its_node(pki):
     async with node(pki, "a") as a:
 
         @a.subscriber(own=True)
@@ -421,48 +421,48 @@ async def test_a_function_may_shut_its_node_down(pki):
         assert await asyncio.wait_for(a.wait_closed(), WAIT_S) is None
 
 
-# --- what cannot be called ----------------------------------------------------------------------
+# --- registration ---------------------------------------------------------------------------------
 
 
-def takes(_message):
+def ignore(_message):
     pass
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "error_text"),
     [
-        (lambda a: a.subscriber(takes), "parentheses"),
+        (lambda a: a.subscriber(ignore), "parentheses"),
         (lambda a: a.subscriber("a", 5), "must be a function"),
         (lambda a: a.subscriber("a", lambda: None), "one argument, message"),
         (
-            lambda a: a.subscriber("a", takes, on_gap=takes),
-            "on_gap: .*takes must take no arguments",
+            lambda a: a.subscriber("a", ignore, on_gap=ignore),
+            "on_gap: .*ignore must take no arguments",
         ),
-        (lambda a: a.subscriber("a", takes, since=0), "read from the store"),
-        (lambda a: a.subscriber([], takes), "matches no topic"),
+        (lambda a: a.subscriber("a", ignore, since=0), "read from the store"),
+        (lambda a: a.subscriber([], ignore), "matches no topic"),
         (lambda a: a.subscriber("a", order="lifo"), "order"),
     ],
 )
-def test_a_subscriber_that_would_hear_nothing_is_refused_where_it_is_written(pki, call, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_subscriber_is_rejected_at_registration(pki, call, error_text):
+    with pytest.raises(ConfigError, match=error_text):
         call(node(pki, "a"))
 
 
-def test_a_decorated_function_stays_the_function(pki):
+def test_subscriber_decorator_returns_the_original_function(pki):
     a = node(pki, "a")
-    assert a.subscriber("a")(takes) is takes
-    assert a.subscriber("a", takes) is takes
+    assert a.subscriber("a")(ignore) is ignore
+    assert a.subscriber("a", ignore) is ignore
 
 
-async def test_a_decorated_async_function_awaits_the_store_as_any_other(pki):
+async def test_wrapped_async_callback_gets_an_awaitable_ack(pki):
     waits = []
 
-    async def take(message):
+    async def handle(message):
         waits.append(message.ack())
         await waits[0]
 
     async with node(pki, "a", store=MemoryStore()) as a:
-        a.subscriber("orders", lambda message: take(message), own=True, ack="manual")
+        a.subscriber("orders", lambda message: handle(message), own=True, ack="manual")
         await a.broadcast(b"", "orders")
         await until(lambda: waits)
         assert not isinstance(waits[0], AlreadyDone)

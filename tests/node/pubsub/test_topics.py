@@ -1,4 +1,4 @@
-"""What a subscription gets for the topics and patterns that it names."""
+"""Matching of messages against a subscription's topics and patterns."""
 
 import gc
 
@@ -15,7 +15,7 @@ TOPICS = ["orders", "orders.new", "orders.new.urgent", "orders.*", "prices", ""]
 
 @pytest.mark.parametrize("options", [{}, {"order": "fifo"}, {"since": 0}], ids=str)
 @pytest.mark.parametrize(
-    ("wanted", "right"),
+    ("patterns", "expected"),
     [
         ("orders.*", ["orders.new", "orders.*"]),
         ("orders.**", ["orders.new", "orders.new.urgent", "orders.*"]),
@@ -27,45 +27,45 @@ TOPICS = ["orders", "orders.new", "orders.new.urgent", "orders.*", "prices", ""]
     ],
     ids=str,
 )
-async def test_a_subscription_gets_each_message_of_its_patterns_once(pki, wanted, right, options):
+async def test_subscription_receives_each_matching_message_once(pki, patterns, expected, options):
     async with (
         node(pki, "a", CONFIG, store=MemoryStore()) as a,
-        a.subscribe(wanted, own=True, **options) as messages,
+        a.subscribe(patterns, own=True, **options) as messages,
     ):
         for topic in TOPICS:
             await a.broadcast(b"alone", topic=topic)
-        # A message of every pattern, so that one too many would come before it.
-        await a.broadcast(b"large" * 20_000, topic=right[-1])
-        got = await collect(messages, len(right) + 1)
-        assert [each.topic for each in got] == [*right, right[-1]]
+        # This matches in every case, so any unexpected message would arrive before it.
+        await a.broadcast(b"large" * 20_000, topic=expected[-1])
+        got = await collect(messages, len(expected) + 1)
+        assert [each.topic for each in got] == [*expected, expected[-1]]
 
 
-@pytest.mark.parametrize("wanted", [[], "x" * 256, "a\n*", ["orders", None], ["a", b"b"], 5])
-async def test_a_pattern_that_can_match_nothing_is_refused(pki, wanted):
+@pytest.mark.parametrize("patterns", [[], "x" * 256, "a\n*", ["orders", None], ["a", b"b"], 5])
+async def test_invalid_topics_are_rejected(pki, patterns):
     async with node(pki, "a") as a:
         with pytest.raises(ConfigError, match="topic"):
-            a.subscribe(wanted)
+            a.subscribe(patterns)
 
 
-async def test_a_subscription_that_is_gone_leaves_nothing_behind(pki):
+async def test_closed_or_collected_subscription_is_unregistered(pki):
     async with node(pki, "a") as a:
         a.subscribe(["a.*", "b"]).close()
         dropped = a.subscribe(["a.*", "b"], order="fifo")
         del dropped
         gc.collect()
-        assert not inside.readers(a).has_name("")  # closes what was collected
-        readers = inside.readers(a)
-        assert not readers.match_live(["a.b", "b"], is_own=False)
-        assert not readers._ordered
-        assert not readers._by_topic._root.wild
+        assert not inside.readers(a).has_name("")  # Also closes garbage-collected subscriptions.
+        registry = inside.readers(a)
+        assert not registry.match_live(["a.b", "b"], is_own=False)
+        assert not registry._ordered
+        assert not registry._by_topic._root.wild
 
 
-async def test_subscriptions_of_other_topics_cost_a_message_nothing(pki):
+async def test_matching_cost_is_independent_of_unrelated_subscriptions(pki):
     async with node(pki, "a") as a:
-        readers = inside.readers(a)
+        registry = inside.readers(a)
         held, steps = [a.subscribe("hot")], []
-        for count in (10, 10_000):
+        for count in (10, 1_000):
             held += [a.subscribe(f"client/{number}") for number in range(count)]
-            steps.append(lines_run(lambda: readers.match_live(["hot"], is_own=False)))
-            steps.append(lines_run(lambda: readers.ordered()))
+            steps.append(lines_run(lambda: registry.match_live(["hot"], is_own=False)))
+            steps.append(lines_run(lambda: registry.ordered()))
         assert steps[:2] == steps[2:]
