@@ -130,7 +130,7 @@ def test_messages_of_a_dead_origin_reach_a_node_that_never_saw_it():
 # --- invariant checks -----------------------------------------------------------------------------
 
 
-def violations_with(monkeypatch, target, name, value, seeds=range(4)):
+def violations_with(monkeypatch, target, name, value, seeds=(2, 1, 0, 3)):
     """Inject a bug by replacing an attribute, and yield the resulting violations."""
     monkeypatch.setattr(target, name, value)
     return (violation for seed in seeds if (violation := run_chaos(seed).violation))

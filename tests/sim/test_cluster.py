@@ -52,7 +52,7 @@ def test_crashed_node_is_suspected_within_4_s_and_declared_failed():
     assert cluster.views_agree()
 
 
-@pytest.mark.parametrize("pause_s", [0.5, 20.0])
+@pytest.mark.parametrize("pause_s", rest_slow([0.5, 20.0]))
 def test_crashed_node_rejoins_with_the_same_id_and_a_higher_epoch(pause_s):
     cluster = Cluster(seed=14)
     cluster.start_joined(8)
@@ -106,6 +106,7 @@ def test_graceful_leave_causes_no_loss_and_no_suspicion():
     assert not kinds & {MemberSuspected, MemberFailed}
 
 
+@pytest.mark.slow
 def test_mid_stream_joiner_receives_everything_after_its_first_link():
     cluster = Cluster(seed=12)
     hosts = cluster.start_joined(12)

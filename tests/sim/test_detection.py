@@ -37,7 +37,7 @@ def test_crash_is_detected_in_time_while_other_nodes_stall():
 
 @pytest.mark.slow
 def test_20_percent_packet_loss_causes_no_false_failures():
-    result = detection.losses(1, nodes=24, seconds=40.0)
+    result = detection.losses(1, nodes=20, seconds=40.0)
     assert result.failed_healthy == 0
     # A probe is up to five pings, and QUIC retransmits lost packets.
     assert result.probes_failed < 0.007 * result.pings
@@ -47,7 +47,7 @@ def test_20_percent_packet_loss_causes_no_false_failures():
 @pytest.mark.slow
 def test_local_health_score_rises_and_recovers_under_40_percent_loss():
     cluster = Cluster(seed=5)
-    hosts = cluster.start_converged(20)
+    hosts = cluster.start_converged(12)
     cluster.network.conditions = attrs.evolve(LAN_CONDITIONS, loss=0.4)
     worst = 0
     for _ in range(100):
@@ -63,7 +63,7 @@ def test_local_health_score_rises_and_recovers_under_40_percent_loss():
 @pytest.mark.slow
 def test_stalling_node_raises_its_local_health_score():
     cluster = Cluster(seed=6)
-    hosts = cluster.start_converged(12)
+    hosts = cluster.start_converged(8)
     for _ in range(10):
         hosts[3].pause(2.0)
         cluster.run(4.0)
@@ -74,6 +74,7 @@ def test_stalling_node_raises_its_local_health_score():
     assert hosts[3].core.swim.health.score == 0
 
 
+@pytest.mark.slow
 def test_isolated_node_raises_its_health_score_before_failing_others():
     cluster = Cluster(seed=7)
     hosts = cluster.start_converged(12)

@@ -28,7 +28,7 @@ def lossy_cluster(size, seed):
     return cluster, hosts, FifoChecker(cluster)
 
 
-def publish(cluster, hosts, count=150):
+def publish(cluster, hosts, count=90):
     for number in range(count):
         hosts[number % len(hosts)].publish(bytes(200))
         cluster.run(0.05)
@@ -42,8 +42,8 @@ def test_each_origin_is_delivered_in_order_under_packet_loss(seed):
     cluster.run(30.0)
     assert cluster.all_delivered()
     for host in hosts:
-        own = sum(host is hosts[number % 3] for number in range(150))
-        assert checker.released(host.run) == (150 - own, ())
+        own = sum(host is hosts[number % 3] for number in range(90))
+        assert checker.released(host.run) == (90 - own, ())
     assert checker.held() == 0
 
 

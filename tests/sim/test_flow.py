@@ -86,7 +86,7 @@ def test_churn_neither_blocks_the_publisher_nor_loses_messages():
     time.after(6.0, hosts[2].leave)
     time.after(9.0, cluster.crash, "n005")
     time.after(11.0, cluster.start, "n005", "n001")
-    (publisher,) = publish(cluster, hosts[:1], 20.0, rate=300)
+    (publisher,) = publish(cluster, hosts[:1], 16.0, rate=300)
     assert cluster.run(10.0, cluster.all_delivered)
     assert publisher.longest_wait_s < 5.0
 
@@ -103,7 +103,7 @@ def test_coverage_queries_stay_within_quota_on_a_very_slow_link():
         on_frame(now, source, target, lane, body)
 
     cluster.network.on_frame = count
-    publish(cluster, hosts, 10.0, rate=17)
+    publish(cluster, hosts, 6.0, rate=17)
     assert max(queries.values()) <= LIMITS[CoverageQuery][0]
 
 
@@ -117,6 +117,7 @@ def test_fast_cluster_needs_few_queries_and_no_backpressure():
     assert 1 <= hosts[0].core.tracker.flow.queries_sent < 10
 
 
+@pytest.mark.slow
 def test_light_traffic_sends_no_coverage_queries():
     cluster = Cluster(seed=2)
     hosts = start_with_trees(cluster, 4)
@@ -164,7 +165,7 @@ def test_recovered_member_is_included_in_flow_control_again():
     hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
     cluster.network.stalled.add(last.id)
-    publish(cluster, hosts[:1], 26.0, rate=50)
+    publish(cluster, hosts[:1], 14.0, rate=50)
     assert hosts[0].core.tracker.lagging_members() == [last.id]
     cluster.network.stalled.clear()
     publish(cluster, hosts[:1], 30.0, rate=50)

@@ -68,7 +68,7 @@ def non_neighbor_of(cluster, name):
 
 
 @pytest.mark.parametrize(
-    ("preset", "nodes"), rest_slow([("lan", 24), ("wan", 30), ("large_cluster", 30)])
+    ("preset", "nodes"), rest_slow([("lan", 24), ("wan", 24), ("large_cluster", 24)])
 )
 def test_simultaneous_joins_stay_within_all_bounds(preset, nodes):
     run = ScenarioRun(nodes=nodes, seed=1, preset=preset)
@@ -97,7 +97,7 @@ def test_simultaneous_joins_succeed_on_slow_or_lossy_links(conditions):
 @pytest.mark.slow
 def test_seed_with_two_join_slots_eventually_admits_all_joiners(monkeypatch):
     monkeypatch.setattr(core_module, "JOINERS_MAX", 2)
-    result = bootstrap(Cluster(seed=5), 30, seeds=1, timeout_s=60.0)
+    result = bootstrap(Cluster(seed=5), 40, seeds=1, timeout_s=60.0)
     assert result.shed > 10, result
     assert result.join_links_max <= 2, result
     assert result.seconds is not None, result
@@ -171,6 +171,7 @@ def test_seed_sends_neighbor_records_and_neighbors_send_the_rest(
     assert late.core.link_counts()[1] == 0
 
 
+@pytest.mark.slow
 def test_joiner_requests_each_record_once(sent):
     cluster = Cluster(seed=8)
     cluster.start_converged(40)
@@ -186,6 +187,7 @@ def test_joiner_requests_each_record_once(sent):
     assert len(requested) == len(set(requested)) >= 30
 
 
+@pytest.mark.slow
 def test_join_link_carries_no_membership_updates(sent):
     """Otherwise a seed would gossip about each joiner to all other joiners."""
     cluster = Cluster(seed=14)

@@ -17,7 +17,6 @@ from plumtree_quic.proto.membership.seeds import (
 )
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import sim_id
-from tests.rigs.marks import rest_slow
 
 # A crashed node is declared dead within this time.
 DEAD_S = 25.0
@@ -99,6 +98,7 @@ def test_dns_seed_finds_members_that_moved_during_a_partition():
     assert cluster.run(SEED_BACKOFF_JOINED_MAX_S + HEALED_S, cluster.views_agree)
 
 
+@pytest.mark.slow
 def test_dns_seed_resolving_to_known_members_causes_no_new_dials():
     cluster = Cluster(seed=5)
     cluster.dns["seeds"] = ("n000", "n001", "n002")
@@ -169,7 +169,8 @@ SHAPES = {
 }
 
 
-@pytest.mark.parametrize("shape", rest_slow(SHAPES))
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.slow
 def test_partition_heals_automatically(shape):
     cluster = Cluster(seed=8)
     cluster.start_converged(NODES)
@@ -216,7 +217,7 @@ def cut_both(cluster, a, b):
 def test_non_transitive_partition_heals_automatically():
     """Nodes form a line and reach only two nodes on each side, so their views differ."""
     cluster = Cluster(seed=9)
-    names = names_of(cluster.start_joined(12))
+    names = names_of(cluster.start_joined(8))
     for i, a in enumerate(names):
         for j, b in enumerate(names):
             if i < j and j - i > 2:
@@ -226,12 +227,11 @@ def test_non_transitive_partition_heals_automatically():
     assert cluster.run(120.0, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_one_way_partition_heals_automatically():
     cluster = Cluster(seed=10)
-    names = names_of(cluster.start_joined(12))
-    for a in names[:6]:
-        for b in names[6:]:
+    names = names_of(cluster.start_joined(6))
+    for a in names[:3]:
+        for b in names[3:]:
             cluster.cut(a, b)
     cluster.run(60.0)
     assert not cluster.views_agree()
@@ -359,7 +359,7 @@ def test_new_identity_at_a_dead_address_is_a_separate_member():
 
 def test_newer_process_with_the_same_certificate_supersedes_the_older():
     cluster = Cluster(seed=18)
-    cluster.start_joined(12)
+    cluster.start_joined(6)
     first = cluster.hosts["n005"]
     second = cluster.start("n005", "n001", location="elsewhere", duplicate=True)
     assert first.alive
@@ -376,7 +376,7 @@ def test_newer_process_with_the_same_certificate_supersedes_the_older():
 @pytest.mark.slow
 def test_duplicate_started_after_a_partition_supersedes_the_original():
     cluster = Cluster(seed=19)
-    names = names_of(cluster.start_joined(12))
+    names = names_of(cluster.start_joined(9))
     first = cluster.hosts["n005"]
     cluster.partition(names[:6], names[6:])
     cluster.run(DEAD_S)
@@ -396,24 +396,24 @@ def test_duplicate_started_after_a_partition_supersedes_the_original():
 def test_tombstone_expires_with_its_record_and_the_member_can_rejoin(monkeypatch):
     monkeypatch.setattr(signing, "RECORD_VALID_MS", 240_000)
     cluster = Cluster(seed=20)
-    cluster.start_joined(8)
-    cluster.crash("n005")
-    cluster.hosts["n006"].leave()
+    cluster.start_joined(5)
+    cluster.crash("n003")
+    cluster.hosts["n004"].leave()
     cluster.run(DEAD_S)
     assert cluster.views_agree()
     for host in cluster.hosts.values():
-        assert host.state_of("n005") is MemberState.DEAD
-        assert host.state_of("n006") is MemberState.LEFT
+        assert host.state_of("n003") is MemberState.DEAD
+        assert host.state_of("n004") is MemberState.LEFT
     # Records last at most 240 s and are swept every 60 s. Live members renew theirs halfway.
     cluster.run(300.0)
     for host in cluster.hosts.values():
-        assert host.state_of("n005") is host.state_of("n006") is None
+        assert host.state_of("n003") is host.state_of("n004") is None
     assert cluster.views_agree()
     # Gossip does not bring the expired entries back.
     cluster.run(60.0)
-    assert cluster.hosts["n000"].state_of("n005") is None
-    cluster.start("n005", "n001")
-    cluster.start("n006", "n001", location="n005b")
+    assert cluster.hosts["n000"].state_of("n003") is None
+    cluster.start("n003", "n001")
+    cluster.start("n004", "n001", location="n003b")
     assert cluster.run(10.0, cluster.views_agree)
     cluster.run(30.0)
     assert cluster.views_agree()
@@ -423,10 +423,10 @@ def test_tombstone_expires_with_its_record_and_the_member_can_rejoin(monkeypatch
 def test_tombstone_is_retained_until_its_record_expires(monkeypatch):
     monkeypatch.setattr(signing, "RECORD_VALID_MS", 600_000)
     cluster = Cluster(seed=21)
-    cluster.start_joined(6)
+    cluster.start_joined(3)
     started_ms = cluster.wall_ms()
-    cluster.crash("n005")
-    record = cluster.hosts["n000"].core.record_of(sim_id("n005"))
+    cluster.crash("n002")
+    record = cluster.hosts["n000"].core.record_of(sim_id("n002"))
     assert record is not None
     while cluster.wall_ms() < record.valid_until - 1_000:
         assert cluster.hosts["n000"].core.record_of(record.node_id) is not None

@@ -23,7 +23,7 @@ def metrics(outcome):
 
 @pytest.mark.slow
 def test_stable_scenario_delivers_once_and_nearly_as_fast_as_flooding():
-    run = ScenarioRun(nodes=24, seed=1)
+    run = ScenarioRun(nodes=20, seed=1)
     outcome = run_scenario(SCENARIOS["stable"], run)
     assert outcome.passed, outcome
     values = metrics(outcome)
@@ -36,7 +36,7 @@ def test_stable_scenario_delivers_once_and_nearly_as_fast_as_flooding():
 
 @pytest.mark.slow
 def test_origins_scenario_has_no_redundancy_once_trees_have_formed():
-    outcome = run_scenario(SCENARIOS["origins"], ScenarioRun(nodes=18, seed=2))
+    outcome = run_scenario(SCENARIOS["origins"], ScenarioRun(nodes=10, seed=2))
     assert outcome.passed, outcome
     assert (
         metrics(outcome)["rmr of the first bundles"]

@@ -131,7 +131,7 @@ def check_joined(cluster, hosts):
         assert [each.bundle.raw for each in received] == [bundle.raw]
 
 
-@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
+@pytest.mark.parametrize("ahead_s", rest_slow([DAYS_S, -DAYS_S]))
 def test_node_restarted_with_a_wrong_clock_rejoins_after_correction(ahead_s):
     cluster, _ = joined_cluster()
     cluster.crash("n003")

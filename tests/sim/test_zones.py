@@ -16,7 +16,6 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.scenarios.zones import measure_crossings, zones_by_number
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 
 ZONES = 4
 
@@ -66,7 +65,8 @@ def test_two_copies_cross_in_a_full_mesh_of_three_zones():
 PACKET_BYTES = 60
 
 
-@pytest.mark.parametrize("preset", rest_slow(["lan", "wan"]))
+@pytest.mark.parametrize("preset", ["lan", "wan"])
+@pytest.mark.slow
 def test_inter_zone_ihaves_cost_less_than_the_payload(preset):
     """Three zones with one publisher each send a total of 20 KiB per second, for 10 s."""
     zones = ["eu"] * 4 + ["us"] * 3 + ["ap"] * 3
