@@ -1,12 +1,14 @@
-"""An import of a public name loads no more than the name needs, so programs start at once."""
+"""Importing a public name loads only what it needs, so that programs start quickly."""
 
 import subprocess
 import sys
 
 import pytest
 
-# What only a node needs, once it has been made, or only a rare setting or file.
-LATER = {
+from tests.rigs.marks import rest_slow
+
+# Needed only once a node is created, or by a rare setting or file format.
+LAZY_MODULES = {
     "OpenSSL",
     "aioquic",
     "certifi",
@@ -26,9 +28,11 @@ LATER = {
 }
 
 
-@pytest.mark.parametrize("name", ["Node", "BlockingNode", "Request", "Message", "Client"])
-def test_a_plain_import_loads_no_network_and_no_certificates(name):
+@pytest.mark.parametrize(
+    "name", rest_slow(["Node", "Client", "BlockingNode", "Request", "Message"], 2)
+)
+def test_import_does_not_load_network_or_crypto_modules(name):
     script = f"import sys; from plumtree_quic import {name}; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert LATER.intersection(done.stdout.split()) == set()
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert LAZY_MODULES.intersection(result.stdout.split()) == set()

@@ -1,4 +1,4 @@
-"""The package works outside the checkout, as the README says to install it."""
+"""The package works outside the checkout when installed as the README describes."""
 
 import os
 import re
@@ -9,42 +9,53 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-TEXT = (ROOT / "README.md").read_text()
-(EXAMPLE,) = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
+README = (ROOT / "README.md").read_text()
+(EXAMPLE,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
-# Only the package: what it needs is here, and is downloaded a second time in no test.
-ALONE = ("--no-deps", "--no-build-isolation")
+# The dependencies are already installed, and no test downloads anything.
+NO_DEPS = ("--no-deps", "--no-build-isolation")
 
 
 def run(*command, cwd, **variables):
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=cwd, env=os.environ | variables, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def make_wheel(where):
-    run(*PIP, "wheel", *ALONE, "--wheel-dir", "wheels", str(ROOT), cwd=where)
+def from_wheel(directory):
+    run(*PIP, "wheel", *NO_DEPS, "--wheel-dir", "wheels", str(ROOT), cwd=directory)
     return "--no-index", "--find-links", "wheels", "plumtree-quic"
 
 
-def name_repository(_where):
+def from_git(_directory):
     return (f"git+{ROOT.as_uri()}",)
 
 
-@pytest.mark.parametrize("source", [make_wheel, name_repository])
-def test_the_first_example_runs_where_the_package_is_installed(source, tmp_path):
-    run(*PIP, "install", *ALONE, "--target", "site", *source(tmp_path), cwd=tmp_path)
-    own = {"cwd": tmp_path, "PYTHONPATH": str(tmp_path / "site")}
-    where = run(sys.executable, "-c", "import plumtree_quic as p; print(p.__file__)", **own)
-    assert where.startswith(str(tmp_path / "site"))
-    run(sys.executable, "-m", "plumtree_quic", "certs", "a", "b", **own)
-    assert "b'one coffee'" in run(sys.executable, "-c", EXAMPLE, **own)
+@pytest.mark.slow
+@pytest.mark.parametrize("source", [from_wheel, from_git])
+def test_readme_example_runs_from_an_installed_package(source, tmp_path):
+    run(
+        *PIP,
+        "install",
+        *NO_DEPS,
+        "--no-compile",
+        "--target",
+        "site",
+        *source(tmp_path),
+        cwd=tmp_path,
+    )
+    isolated = {"cwd": tmp_path, "PYTHONPATH": str(tmp_path / "site")}
+    location = run(sys.executable, "-c", "import plumtree_quic as p; print(p.__file__)", **isolated)
+    assert location.startswith(str(tmp_path / "site"))
+    run(sys.executable, "-m", "plumtree_quic", "certs", "a", "b", **isolated)
+    assert "b'one coffee'" in run(sys.executable, "-c", EXAMPLE, **isolated)
 
 
-def test_the_long_runs_need_no_pytest():
-    """`scripts/soak` installs the extra `cli` alone for them."""
+@pytest.mark.slow
+def test_soak_rigs_do_not_import_pytest():
+    """`scripts/soak` installs only the `cli` extra."""
     rigs = re.findall(r"python -m (tests\.rigs\.\w+)", (ROOT / "scripts" / "soak").read_text())
     assert rigs
     program = f"import sys; sys.modules['pytest'] = None; import {', '.join(rigs)}"

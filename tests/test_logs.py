@@ -1,4 +1,4 @@
-"""Lines of a log: one object each, nothing of a peer's that moves a cursor, no kind without end."""
+"""Log lines: one record per line, control characters escaped, and each event rate-limited."""
 
 import json
 import logging
@@ -21,14 +21,14 @@ from plumtree_quic.logs import (
 
 
 def record(message="link up: %s", *args, level=logging.INFO, exc_info=None, **extra):
-    made = logging.getLogger("test").makeRecord(
+    entry = logging.getLogger("test").makeRecord(
         "test", level, "file.py", 7, message, args, exc_info, extra=extra
     )
-    made.created = 1_700_000_000.25
-    return made
+    entry.created = 1_700_000_000.25
+    return entry
 
 
-def test_a_record_is_one_json_object_with_its_fields():
+def test_record_is_one_json_object_with_its_fields():
     line = JsonLines().format(record("link up: %s", "b", event="link.up", peer="b", code=16))
     assert json.loads(line) == {
         "time": "2023-11-14T22:13:20.250Z",
@@ -41,7 +41,7 @@ def test_a_record_is_one_json_object_with_its_fields():
 
 
 @pytest.mark.parametrize("hostile", ["a\nERROR forged", "\x1b[2J", "\u202egnp.exe", "\u2028x", "é"])
-def test_whatever_a_peer_says_stays_in_its_line(hostile):
+def test_peer_input_cannot_break_out_of_its_line(hostile):
     line = JsonLines().format(record("%s", hostile, event="x", reason=hostile))
     assert line.isascii()
     assert line.isprintable()
@@ -50,22 +50,22 @@ def test_whatever_a_peer_says_stays_in_its_line(hostile):
     assert text.isprintable()
 
 
-def test_text_has_the_same_words_as_json():
-    made = record("3 were lost", event="loss", reason="order_gaps", count=3, what="a b", peer="")
-    line = LogLines().format(made)
+def test_text_format_has_the_same_fields_as_json():
+    entry = record("3 were lost", event="loss", reason="order_gaps", count=3, what="a b", peer="")
+    line = LogLines().format(entry)
     assert line == ('2023-11-14T22:13:20.250Z INFO loss: 3 were lost reason=order_gaps what="a b"')
-    told = json.loads(JsonLines().format(made))
-    assert all(str(value) in line for value in told.values())
+    fields = json.loads(JsonLines().format(entry))
+    assert all(str(value) in line for value in fields.values())
     assert LogLines().format(record("x", event="y", reason="\x1b[2J")).isprintable()
-    assert " INFO test: x" in LogLines().format(record("x\n")), "of another package"
+    assert " INFO test: x" in LogLines().format(record("x\n")), "a record from another package"
 
 
-def test_a_line_is_bounded():
+def test_line_length_is_bounded():
     line = JsonLines().format(record("%s", "x" * 10**6, event="x", reason="y" * 10**6))
     assert len(line) < 2 * TEXT_CHARACTERS_MAX + 200
 
 
-def test_a_traceback_is_a_field():
+def test_traceback_is_a_json_field():
     try:
         raise ValueError("two\nlines")
     except ValueError:
@@ -74,7 +74,7 @@ def test_a_traceback_is_a_field():
     assert json.loads(line)["exception"].endswith("ValueError: two\nlines")
 
 
-def test_no_line_of_a_traceback_looks_like_another_record():
+def test_traceback_lines_cannot_forge_a_record():
     try:
         raise ValueError("\x1b[2Jtwo\nERROR forged\rERROR forged")
     except ValueError:
@@ -85,7 +85,7 @@ def test_no_line_of_a_traceback_looks_like_another_record():
     assert all(each.startswith("  ") and each.isprintable() for each in others)
 
 
-def test_a_record_within_a_span_names_its_trace():
+def test_record_in_a_span_has_its_trace_id():
     with trace.use_span(NonRecordingSpan(SpanContext(0xABC, 0xDEF, is_remote=False))):
         line = json.loads(JsonLines().format(record(event="x", trace_id="of the message")))
     assert (line["trace_id"], line["span_id"]) == (f"{0xABC:032x}", f"{0xDEF:016x}")
@@ -93,30 +93,30 @@ def test_a_record_within_a_span_names_its_trace():
     assert line["trace_id"] == "of the message"
 
 
-def test_one_event_cannot_fill_a_disk_and_what_was_left_out_is_counted():
+def test_event_is_rate_limited_and_suppressed_lines_are_counted():
     now = [5.0]
     limit = Limit(lambda: now[0])
-    told = [limit.filter(record(event="dial.failed")) for _ in range(LINES_MAX + 30)]
-    assert told == [True] * LINES_MAX + [False] * 30
-    assert limit.filter(record(event="link.up")), "others are heard"
+    passed = [limit.filter(record(event="dial.failed")) for _ in range(LINES_MAX + 30)]
+    assert passed == [True] * LINES_MAX + [False] * 30
+    assert limit.filter(record(event="link.up")), "other events still pass"
     now[0] += WINDOW_S
     after = record("dial failed", event="dial.failed")
     assert limit.filter(after)
     assert json.loads(JsonLines().format(after))["suppressed"] == 30
-    assert TextLines("%(message)s").format(after) == "dial failed (30 more like this were not told)"
+    assert TextLines("%(message)s").format(after) == "dial failed (30 similar messages suppressed)"
     after = record("dial failed", event="dial.failed")
     assert limit.filter(after)
     assert not hasattr(after, "suppressed")
 
 
-def test_one_peer_cannot_use_up_what_all_may_cause():
+def test_one_peer_cannot_exhaust_the_shared_limit():
     limit = Limit(lambda: 0.0)
     noisy = [limit.filter(record(event="link.down", peer="b")) for _ in range(1_000)]
     assert sum(noisy) == LINES_PER_PEER_MAX
     assert limit.filter(record(event="link.down", peer="c"))
 
 
-def test_what_has_no_event_counts_by_its_line_of_code():
+def test_records_without_an_event_are_limited_by_source_line():
     limit = Limit(lambda: 0.0)
     assert sum(limit.filter(record("text %d", number)) for number in range(1_000)) == LINES_MAX
     other = record("text")

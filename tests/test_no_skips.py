@@ -1,4 +1,4 @@
-"""The suite's own rule: continuous integration runs every test or fails."""
+"""In continuous integration, a skipped test is a failure."""
 
 import os
 import re
@@ -18,24 +18,27 @@ SKIPS = {
 }
 
 
-@pytest.mark.parametrize("strict", ["", "1"], ids=["at_home", "in_ci"])
-def test_a_skip_fails_where_skips_are_forbidden(tmp_path, strict):
+@pytest.mark.slow
+@pytest.mark.parametrize("strict", ["", "1"], ids=["local", "ci"])
+def test_skip_fails_only_with_plumtree_no_skips(tmp_path, strict):
     shutil.copy(Path(__file__).parent / "conftest.py", tmp_path)
     for name, content in SKIPS.items():
         (tmp_path / f"test_{name}.py").write_text(content)
     command = ["-q", "-p", "no:cacheprovider", "--continue-on-collection-errors", "--rootdir=."]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", *command, "."],
         cwd=tmp_path,
-        env={**os.environ, "PLUMTREE_NO_SKIPS": strict},
+        env={**os.environ, "PLUMTREE_NO_SKIPS": strict, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         check=False,
     )
-    refused = [
+    failed = [
         name
         for name in SKIPS
-        if re.search(rf"test_{name}\.py\S* was skipped, and PLUMTREE_NO_SKIPS is set", done.stdout)
+        if re.search(
+            rf"test_{name}\.py\S* was skipped, and PLUMTREE_NO_SKIPS is set", result.stdout
+        )
     ]
-    assert refused == (list(SKIPS) if strict else []), done.stdout
-    assert (done.returncode == 0) == (strict == ""), done.stdout
+    assert failed == (list(SKIPS) if strict else []), result.stdout
+    assert (result.returncode == 0) == (strict == ""), result.stdout

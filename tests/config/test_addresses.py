@@ -1,4 +1,4 @@
-"""Addresses as people write them: what is wrong with one is said with its cause."""
+"""Parsing of addresses, and errors that explain common mistakes."""
 
 import pytest
 
@@ -9,40 +9,40 @@ from plumtree_quic.errors import ConfigError
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "hint"),
     [
-        ("quic://a:7946", "it is a URL; write a:7946 alone"),
-        ("a", "it has no port; the usual one is 7946: a:7946"),
-        ("[::1]", "it has no port; the usual one is 7946: [::1]:7946"),
-        ("7946", "it is a port alone; write :7946"),
+        ("quic://a:7946", "it is a URL; use just a:7946"),
+        ("a", "it has no port; the default is 7946: a:7946"),
+        ("[::1]", "it has no port; the default is 7946: [::1]:7946"),
+        ("7946", "it is only a port; write :7946"),
         ("::1", "write an IPv6 address in brackets"),
         ("fd00::1:7946", "write an IPv6 address in brackets"),
-        ("a:70000", "a port is a number up to 65535"),
-        ("a:http", "a port is a number up to 65535"),
+        ("a:70000", "the port must be a number up to 65535"),
+        ("a:http", "the port must be a number up to 65535"),
         ("a:1,b:2", "it is more than one address"),
-        ("a:1\r", "it has a space or a line end"),
-        (r"a:1\nb:1", "more than one port; give one address"),
-        ("a:1&b:1", "more than one port; give one address"),
-        ('"a:1"', "it has quotes"),
-        ("$(POD_IP):1", "nobody has put a value in the place of $(POD_IP)"),
-        ("10.0.0.5:1/udp", "a path or a mask behind it; write 10.0.0.5:1"),
-        ("10.0.0.256:1", "10.0.0.256 is no IPv4 address"),
-        ("010.0.0.5:1", "010.0.0.5 is no IPv4 address"),
-        ("*:7946", "'*' is no name of a host"),
-        ("[a]:7946", "only an IPv6 address stands in brackets"),
+        ("a:1\r", "it contains whitespace"),
+        (r"a:1\nb:1", "more than one port; use one address"),
+        ("a:1&b:1", "more than one port; use one address"),
+        ('"a:1"', "it contains quotes"),
+        ("$(POD_IP):1", "the placeholder $(POD_IP) was not expanded"),
+        ("10.0.0.5:1/udp", "ends with a path or netmask; write 10.0.0.5:1"),
+        ("10.0.0.256:1", "10.0.0.256 is not an IPv4 address"),
+        ("010.0.0.5:1", "010.0.0.5 is not an IPv4 address"),
+        ("*:7946", "'*' is not a valid host name"),
+        ("[a]:7946", "brackets are only for IPv6 addresses"),
     ],
 )
-def test_an_address_is_refused_with_its_real_cause(text, says):
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_address_is_rejected_with_a_hint(text, hint):
+    with pytest.raises(ConfigError) as caught:
         parse_address(text)
-    assert f"{text!r} is not host:port (like 10.0.0.5:7946" in str(refused.value)
-    assert says in str(refused.value)
+    assert f"{text!r} is not host:port (like 10.0.0.5:7946" in str(caught.value)
+    assert hint in str(caught.value)
 
 
 @pytest.mark.parametrize(
     "text", ["node-7.example:1", "node-7.example.:1", "node_7:1", "müller.example:1", "10.0.0.5:1"]
 )
-def test_every_name_that_a_resolver_takes_is_a_host(text):
+def test_any_resolvable_name_is_a_valid_host(text):
     assert parse_address(text) == (text[:-2], 1)
 
 
@@ -56,7 +56,7 @@ def test_every_name_that_a_resolver_takes_is_a_host(text):
         "10.0.0.5 # eth0",
     ],
 )  # fmt: skip
-def test_an_address_that_nobody_can_dial_is_never_advertised(advertise):
+def test_undialable_address_cannot_be_advertised(advertise):
     with pytest.raises(ConfigError):
         advertised_address(advertise, 7946)
 
@@ -73,7 +73,7 @@ def test_an_address_that_nobody_can_dial_is_never_advertised(advertise):
         ("node-5.example", "node-5.example:7946"),
     ],
 )
-def test_the_bound_port_completes_an_advertised_host(advertise, address):
+def test_advertised_host_defaults_to_the_bound_port(advertise, address):
     assert advertised_address(advertise, 7946) == address
 
 
@@ -87,11 +87,11 @@ def test_the_bound_port_completes_an_advertised_host(advertise, address):
         ("PLUMTREE_ADVERTISE_ADDR", "0.0.0.0"),
     ],
 )
-def test_a_wrong_address_says_where_it_is_written(variable, value):
+def test_address_error_names_the_variable(variable, value):
     with pytest.raises(ConfigError, match=rf"^{variable}: "):
         check_addresses(Settings.read({variable: value}))
 
 
-def test_an_address_for_http_is_told_its_own_usual_port():
-    with pytest.raises(ConfigError, match="the usual one is 9464: host:9464"):
+def test_http_address_error_suggests_the_http_port():
+    with pytest.raises(ConfigError, match="the default is 9464: host:9464"):
         listen_address("host", probes_only=True)

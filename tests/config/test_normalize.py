@@ -1,4 +1,4 @@
-"""Values as env files, shells and web pages leave them: tidied, split and expanded."""
+"""Cleaning, splitting and expanding values that come from env files, shells and web pages."""
 
 import base64
 import os
@@ -17,7 +17,7 @@ PATH_SETTINGS = ("cert", "key", "ca", "crl", "policy", "security_log", "state_di
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """An empty home directory, and the working directory beside it."""
+    """An empty home directory next to the working directory."""
     (tmp_path / "home").mkdir()
     (tmp_path / "cwd").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
@@ -25,13 +25,13 @@ def home(tmp_path, monkeypatch):
     return tmp_path / "home"
 
 
-def refused(**variables):
+def error_for(**variables):
     with pytest.raises(ConfigError) as caught:
         Settings.read({f"PLUMTREE_{name}": value for name, value in variables.items()})
     return str(caught.value)
 
 
-# --- what is no part of a value -----------------------------------------------------------------
+# --- cleaning -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -41,67 +41,67 @@ def refused(**variables):
         "'orders'", ' "orders" \r', "“orders”", "\u200borders",
     ],
 )  # fmt: skip
-def test_what_env_files_leave_round_a_value_is_no_part_of_it(written):
+def test_surrounding_whitespace_and_quotes_are_stripped(written):
     assert clean(written) == "orders"
     assert Settings.read({"PLUMTREE_CLUSTER": written}).node.cluster == "orders"
     assert Settings.read({}, {"node.cluster": Written(written, "-")}).node.cluster == "orders"
 
 
-def test_a_name_is_the_same_from_every_keyboard_and_web_page():
+def test_names_are_unicode_normalized():
     for written in ("Z\u00fcrich 7", "Zu\u0308rich 7", "Z\u00fcrich\u00a07"):
         assert PlumtreeConfig.from_env({"PLUMTREE_ZONE": written}).zone == "Z\u00fcrich 7"
         settings = Settings.read({"PLUMTREE_CLUSTER": written})
         assert settings.node.cluster == "Z\u00fcrich 7"
 
 
-def test_a_value_out_of_a_file_in_another_encoding_is_refused_with_that_cause():
+def test_non_utf8_value_is_rejected_with_a_hint():
     value = "Zürich".encode("latin-1").decode("utf-8", "surrogateescape")
-    assert "which is not UTF-8; save the env file as UTF-8" in refused(CLUSTER=value)
+    assert "which is not UTF-8; save the env file as UTF-8" in error_for(CLUSTER=value)
 
 
-def test_a_name_that_may_have_swallowed_a_comment_is_told():
+def test_name_with_a_possible_trailing_comment_warns():
     settings = Settings.read({"PLUMTREE_CLUSTER": "orders # ours", "PLUMTREE_ZONE": "rack#7"})
     assert settings.node.cluster == "orders # ours"
     (warning,) = settings.warnings
-    assert warning.startswith("PLUMTREE_CLUSTER: 'orders # ours' has a # in it")
+    assert warning.startswith("PLUMTREE_CLUSTER: 'orders # ours' contains a #")
 
 
-def test_a_trust_domain_may_be_written_as_the_beginning_of_an_identity():
+def test_trust_domain_may_have_a_spiffe_prefix():
     for written in ("prod", "spiffe://prod", "spiffe://prod/"):
         assert Settings.read({"PLUMTREE_TRUST_DOMAIN": written}).node.trust_domain == "prod"
 
 
-def test_quotes_inside_a_value_stay():
+def test_inner_quotes_are_preserved():
     for text in ('rack "7"', 'a "b" c', '"a" and "b"', "it's", '"'):
         assert clean(text) == text
 
 
-def test_a_variable_with_nothing_but_quotes_is_as_if_it_were_not_set(tmp_path):
+def test_variable_with_only_quotes_counts_as_unset(tmp_path):
     path = tmp_path / "node.toml"
     path.write_text("[node]\ncluster = 'orders'")
     environ = {"PLUMTREE_CONFIG": str(path), "PLUMTREE_CLUSTER": '""'}
     assert Settings.read(environ).node.cluster == "orders"
 
 
-def test_a_password_loses_its_line_end_alone():
+def test_only_the_line_ending_is_stripped_from_a_password():
     settings = Settings.read({"PLUMTREE_KEY_PASSWORD": ' "$x" \r\n'})
     assert settings.node.key_password == ' "$x" '
 
 
 @pytest.mark.parametrize(
-    ("written", "named"),
+    ("written", "hint"),
     [
-        ("$(POD_NAMESPACE)", "$(POD_NAMESPACE) (Kubernetes does so"),
-        ("${NAMESPACE}", "${NAMESPACE} (a shell does so"),
-        ("$NAMESPACE", "$NAMESPACE (a shell does so"),
-        ("{{ .Values.cluster }}", "{{ .Values.cluster }} (run the template"),
+        ("$(POD_NAMESPACE)", "Kubernetes only expands"),
+        ("${NAMESPACE}", "a shell expands it"),
+        ("$NAMESPACE", "a shell expands it"),
+        ("{{ .Values.cluster }}", "render the template"),
     ],
 )
-def test_what_was_to_be_replaced_and_was_not_is_refused(written, named):
-    assert f"nobody has put a value in the place of {named}" in refused(CLUSTER=written)
+def test_unexpanded_placeholder_is_rejected(written, hint):
+    assert f"the placeholder {written} was not expanded ({hint}" in error_for(CLUSTER=written)
 
 
-def test_a_variable_whose_name_begins_with_a_byte_order_mark_is_not_passed_over():
+def test_variable_name_with_a_byte_order_mark_is_rejected():
     with pytest.raises(ConfigError, match="byte order mark"):
         Settings.read({"\ufeffPLUMTREE_CLUSTER": "orders"})
 
@@ -113,27 +113,27 @@ def test_a_variable_whose_name_begins_with_a_byte_order_mark_is_not_passed_over(
     ("written", "value"),
     [("1000", 1000), ("1_000", 1000), ('"1000"', 1000), ("1000\r", 1000)],
 )
-def test_a_whole_number_is_read_as_toml_has_it(written, value):
+def test_integer_is_parsed_as_in_toml(written, value):
     config = PlumtreeConfig.from_env({"PLUMTREE_MESSAGE_CACHE_MAX_SIZE": written})
     assert config.message_cache_max_size == value
 
 
 @pytest.mark.parametrize(
-    ("written", "cure"),
+    ("written", "suffix"),
     [
         ("1 MiB", "; write 1048576"), ("64KB", "; write 64000"), ("1e3", "; write 1000"),
-        ("10,000", "; write 10000, without separators"), ("10s", "whole number"),
-        ("1000 # of them", "whole number"),
+        ("10,000", "; write 10000, without separators"), ("10s", "an integer"),
+        ("1000 # of them", "an integer"),
     ],
 )  # fmt: skip
-def test_any_other_number_is_refused_with_the_one_to_write(written, cure):
-    with pytest.raises(ConfigError, match="which is not a whole number") as caught:
+def test_other_number_formats_are_rejected_with_the_correct_spelling(written, suffix):
+    with pytest.raises(ConfigError, match="which is not an integer") as caught:
         PlumtreeConfig.from_env({"PLUMTREE_MESSAGE_CACHE_MAX_SIZE": written})
-    assert str(caught.value).endswith(cure)
+    assert str(caught.value).endswith(suffix)
 
 
 @pytest.mark.parametrize("written", ["true", "True", "yes", "on", "1", '"true"'])
-def test_yes_has_many_words(written):
+def test_boolean_has_several_spellings(written):
     assert PlumtreeConfig.from_env({"PLUMTREE_USE_HASH_RING": written}).use_hash_ring is True
 
 
@@ -147,13 +147,13 @@ def test_yes_has_many_words(written):
         '["a:1", "b:2"]', "['a:1', 'b:2']", "[a:1, b:2]", "a:1,b:2,a:1", '"a:1","b:2"',
     ],
 )  # fmt: skip
-def test_a_list_may_be_separated_by_anything(written):
+def test_list_accepts_any_common_separator(written):
     assert split_list(written) == ("a:1", "b:2")
     assert Settings.read({"PLUMTREE_SEEDS": written}).node.seeds == ("a:1", "b:2")
     assert Settings.read({}, {"node.seeds": Written([written], "-")}).node.seeds == ("a:1", "b:2")
 
 
-def test_the_brackets_of_an_ipv6_address_are_not_those_of_a_list():
+def test_ipv6_brackets_are_not_list_brackets():
     for written, entries in (
         ("[::1]:1", ("[::1]:1",)),
         ("[::1]", ("[::1]",)),
@@ -167,10 +167,10 @@ def test_the_brackets_of_an_ipv6_address_are_not_those_of_a_list():
 def test_http_names_may_be_urls_and_have_ports():
     names = "https://node-5.example:8443/x; node-6.example:80, ::1 [::2]:80"
     assert host_names(names) == ("node-5.example", "node-6.example", "::1", "::2")
-    assert "http_names" in refused(HTTP_NAMES="[x").lower()
+    assert "http_names" in error_for(HTTP_NAMES="[x").lower()
 
 
-def test_http_names_may_be_a_list_in_a_file_as_seeds_may(tmp_path):
+def test_http_names_may_be_a_toml_list(tmp_path):
     path = tmp_path / "node.toml"
     path.write_text('[node]\nhttp_names = ["node-5.example", "https://node-6.example:80"]')
     read = Settings.read({"PLUMTREE_CONFIG": str(path)}).node
@@ -178,17 +178,17 @@ def test_http_names_may_be_a_list_in_a_file_as_seeds_may(tmp_path):
 
 
 @pytest.mark.parametrize("line", ['seeds = ["a:1", "$(NAME):1"]', 'http_names = ["${NAME}"]'])
-def test_a_placeholder_in_a_list_is_refused_as_in_a_text(tmp_path, line):
+def test_placeholder_in_a_list_is_rejected(tmp_path, line):
     path = tmp_path / "node.toml"
     path.write_text(f"[node]\n{line}")
-    with pytest.raises(ConfigError, match="nobody has put a value in the place of"):
+    with pytest.raises(ConfigError, match=r"the placeholder \S+ was not expanded"):
         Settings.read({"PLUMTREE_CONFIG": str(path)})
 
 
 # --- paths --------------------------------------------------------------------------------------
 
 
-def test_every_setting_that_is_a_path_is_expanded_as_a_shell_does(home):
+def test_every_path_setting_is_expanded_as_in_a_shell(home):
     paths = [
         field.name
         for field in attrs.fields(NodeSettings)
@@ -203,59 +203,59 @@ def test_every_setting_that_is_a_path_is_expanded_as_a_shell_does(home):
         assert getattr(node, name) == "a/x"
 
 
-def test_the_configuration_file_is_found_in_the_home_directory(home):
+def test_config_file_path_is_expanded(home):
     (home / "node.toml").write_text("[node]\nstate_dir = '~/state'")
     settings = Settings.read({"PLUMTREE_CONFIG": "~/node.toml"})
     assert settings.node.state_dir == str(home / "state")
 
 
-def test_a_path_that_an_earlier_version_made_as_it_was_written_is_found_again(home):
-    for written, meant in (("~/state", str(home / "state")), ("state\r", "state")):
+def test_literal_path_created_by_an_earlier_version_is_still_used(home):
+    for written, expanded in (("~/state", str(home / "state")), ("state\r", "state")):
         Path(written).mkdir(parents=True)
         settings = Settings.read({"PLUMTREE_STATE_DIR": written})
         assert settings.node.state_dir == written
-        assert repr(meant) in settings.warnings[0]
-        Path(meant).mkdir()
+        assert repr(expanded) in settings.warnings[0]
+        Path(expanded).mkdir()
         settings = Settings.read({"PLUMTREE_STATE_DIR": written})
-        assert (settings.node.state_dir, settings.warnings) == (meant, ())
+        assert (settings.node.state_dir, settings.warnings) == (expanded, ())
 
 
 @pytest.mark.parametrize(
-    ("written", "says"),
+    ("written", "hint"),
     [
         ("$NOT_SET_ANYWHERE/state", "the variable NOT_SET_ANYWHERE is not set"),
-        ("/var/$(POD_NAME)", "nobody has put a value in the place of $(POD_NAME)"),
-        ("${DATA:-/var}/x", "nobody has put a value in the place of ${DATA:-/var}"),
+        ("/var/$(POD_NAME)", "the placeholder $(POD_NAME) was not expanded"),
+        ("${DATA:-/var}/x", "the placeholder ${DATA:-/var} was not expanded"),
         ("~nobody-of-that-name/x", "write ./~nobody-of-that-name/x for a file of that name"),
         ("file:///etc/x", "is the URL"),
-        ("/var/lib/x # state", "with a comment behind the value"),
-        ("C:\temp", "a tab or a line end"),
-        ("a\0b", "zero byte"),
+        ("/var/lib/x # state", "followed by a comment"),
+        ("C:\temp", "a tab or newline"),
+        ("a\0b", "NUL byte"),
     ],
 )
-def test_a_path_that_nobody_can_have_meant_is_refused(home, written, says):
-    said = refused(STATE_DIR=written)
-    assert said.startswith("PLUMTREE_STATE_DIR is ")
-    assert says in said
+def test_implausible_path_is_rejected(home, written, hint):
+    message = error_for(STATE_DIR=written)
+    assert message.startswith("PLUMTREE_STATE_DIR is ")
+    assert hint in message
     assert os.listdir() == []
 
 
-def test_a_key_that_stands_where_its_file_belongs_is_never_shown():
-    said = refused(KEY="-----BEGIN " + "PRIVATE KEY-----\nsecret\n")
-    assert "PLUMTREE_KEY holds the PEM text itself" in said
-    assert "secret" not in said
+def test_pem_key_in_a_path_setting_is_not_shown():
+    message = error_for(KEY="-----BEGIN " + "PRIVATE KEY-----\nsecret\n")
+    assert "PLUMTREE_KEY contains PEM data" in message
+    assert "secret" not in message
     encoded = base64.b64encode(b"-----BEGIN " + b"PRIVATE KEY-----\nsecret\n").decode()
-    assert encoded[-12:] not in refused(KEY=encoded)
+    assert encoded[-12:] not in error_for(KEY=encoded)
 
 
-def test_a_folder_whose_name_has_a_dollar_or_a_hash_can_be_named(home):
+def test_existing_directory_with_a_dollar_or_hash_is_accepted(home):
     for name in ("$x", "a #1"):
         Path(name).mkdir()
         assert expand_path(name).path == name
         assert expand_path(f"{name}/new").path == f"{name}/new"
 
 
-def test_a_program_may_give_the_same_paths_as_a_setting(home, monkeypatch):
+def test_path_arguments_are_expanded_like_settings(home, monkeypatch):
     monkeypatch.delenv("tenant", raising=False)
     for given, path in (
         ("~/state", str(home / "state")),
@@ -266,7 +266,7 @@ def test_a_program_may_give_the_same_paths_as_a_setting(home, monkeypatch):
         assert check_path("state_dir", given) == path
 
 
-def test_a_key_given_to_a_program_in_the_place_of_its_file_is_never_shown():
+def test_pem_key_in_a_path_argument_is_not_shown():
     with pytest.raises(ConfigError) as caught:
         check_path("key_path", "-----BEGIN " + "PRIVATE KEY-----\nsecret\n")
     assert "from_pem" in str(caught.value)

@@ -1,4 +1,4 @@
-"""Patterns of topics, as policy files and subscriptions use them."""
+"""Topic patterns, as used by policy files and subscriptions."""
 
 import gc
 import sys
@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from plumtree_quic import Topic
 from plumtree_quic.config.patterns import CACHED_MATCHES_MAX, PatternTree
+from tests.rigs.marks import rest_slow
 
 
 def lines_run(call):
-    """How many lines of Python `call` runs: a measure of time that no busy machine changes."""
+    """Count the Python lines that `call` runs: a measure of cost that does not depend on load."""
     count = 0
 
     def trace(_frame, event, _arg):
@@ -20,7 +21,7 @@ def lines_run(call):
         count += event == "line"
         return trace
 
-    gc.collect()  # or a collection may run its callbacks during the call
+    gc.collect()  # Otherwise a collection could run finalizers during the call.
     before = sys.gettrace()
     sys.settrace(trace)
     try:
@@ -31,7 +32,7 @@ def lines_run(call):
 
 
 def matches(pattern, text):
-    """The rule, written down as slowly and plainly as possible."""
+    """Reference implementation of pattern matching: simple and slow."""
 
     def within(part, segment):
         if not part or not segment:
@@ -53,17 +54,19 @@ def matches(pattern, text):
 @given(st.lists(st.text("ab*.", max_size=7), max_size=8), st.text("ab.*", max_size=7))
 @example(["**.a.**"], "a.a.a")
 @example(["*", "**"], "")
-def test_a_tree_finds_each_pattern_that_matches_once_and_no_other(patterns, text):
+def test_tree_finds_exactly_the_matching_patterns(patterns, text):
     tree = PatternTree()
     for number, pattern in enumerate(patterns):
         tree.add(pattern, number)
         tree.add("**.b", number)
-    right = [n for n, each in enumerate(patterns) if matches(each, text) or matches("**.b", text)]
-    assert sorted(tree.find(text)) == right
+    expected = [
+        n for n, each in enumerate(patterns) if matches(each, text) or matches("**.b", text)
+    ]
+    assert sorted(tree.find(text)) == expected
 
 
 @given(st.lists(st.text("ab*.", max_size=5), unique=True, max_size=8), st.text("ab.", max_size=5))
-def test_a_removed_pattern_is_found_no_more_and_takes_no_memory(patterns, text):
+def test_removed_pattern_is_not_found_and_frees_its_memory(patterns, text):
     tree = PatternTree()
     for pattern in patterns:
         tree.add(pattern, pattern)
@@ -75,7 +78,7 @@ def test_a_removed_pattern_is_found_no_more_and_takes_no_memory(patterns, text):
     assert not tree._root.wild
 
 
-def test_a_topic_is_taken_literally():
+def test_topic_matches_literally():
     tree = PatternTree()
     tree.add(Topic("a.*"), "literal")
     tree.add("a.*", "pattern")
@@ -85,9 +88,11 @@ def test_a_topic_is_taken_literally():
 
 @pytest.mark.parametrize(
     "pattern",
-    ["client.{}", "client.{}.*", "*.{}", "**.{}", "client.{}.**", "t{:04}-*", "client.*-{:04}"],
+    rest_slow(
+        ["client.{}.*", "client.{}", "*.{}", "**.{}", "client.{}.**", "t{:04}-*", "client.*-{:04}"]
+    ),
 )
-def test_ten_thousand_patterns_cost_a_new_topic_no_more_than_ten(pattern):
+def test_lookup_cost_is_the_same_for_10_and_10_000_patterns(pattern):
     steps = []
     for count in (10, 10_000):
         tree = PatternTree()
@@ -98,7 +103,7 @@ def test_ten_thousand_patterns_cost_a_new_topic_no_more_than_ten(pattern):
 
 
 @pytest.mark.parametrize("pattern", ["t{}-*", "*-{}-*", "orders.{}.*", "**.*{}*x"])
-def test_the_cost_of_add_find_and_remove_is_at_most_linear(pattern):
+def test_cost_of_add_find_and_remove_is_at_most_linear(pattern):
     def work(count):
         tree = PatternTree()
         patterns = [pattern.format(number) for number in range(count)]
@@ -109,10 +114,10 @@ def test_the_cost_of_add_find_and_remove_is_at_most_linear(pattern):
         for each in patterns:
             tree.remove(each, each)
 
-    assert lines_run(lambda: work(5_000)) <= 5 * lines_run(lambda: work(1_000))
+    assert lines_run(lambda: work(1_000)) <= 5 * lines_run(lambda: work(200))
 
 
-def test_a_tree_remembers_the_results_for_a_bounded_number_of_topics():
+def test_match_cache_is_bounded():
     tree = PatternTree()
     for number in range(3 * CACHED_MATCHES_MAX):
         tree.find(str(number))

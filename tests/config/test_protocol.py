@@ -1,4 +1,4 @@
-"""Settings: the guide's presets, every refusal, and reading them from text."""
+"""PlumtreeConfig: presets, validation, and parsing from the environment and TOML."""
 
 import re
 from pathlib import Path
@@ -42,7 +42,7 @@ PRESET_VALUES = {
     "max_instances": (1_000,) * 4,
     "zone": ("",) * 4,
     "sync": (SyncConfig(enabled=True, sync_interval=30.0, max_batch_size=100),) * 4,
-    # The guide's; it knows nothing of bytes, nor of what a disk has.
+    # The deployment guide's values. It does not specify max_bytes or synchronous.
     "storage": (
         StorageConfig(
             enabled=False,
@@ -84,7 +84,7 @@ PRESET_VALUES = {
     "lane_window": (262_144,) * 4,
     "shutdown_timeout": (10.0,) * 4,
 }
-MAKERS = (
+FACTORIES = (
     PlumtreeConfig,
     PlumtreeConfig.lan,
     PlumtreeConfig.wan,
@@ -93,25 +93,25 @@ MAKERS = (
 
 
 @pytest.mark.parametrize("column", range(4), ids=("default", "lan", "wan", "large_cluster"))
-def test_a_preset_has_the_values_of_the_deployment_guide(column):
-    made = attrs.asdict(MAKERS[column](), recurse=False)
-    assert made == {field: values[column] for field, values in PRESET_VALUES.items()}
+def test_preset_has_the_values_of_the_deployment_guide(column):
+    actual = attrs.asdict(FACTORIES[column](), recurse=False)
+    assert actual == {field: values[column] for field, values in PRESET_VALUES.items()}
 
 
-@pytest.mark.parametrize("make", MAKERS)
-def test_a_preset_takes_keyword_overrides(make):
+@pytest.mark.parametrize("make", FACTORIES)
+def test_preset_accepts_keyword_overrides(make):
     config = make(eager_fanout=2, compression=CompressionConfig(level=9))
     assert (config.eager_fanout, config.compression.level) == (2, 9)
 
 
-def test_a_config_is_frozen_and_hashable():
+def test_config_is_frozen_and_hashable():
     config = PlumtreeConfig()
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         config.eager_fanout = 4
     assert hash(config) == hash(PlumtreeConfig())
 
 
-def test_evolve_makes_a_changed_copy_that_is_checked_again():
+def test_evolve_validates_the_copy():
     config = attrs.evolve(PlumtreeConfig.lan(), ihave_interval=1)
     assert config.ihave_interval == 1.0
     assert type(config.ihave_interval) is float
@@ -119,7 +119,7 @@ def test_evolve_makes_a_changed_copy_that_is_checked_again():
         attrs.evolve(config, ihave_interval=0)
 
 
-WRONG = {
+INVALID = {
     "max_peers": (1, 257, 0, -1, "16", 16.0, True),
     "eager_fanout": (0, 65, -3, 3.0, "3", None, True),
     "lazy_fanout": (0, 65),
@@ -157,7 +157,7 @@ WRONG = {
     "lane_window": (139_263, 16_777_217),
     "shutdown_timeout": (0, 301),
 }
-WRONG_PARTS = {
+INVALID_NESTED = {
     (SyncConfig, "enabled"): ("true", 1),
     (SyncConfig, "sync_interval"): (0, 86_401),
     (StorageConfig, "enabled"): (None, 1),
@@ -180,57 +180,57 @@ WRONG_PARTS = {
     (HealthConfig, "certificate_degraded"): (-1, 367 * 86_400),
     (HealthConfig, "certificate_unhealthy"): (-1, 367 * 86_400),
 }
-CASES = [(PlumtreeConfig, field, value) for field, values in WRONG.items() for value in values] + [
-    (part, field, value) for (part, field), values in WRONG_PARTS.items() for value in values
-]
+CASES = [
+    (PlumtreeConfig, field, value) for field, values in INVALID.items() for value in values
+] + [(part, field, value) for (part, field), values in INVALID_NESTED.items() for value in values]
 
 
 @pytest.mark.parametrize(("make", "field", "value"), CASES)
-def test_a_wrong_value_is_refused_naming_field_value_and_range(make, field, value):
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_value_error_names_field_value_and_range(make, field, value):
+    with pytest.raises(ConfigError) as caught:
         make(**{field: value})
-    assert str(refused.value).startswith(f"{field} is {quote(value)}; allowed: ") or (
-        # Whole numbers have become floats by then.
-        str(refused.value).startswith(f"{field} is {float(value)!r}; allowed: ")
+    assert str(caught.value).startswith(f"{field} is {quote(value)}; allowed: ") or (
+        # Integers have been converted to floats by then.
+        str(caught.value).startswith(f"{field} is {float(value)!r}; allowed: ")
     )
 
 
-def test_every_field_has_a_wrong_value_among_these_tests():
-    assert set(WRONG) == {field.name for field in attrs.fields(PlumtreeConfig)}
+def test_every_field_has_an_invalid_test_value():
+    assert set(INVALID) == {field.name for field in attrs.fields(PlumtreeConfig)}
     for part in (SyncConfig, CompressionConfig, HealthConfig):
-        named = {field for kind, field in WRONG_PARTS if kind is part}
+        named = {field for kind, field in INVALID_NESTED if kind is part}
         assert named == {field.name for field in attrs.fields(part)}
 
 
-def test_max_peers_is_not_below_the_links_that_the_fanouts_ask_for():
+def test_max_peers_is_at_least_the_sum_of_the_fanouts():
     with pytest.raises(ConfigError, match=r"max_peers is 8; .* eager_fanout \+ lazy_fanout.* 9"):
         PlumtreeConfig(max_peers=8)
     assert PlumtreeConfig(max_peers=9).max_peers == 9
 
 
-def test_a_probe_times_out_before_the_next_one():
+def test_probe_timeout_must_fit_in_probe_interval():
     with pytest.raises(ConfigError, match=r"probe_timeout is 1\.5; .* probe_interval, which is 1"):
         PlumtreeConfig(probe_timeout=1.5)
 
 
-def test_a_suspicion_lasts_at_least_one_probe_interval():
+def test_suspicion_timeout_is_at_least_one_probe_interval():
     with pytest.raises(ConfigError, match=r"suspicion_timeout is 5.0; .* probe_interval"):
         PlumtreeConfig(probe_interval=6, probe_timeout=0.5)
 
 
-def test_degraded_comes_before_unhealthy():
+def test_degraded_threshold_comes_before_unhealthy():
     with pytest.raises(ConfigError, match=r"graft_failure_rate_degraded is 0.9; .* 0.8"):
         HealthConfig(graft_failure_rate_degraded=0.9)
     with pytest.raises(ConfigError, match=r"certificate_degraded is 60.0; .* 3600 s"):
         HealthConfig(certificate_degraded=60)
 
 
-def test_a_zone_has_64_bytes_at_most_and_any_visible_text():
+def test_zone_is_any_printable_text_up_to_64_bytes():
     for zone in ("", "z" * 64, "ä" * 32, "eu west/1 [a]"):
         assert PlumtreeConfig(zone=zone).zone == zone
 
 
-def test_maintenance_may_be_off():
+def test_maintenance_can_be_disabled():
     assert PlumtreeConfig(maintenance_interval=0).maintenance_interval == 0.0
 
 
@@ -249,12 +249,12 @@ def test_maintenance_may_be_off():
         ("5e1ms", 0.05),
     ],
 )
-def test_a_duration_in_text_may_have_a_unit(text, seconds):
+def test_duration_may_have_a_unit(text, seconds):
     assert parse_duration(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "s", "5 parsecs", "-1s", "1__0", "1,5s", "٣s", "inf", "1s2"])
-def test_anything_else_is_no_duration(text):
+def test_invalid_duration_is_rejected(text):
     with pytest.raises(ConfigError, match="not a duration"):
         parse_duration(text)
 
@@ -262,7 +262,7 @@ def test_anything_else_is_no_duration(text):
 # --- environment --------------------------------------------------------------------------------
 
 
-def test_the_environment_lays_fields_over_the_preset():
+def test_environment_overrides_the_preset():
     config = PlumtreeConfig.from_env(
         {
             "PLUMTREE_PRESET": "wan",
@@ -289,16 +289,16 @@ def test_the_environment_lays_fields_over_the_preset():
     )
 
 
-def test_an_empty_environment_is_the_default():
+def test_empty_environment_gives_the_defaults():
     assert PlumtreeConfig.from_env({}) == PlumtreeConfig()
 
 
-def test_the_process_environment_is_read_by_default(monkeypatch):
+def test_process_environment_is_read_by_default(monkeypatch):
     monkeypatch.setenv("PLUMTREE_LINGER", "3ms")
     assert PlumtreeConfig.from_env().linger == 0.003
 
 
-def test_none_in_text_is_none():
+def test_string_none_is_parsed_as_none():
     config = PlumtreeConfig.from_env(
         {"PLUMTREE_PRESET": "large_cluster", "PLUMTREE_MAX_EAGER_PEERS": "none"}
     )
@@ -306,11 +306,11 @@ def test_none_in_text_is_none():
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "says"),
+    ("variable", "value", "expected_error"),
     [
-        ("PLUMTREE_EAGER_FANOUT", "many", "PLUMTREE_EAGER_FANOUT is 'many'.*whole number"),
-        ("PLUMTREE_EAGER_FANOUT", "3.5", "whole number"),
-        ("PLUMTREE_EAGER_FANOUT", "none", "whole number"),
+        ("PLUMTREE_EAGER_FANOUT", "many", "PLUMTREE_EAGER_FANOUT is 'many'.*an integer"),
+        ("PLUMTREE_EAGER_FANOUT", "3.5", "an integer"),
+        ("PLUMTREE_EAGER_FANOUT", "none", "an integer"),
         ("PLUMTREE_EAGER_FANOUT", "0", "eager_fanout is 0; allowed"),
         ("PLUMTREE_USE_HASH_RING", "maybe", "true or false"),
         ("PLUMTREE_LINGER", "soon", "PLUMTREE_LINGER.*not a duration"),
@@ -319,8 +319,8 @@ def test_none_in_text_is_none():
         ("PLUMTREE_PRESET", "wlan", "PLUMTREE_PRESET is 'wlan'.*default, lan, wan"),
     ],
 )
-def test_a_wrong_variable_is_named(variable, value, says):
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_value_error_names_the_variable(variable, value, expected_error):
+    with pytest.raises(ConfigError, match=expected_error):
         PlumtreeConfig.from_env({variable: value})
 
 
@@ -333,24 +333,24 @@ def test_a_wrong_variable_is_named(variable, value, says):
         ("PLUMTREE_eager_fanout", "PLUMTREE_EAGER_FANOUT"),
     ],
 )
-def test_an_unknown_variable_is_refused_with_the_nearest_name(variable, nearest):
-    with pytest.raises(ConfigError, match=variable) as refused:
+def test_unknown_variable_is_rejected_with_a_suggestion(variable, nearest):
+    with pytest.raises(ConfigError, match=variable) as caught:
         PlumtreeConfig.from_env({variable: "3"})
-    assert str(refused.value).endswith(f"did you mean {nearest}?")
+    assert str(caught.value).endswith(f"did you mean {nearest}?")
 
 
-def test_what_continuous_integration_sets_keeps_no_node_from_starting():
+def test_ci_variables_are_ignored():
     script = (Path(__file__).parents[2] / ".ci" / "run").read_text()
     variables = re.findall(r"\b(PLUMTREE_\w+)=", script)
     assert "PLUMTREE_ARTEFACTS" in variables
     assert PlumtreeConfig.from_env(dict.fromkeys(variables, "1")) == PlumtreeConfig()
 
 
-def test_variables_of_the_node_command_are_passed_over():
+def test_node_command_variables_are_ignored():
     assert PlumtreeConfig.from_env(dict.fromkeys(NODE_ENVIRONMENT, "")) == PlumtreeConfig()
 
 
-def test_variables_that_kubernetes_sets_for_a_service_are_passed_over():
+def test_kubernetes_service_variables_are_ignored():
     variables = {
         "PLUMTREE_SERVICE_HOST": "10.0.0.1",
         "PLUMTREE_SERVICE_PORT": "7946",
@@ -375,7 +375,7 @@ def test_variables_that_kubernetes_sets_for_a_service_are_passed_over():
         ("PLUMTREE_PORT_7946_UDP", "7946"),
     ],
 )
-def test_a_port_that_somebody_set_is_refused_and_not_taken_for_that_of_a_service(variable, value):
+def test_user_port_variable_is_not_mistaken_for_a_service_variable(variable, value):
     with pytest.raises(ConfigError, match=f"unknown environment variable {variable}"):
         PlumtreeConfig.from_env({variable: value})
 
@@ -389,7 +389,7 @@ def toml(tmp_path, text):
     return path
 
 
-def test_a_toml_file_lays_its_table_over_the_preset(tmp_path):
+def test_toml_table_overrides_the_preset(tmp_path):
     path = toml(
         tmp_path,
         """
@@ -422,7 +422,7 @@ def test_a_toml_file_lays_its_table_over_the_preset(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected_error"),
     [
         (
             "[plumtree]\neager_fanot = 3",
@@ -436,18 +436,18 @@ def test_a_toml_file_lays_its_table_over_the_preset(tmp_path):
         ("[plumtree]\nlinger = 'soon'", "linger: 'soon' is not a duration"),
         ("[plumtree]\npreset = 'mars'", "preset is 'mars'; allowed: default, lan"),
         ("[plumtree]\npreset = ['lan']", "preset is <list>; allowed"),
-        ("[plumtre]\nlinger = 0", r"no table \[plumtree\]"),
-        ("plumtree = 3", r"no table \[plumtree\]"),
+        ("[plumtre]\nlinger = 0", r"no \[plumtree\] table"),
+        ("plumtree = 3", r"no \[plumtree\] table"),
         ("[plumtree", "is not valid TOML"),
         (b"[plumtree]\nx = '\xff'", "cannot be read"),
     ],
 )
-def test_a_wrong_toml_file_is_refused_naming_the_key(tmp_path, text, says):
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_toml_error_names_the_key(tmp_path, text, expected_error):
+    with pytest.raises(ConfigError, match=expected_error):
         PlumtreeConfig.from_toml(toml(tmp_path, text))
 
 
-def test_a_toml_file_that_is_not_there_is_named(tmp_path):
+def test_missing_toml_file_is_named(tmp_path):
     with pytest.raises(
         ConfigError, match=r"nowhere.toml cannot be read: No such file or directory$"
     ):
@@ -456,15 +456,15 @@ def test_a_toml_file_that_is_not_there_is_named(tmp_path):
         PlumtreeConfig.from_toml(tmp_path)
 
 
-def test_an_unknown_keyword_is_a_type_error_as_everywhere_in_python():
+def test_unknown_keyword_is_a_type_error():
     with pytest.raises(TypeError, match="eager_fanot"):
         PlumtreeConfig.lan(eager_fanot=3)
 
 
-# --- the page -----------------------------------------------------------------------------------
+# --- documentation --------------------------------------------------------------------------------
 
 
-def shown(value):
+def as_documented(value):
     if isinstance(value, bool) or value is None:
         return str(value).lower()
     if isinstance(value, str):
@@ -472,7 +472,7 @@ def shown(value):
     return f"{value:,}" if isinstance(value, int) else f"{value:g}"
 
 
-def test_the_page_has_every_field_with_its_values():
+def test_docs_list_every_field_with_its_preset_values():
     page = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
     table = dict(re.findall(r"^\| `([\w.]+)` \| (.*) \| [^|]+ \|$", page, re.MULTILINE))
     expected = {}
@@ -483,18 +483,19 @@ def test_the_page_has_every_field_with_its_values():
         else:
             expected[field] = values
     assert table == {
-        field: " | ".join(shown(value) for value in values) for field, values in expected.items()
+        field: " | ".join(as_documented(value) for value in values)
+        for field, values in expected.items()
     }
 
 
-def test_the_page_has_the_variables_of_the_node_command():
+def test_docs_list_the_node_command_variables():
     page = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
-    of_the_suite = {"PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS"}
-    for name in set(NODE_ENVIRONMENT) - of_the_suite:
+    test_only = {"PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS"}
+    for name in set(NODE_ENVIRONMENT) - test_only:
         assert f"`{name.removeprefix('PLUMTREE_')}`" in page or name in page
 
 
-def test_a_misspelt_argument_is_told_with_the_setting_that_was_meant():
+def test_misspelled_keyword_is_rejected_with_a_suggestion():
     for make in (PlumtreeConfig, PlumtreeConfig.lan, PlumtreeConfig.large_cluster):
         with pytest.raises(ConfigError, match="did you mean ihave_interval") as raised:
             make(ihave_intervall=0.1)

@@ -1,4 +1,4 @@
-"""Where settings come from: arguments, environment, file, preset; what is said of wrong ones."""
+"""Precedence of arguments, environment, file and preset, and errors that name the source."""
 
 import re
 import tomllib
@@ -34,21 +34,21 @@ def file(tmp_path, monkeypatch):
 
 
 def read(environ=None, **arguments):
-    """As the command line does; `__` stands for a dot."""
+    """Read settings as the command line does. `__` in a name stands for a dot."""
     written = {
         path.replace("__", "."): Written(value, f"--{path}") for path, value in arguments.items()
     }
     return Settings.read(environ or {}, written)
 
 
-def place_of(settings, key):
+def source_of(settings, key):
     return next(each.place for each in settings if each.key == key)
 
 
 # --- precedence -----------------------------------------------------------------------------------
 
 
-def test_an_argument_beats_the_environment_which_beats_the_file_which_beats_the_preset(file):
+def test_precedence_is_argument_environment_file_preset(file):
     path = file("[plumtree]\npreset = 'wan'\nihave_interval = '1ms'\n[node]\ncluster = 'file'")
     environ = {"PLUMTREE_IHAVE_INTERVAL": "2ms", "PLUMTREE_CLUSTER": "environment"}
     layers = [
@@ -80,14 +80,14 @@ def test_an_argument_beats_the_environment_which_beats_the_file_which_beats_the_
             "--node__cluster",
         ),
     ]
-    for settings, interval, its_place, cluster, place in layers:
+    for settings, interval, interval_source, cluster, cluster_source in layers:
         assert settings.config.ihave_interval == interval
-        assert place_of(settings, "ihave_interval") == its_place
+        assert source_of(settings, "ihave_interval") == interval_source
         assert settings.node.cluster == cluster
-        assert place_of(settings, "cluster") == place
+        assert source_of(settings, "cluster") == cluster_source
 
 
-def test_the_preset_is_chosen_by_the_same_rule_and_lies_below_whatever_is_written(file):
+def test_preset_follows_the_same_precedence_and_is_the_lowest_layer(file):
     path = file("[plumtree]\npreset = 'wan'\neager_fanout = 7")
     environ = {"PLUMTREE_CONFIG": path}
     assert read(environ).config == PlumtreeConfig.wan(eager_fanout=7)
@@ -96,12 +96,12 @@ def test_the_preset_is_chosen_by_the_same_rule_and_lies_below_whatever_is_writte
     assert read(environ, preset="lan").config == PlumtreeConfig.lan(eager_fanout=7)
 
 
-def test_the_file_that_an_argument_names_is_read_and_not_the_one_of_the_environment(file):
+def test_config_argument_overrides_plumtree_config(file):
     path = file("[node]\ncluster = 'orders'")
     assert read({"PLUMTREE_CONFIG": "nowhere.toml"}, config=path).node.cluster == "orders"
 
 
-def test_a_list_is_taken_whole_from_the_first_place_that_has_one(file):
+def test_lists_from_different_sources_are_not_merged(file):
     path = file("[node]\nseeds = ['a:1', 'b:2']")
     assert read({"PLUMTREE_CONFIG": path}).node.seeds == ("a:1", "b:2")
     environ = {"PLUMTREE_CONFIG": path, "PLUMTREE_SEEDS": "c:3, d:4,"}
@@ -109,7 +109,7 @@ def test_a_list_is_taken_whole_from_the_first_place_that_has_one(file):
     assert read(environ, node__seeds=("e:5",)).node.seeds == ("e:5",)
 
 
-def test_an_empty_variable_is_as_if_it_were_not_set_and_an_empty_argument_is_the_default(file):
+def test_empty_variable_is_unset_and_empty_argument_is_the_default(file):
     environ = {"PLUMTREE_CONFIG": file("[node]\ncrl = 'lists'"), "PLUMTREE_CRL": ""}
     assert read(environ).node.crl == "lists"
     assert read(environ, node__crl="").node.crl is None
@@ -117,17 +117,17 @@ def test_an_empty_variable_is_as_if_it_were_not_set_and_an_empty_argument_is_the
     assert read({"PLUMTREE_CONFIG": "", "PLUMTREE_PRESET": ""}).config == PlumtreeConfig()
 
 
-def test_the_configuration_alone_honours_the_file_of_the_environment(file):
+def test_from_env_reads_the_file_in_plumtree_config(file):
     path = file("[plumtree]\nlinger = '5ms'\n[node]\nlisten = ':1'")
     assert PlumtreeConfig.from_env({"PLUMTREE_CONFIG": path}).linger == 0.005
     assert PlumtreeConfig.from_toml(path).linger == 0.005
 
 
-# --- what is refused ------------------------------------------------------------------------------
+# --- errors ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("[plumtre]\nlinger = 0", r"node.toml: unknown table [plumtre]; did you mean [plumtree]?"),
         ("[sync]\nenabled = true", "unknown table [sync]; did you mean [plumtree.sync]?"),
@@ -139,9 +139,9 @@ def test_the_configuration_alone_honours_the_file_of_the_environment(file):
         ("[plumtree.sync]\nenabld = true", "unknown key sync.enabld; did you mean sync.enabled?"),
         (
             "[node]\nkey_password = 'x'",
-            "unknown key key_password; it is read from PLUMTREE_KEY_PASSWORD alone",
+            "unknown key key_password; it can only be set with PLUMTREE_KEY_PASSWORD",
         ),
-        ("[node]\nlisten = 7946", "node.toml [node] listen is 7946; allowed: a text"),
+        ("[node]\nlisten = 7946", "node.toml [node] listen is 7946; allowed: a string"),
         ("[node]\nseeds = [1]", "node.toml [node] seeds is [1]; allowed: a list like"),
         ("[node]\ncrl_on_stale = 'shut'", "node.toml [node] crl_on_stale: crl_on_stale is 'shut'"),
         (
@@ -153,50 +153,50 @@ def test_the_configuration_alone_honours_the_file_of_the_environment(file):
             "node.toml [plumtree] eager_fanout: eager_fanout is 0; allowed: ",
         ),
         ("[plumtree", "--config: node.toml is not valid TOML: "),
-        ("[[allow]]\nmay = ['join']", "node.toml is a policy; name it with --policy"),
+        ("[[allow]]\nmay = ['join']", "node.toml is a policy file; pass it with --policy"),
     ],
 )
-def test_a_wrong_file_is_refused_with_the_place_and_the_nearest_name(file, text, says):
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_file_error_has_the_location_and_a_suggestion(file, text, expected):
+    with pytest.raises(ConfigError) as caught:
         read(config=file(text))
-    assert says in str(refused.value)
+    assert expected in str(caught.value)
 
 
-def test_a_file_that_is_not_there_is_refused_with_who_named_it():
+def test_missing_file_error_names_the_variable():
     with pytest.raises(
         ConfigError, match=r"^PLUMTREE_CONFIG: nowhere.toml cannot be read: No such"
     ):
         read({"PLUMTREE_CONFIG": "nowhere.toml"})
 
 
-def test_an_unknown_variable_is_refused_and_those_of_kubernetes_are_passed_over():
+def test_unknown_variable_is_rejected_unless_kubernetes_set_it():
     with pytest.raises(ConfigError, match=r"variable PLUMTREE_LISEN; did you mean PLUMTREE_LISTEN"):
         read({"PLUMTREE_LISEN": ":1"})
     assert read({"PLUMTREE_LISTEN_SERVICE_HOST": "10.0.0.1"}) == read()
 
 
-def test_values_that_contradict_each_other_name_the_place_that_was_written():
+def test_conflict_error_names_the_setting_that_was_changed():
     with pytest.raises(
         ConfigError, match=r"^PLUMTREE_PROBE_INTERVAL: probe_timeout is 0.5; .*0.2 s"
     ):
         read({"PLUMTREE_PROBE_INTERVAL": "200ms"})
 
 
-def test_a_refusal_never_shows_the_password():
+def test_password_is_not_in_the_repr():
     settings = read({"PLUMTREE_KEY_PASSWORD": "hunter2"})
     assert settings.node.key_password == "hunter2"
     assert "hunter2" not in repr(settings)
     assert "hunter2" not in repr(list(settings))
 
 
-# --- the page -------------------------------------------------------------------------------------
+# --- documentation --------------------------------------------------------------------------------
 
 
 def example():
     return re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
 
 
-def test_the_example_of_the_page_can_be_read_and_has_every_key_of_the_node(file):
+def test_documented_example_is_valid_and_has_every_node_key(file):
     settings = read(config=file(example()))
     written = tomllib.loads(example())
     assert set(written["node"]) == {
@@ -208,7 +208,7 @@ def test_the_example_of_the_page_can_be_read_and_has_every_key_of_the_node(file)
     assert settings.config.sync.sync_interval == 60.0
 
 
-def test_the_page_has_flag_variable_and_key_of_every_setting_of_the_node():
+def test_docs_list_flag_variable_and_key_of_every_node_setting():
     rows = [line for line in PAGE.read_text().splitlines() if "`PLUMTREE_" in line and "|" in line]
     for field in attrs.fields(NodeSettings):
         (row,) = [each for each in rows if f"`{variable_of(field)}`" in each]
@@ -218,8 +218,8 @@ def test_the_page_has_flag_variable_and_key_of_every_setting_of_the_node():
             assert f"`{field.name}`" in row
 
 
-def test_every_setting_is_told_once():
+def test_every_setting_is_listed_once():
     for preset in PRESETS:
-        told = [f"{each.table}.{each.key}" for each in read({"PLUMTREE_PRESET": preset})]
-        assert len(told) == len(set(told))
-        assert len(told) == len(attrs.fields(NodeSettings)) + 1 + len(PROTOCOL_PATHS)
+        keys = [f"{each.table}.{each.key}" for each in read({"PLUMTREE_PRESET": preset})]
+        assert len(keys) == len(set(keys))
+        assert len(keys) == len(attrs.fields(NodeSettings)) + 1 + len(PROTOCOL_PATHS)

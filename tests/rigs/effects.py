@@ -1,16 +1,16 @@
-"""Which settings have a test that shows what changing them changes."""
+"""Registry of the tests that show the effect of each setting."""
 
 from collections.abc import Callable
 from typing import TypeVar
 
 SHOWN: dict[str, list[str]] = {}
-"""Path of a field, ``sync.enabled`` for a part's, -> names of the tests that show its effect."""
+"""Maps the path of a setting, such as ``sync.enabled``, to the names of its tests."""
 
 _Test = TypeVar("_Test", bound=Callable[..., object])
 
 
 def shows_effect_of(*fields: str) -> Callable[[_Test], _Test]:
-    """Mark a test that fails when changing one of `fields` changes nothing."""
+    """Mark a test that fails if one of `fields` has no effect."""
 
     def mark(test: _Test) -> _Test:
         for field in fields:

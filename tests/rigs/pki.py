@@ -1,4 +1,4 @@
-"""Certificates of every good and bad kind, for tests. Shares no code with plumtree_quic."""
+"""Valid and invalid certificates for tests. Shares no code with plumtree_quic."""
 
 import datetime
 import functools
@@ -30,7 +30,7 @@ KEY_USAGES = (
 
 
 def utc(*, seconds=0.0, days=0.0):
-    """Now plus so much, without microseconds (X.509 has none)."""
+    """Return the current time plus an offset, without microseconds (X.509 has none)."""
     now = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
     return now + datetime.timedelta(seconds=seconds, days=days)
 
@@ -41,7 +41,7 @@ def _shared_rsa(bits, number):
 
 
 def _rsa_with_exponent(exponent):
-    """The shared key's primes with another exponent, which no library would generate."""
+    """Return the shared RSA key with a different exponent, which no library would generate."""
     numbers = _shared_rsa(2048, 0).private_numbers()
     p, q = numbers.p, numbers.q
     d = pow(exponent, -1, (p - 1) * (q - 1))
@@ -61,15 +61,16 @@ _CURVES = {
 
 @functools.cache
 def _shared_dsa():
-    # The smallest size that there is: larger ones take seconds.
+    # The smallest allowed size, because larger ones take seconds.
     return dsa.generate_private_key(key_size=1024)
 
 
 def make_key(key_type="p256", number=0):
-    """A private key. p256, p384, p521, secp256k1, ed25519, ed448, x25519, dsa, rsa, rsa<bits>
-    or rsa-exponent (one that makes verifying dear).
+    """Return a private key.
 
-    RSA keys are made once a process for each (bits, number): they are slow.
+    `key_type` is p256, p384, p521, secp256k1, ed25519, ed448, x25519, dsa, rsa, rsa<bits> or
+    rsa-exponent (a large exponent that makes verification expensive). RSA keys are slow to
+    generate, so they are cached for each (bits, number).
     """
     if key_type in _CURVES:
         return ec.generate_private_key(_CURVES[key_type]())
@@ -101,7 +102,7 @@ def key_pem(key, password=None):
 
 @attrs.frozen(eq=False)
 class Cert:
-    """A certificate, its key, and the certificates between it and the root."""
+    """A certificate, its private key and its intermediates."""
 
     cert: x509.Certificate
     key: object
@@ -121,7 +122,7 @@ class Cert:
 
     @property
     def cert_pem(self):
-        """The leaf and then its intermediates: what a certificate file holds."""
+        """The contents of a certificate file: the leaf, then its intermediates."""
         return b"".join(
             each.public_bytes(serialization.Encoding.PEM) for each in (self.cert, *self.chain)
         )
@@ -131,7 +132,7 @@ class Cert:
         return key_pem(self.key)
 
     def write(self, directory, name, *, mode=0o600):
-        """Write NAME.crt and NAME.key; returns both paths."""
+        """Write NAME.crt and NAME.key, and return both paths."""
         cert_path, key_path = Path(directory) / f"{name}.crt", Path(directory) / f"{name}.key"
         cert_path.write_bytes(self.cert_pem)
         key_path.write_bytes(self.key_pem)
@@ -145,14 +146,15 @@ _SHA1_PREFIX = bytes.fromhex("3021300906052b0e03021a05000414")
 
 
 def _with_sha1(cert, ca_key):
-    """The same certificate signed with SHA-1, by hand: no library does it any more (RSA CA only).
+    """Re-sign `cert` with SHA-1, which cryptography no longer supports. Needs an RSA CA.
 
-    Both algorithm identifiers have the length of the former ones, and so has the signature.
+    The algorithm identifiers and the signature keep their lengths, so they can be replaced in
+    place.
     """
     tbs = cert.tbs_certificate_bytes.replace(_SHA256_RSA, _SHA1_RSA)
     numbers, size = ca_key.private_numbers(), ca_key.key_size // 8
-    told = _SHA1_PREFIX + hashlib.sha1(tbs).digest()
-    padded = b"\x00\x01" + b"\xff" * (size - len(told) - 3) + b"\x00" + told
+    digest_info = _SHA1_PREFIX + hashlib.sha1(tbs).digest()
+    padded = b"\x00\x01" + b"\xff" * (size - len(digest_info) - 3) + b"\x00" + digest_info
     signature = pow(int.from_bytes(padded), numbers.d, numbers.public_numbers.n).to_bytes(size)
     der = cert.public_bytes(serialization.Encoding.DER)
     der = der.replace(cert.tbs_certificate_bytes, tbs).replace(_SHA256_RSA, _SHA1_RSA)
@@ -174,7 +176,7 @@ def _usage(names):
 
 
 class Pki:
-    """One root CA and whatever it is asked to sign, rightly or wrongly."""
+    """A root CA that signs whatever a test asks for, valid or not."""
 
     def __init__(self, trust_domain="test", *, key_type="p256", common_name=None, **options):
         self.trust_domain = trust_domain
@@ -197,7 +199,7 @@ class Pki:
         eku=None,
         **options,
     ):
-        """A CA: an intermediate below our root, or issuer="self" for another root."""
+        """Issue an intermediate CA below the root, or another root with issuer="self"."""
         return self.node(
             common_name,
             uris=(),
@@ -235,15 +237,19 @@ class Pki:
         serial=None,
         extensions=(),
     ):
-        """A certificate that is right in everything that no argument makes wrong.
+        """Issue a node certificate, which is valid unless an argument makes it invalid.
 
-        subject: an x509.Name; default CN=NAME. key_type, key: its key (or a given one). uris: URI
-        SANs; default the one identity spiffe://TRUST-DOMAIN/node/NAME. sans: further
-        x509.GeneralNames. not_before, not_after: aware datetimes; default an hour ago, tomorrow.
-        eku, key_usage: None leaves the extension out. issuer: a Cert, None for our root, "self" for
-        self-signed. issuer_name: CommonName to put in place of the issuer's. hash_algorithm: SHA1
-        needs an RSA issuer.
-        extensions: further (extension, critical) pairs.
+        Args:
+            subject: An x509.Name. Defaults to CN=NAME.
+            key: An existing key to use instead of a new one of `key_type`.
+            uris: URI SANs. Defaults to spiffe://TRUST-DOMAIN/node/NAME.
+            sans: Additional x509.GeneralNames.
+            not_before, not_after: Aware datetimes. Default to an hour ago and tomorrow.
+            eku, key_usage: None omits the extension.
+            issuer: A Cert, None for the root, or "self" for a self-signed certificate.
+            issuer_name: A common name that replaces the issuer's.
+            hash_algorithm: SHA1 needs an RSA issuer.
+            extensions: Additional (extension, critical) pairs.
         """
         key = key if key is not None else make_key(key_type)
         public_key = key.public_key()
@@ -272,21 +278,21 @@ class Pki:
         if uris is None:
             uris = (f"spiffe://{self.trust_domain}/node/{name}",)
         names = [x509.UniformResourceIdentifier(each) for each in uris] + list(sans)
-        good = []
+        standard = []
         if basic_constraints:
-            good.append((x509.BasicConstraints(ca=ca, path_length=path_length), True))
+            standard.append((x509.BasicConstraints(ca=ca, path_length=path_length), True))
         if key_usage is not None:
-            good.append((_usage(key_usage), True))
+            standard.append((_usage(key_usage), True))
         if eku is not None:
-            good.append((x509.ExtendedKeyUsage(list(eku)), False))
+            standard.append((x509.ExtendedKeyUsage(list(eku)), False))
         if names:
-            good.append((x509.SubjectAlternativeName(names), False))
+            standard.append((x509.SubjectAlternativeName(names), False))
         if ski:
-            good.append((x509.SubjectKeyIdentifier.from_public_key(public_key), False))
+            standard.append((x509.SubjectKeyIdentifier.from_public_key(public_key), False))
         if aki:
             issued_by = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_public_key)
-            good.append((issued_by, False))
-        for extension, critical in (*good, *extensions):
+            standard.append((issued_by, False))
+        for extension, critical in (*standard, *extensions):
             builder = builder.add_extension(extension, critical=critical)
         return Cert(_signed(builder, signing_key, hash_algorithm, rsa_pss), key, chain)
 
@@ -301,7 +307,7 @@ def crl(
     encoding=serialization.Encoding.PEM,
     extensions=(),
 ):
-    """A CRL from `ca`, by default the root of `pki`, that lists `certs`."""
+    """Return a CRL that revokes `certs`, issued by `ca` (by default the root of `pki`)."""
     ca = ca or pki.ca
     builder = (
         x509.CertificateRevocationListBuilder()

@@ -1,4 +1,4 @@
-"""The key ring: which certificate is believed for what was signed when, and what is kept of it."""
+"""CertificateCache: which signatures it accepts at which time, and which keys it retains."""
 
 import datetime
 import random
@@ -7,10 +7,10 @@ import attrs
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.driver.auth import signing as author
+from plumtree_quic.driver.auth import signing
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState, SignatureAlgorithm
-from plumtree_quic.security import cert_cache as keyring
+from plumtree_quic.security import cert_cache
 from plumtree_quic.security.cert_cache import (
     CLOCK_SKEW_MS,
     LIFETIME_MS,
@@ -39,8 +39,8 @@ def ms(when):
 
 
 @attrs.define(eq=False)
-class Speaker:
-    """Somebody with a certificate who signs what a test asks for, true or not."""
+class Member:
+    """A certificate holder that signs whatever a test asks for, true or not."""
 
     cert: object
     node_id: NodeId
@@ -56,7 +56,7 @@ class Speaker:
         return (self.cert.der, *self.cert.chain_der)
 
     def signed(self, kind, signed_at):
-        # A Signer needs of credentials what stands here; QuicConfig would refuse an expired one.
+        # Only the fields that Signer needs. QuicConfig would reject an expired certificate.
         credentials = attrs.make_class(
             "Credentials", ["key", "leaf_der", "chain_der", "trust_domain", "cluster"]
         )(self.cert.key, self.cert.der, self.cert.chain_der, self.trust_domain, self.cluster)
@@ -77,7 +77,7 @@ class Speaker:
             **self.signed(kind, signed_at),
         )
 
-    def fact(self, signed_at=None, *, state=MemberState.ALIVE, signer=None, kind=None):
+    def update(self, signed_at=None, *, state=MemberState.ALIVE, signer=None, kind=None):
         signer = signer or self.node_id
         return wire.build_update(
             subject=member_key(B if state is MemberState.SUSPECT else signer),
@@ -101,39 +101,39 @@ class Speaker:
         )
 
 
-def speaker(name="a", *, pki=PKI, **options):
-    return Speaker(pki.node(name, **options), NodeId(f"spiffe://test/node/{name}"))
+def member(name="a", *, pki=PKI, **options):
+    return Member(pki.node(name, **options), NodeId(f"spiffe://test/node/{name}"))
 
 
 def credentials(*anchors, name="me", **options):
-    """Our own, from the first anchor's CA."""
+    """Return local credentials issued by the first of `anchors`."""
     anchors = anchors or (PKI,)
     own = anchors[0].node(name, **options)
     ca = b"".join(each.ca_pem for each in anchors)
     return QuicConfig.from_pem(cert=own.cert_pem, key=own.key_pem, ca=ca).credentials
 
 
-OWN = credentials()
+LOCAL = credentials()
 
 
-class Ring(CertificateCache):
-    """A ring whose wall clock and revocations a test sets."""
+class Cache(CertificateCache):
+    """A cache whose wall clock and revocations the test controls."""
 
-    def __init__(self, own=OWN, *known, retention_s=RETENTION_S, anchors=None):
+    def __init__(self, own=LOCAL, *known, retention_s=RETENTION_S, anchors=None):
         self.wall = NOW_MS
         self.revoked = set()
-        self.asked = []
+        self.revocation_checks = []
         super().__init__(
             own if anchors is None else attrs.evolve(own, anchors=anchors),
             wall_ms=lambda: self.wall,
             retention_s=retention_s,
-            is_revoked=self._judge,
+            is_revoked=self._check_revoked,
         )
         for each in known:
             assert self.add_chain(each.chain, 0.0)
 
-    def _judge(self, path, node_id):
-        self.asked.append((tuple(path), node_id))
+    def _check_revoked(self, path, node_id):
+        self.revocation_checks.append((tuple(path), node_id))
         return any(each.serial_number in self.revoked for each in path)
 
     def revoke(self, cert):
@@ -141,84 +141,84 @@ class Ring(CertificateCache):
         self.invalidate_revocation()
 
 
-def verdicts(ring, one, signed_at=None):
-    """Of a bundle, a record, a fact and an accusation that `one` signed then."""
+def verdicts(cache, one, signed_at=None):
+    """Return the verdicts on a bundle, a record, an update and a suspicion signed by `one`."""
     return [
-        ring.check_bundle(one.bundle(signed_at), 0.0),
-        ring.check_record(one.record(signed_at), 0.0),
-        ring.check_update(one.fact(signed_at), 0.0),
-        ring.check_update(one.fact(signed_at, state=MemberState.SUSPECT), 0.0),
+        cache.check_bundle(one.bundle(signed_at), 0.0),
+        cache.check_record(one.record(signed_at), 0.0),
+        cache.check_update(one.update(signed_at), 0.0),
+        cache.check_update(one.update(signed_at, state=MemberState.SUSPECT), 0.0),
     ]
 
 
-def names_of(ring, *speakers):
-    return [each.key_id in keys_of(ring) for each in speakers]
+def are_cached(cache, *members):
+    return [each.key_id in keys_of(cache) for each in members]
 
 
-def keys_of(ring):
-    return set(ring._keys)
+def keys_of(cache):
+    return set(cache._keys)
 
 
-# --- what is good -------------------------------------------------------------------------------
+# --- valid signatures -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384", "p521", "ed25519", "rsa"])
-def test_what_a_member_signed_is_good_with_every_kind_of_key(key_type):
-    one = speaker(key_type=key_type)
-    assert verdicts(Ring(OWN, one), one) == [GOOD] * 4
+def test_signature_is_good_with_every_key_type(key_type):
+    one = member(key_type=key_type)
+    assert verdicts(Cache(LOCAL, one), one) == [GOOD] * 4
 
 
-def test_what_we_signed_ourselves_is_good_without_asking_anybody():
-    own = Speaker(None, ME)
+def test_local_signature_is_good_without_fetching_a_certificate():
+    own = Member(None, ME)
     own.cert = attrs.make_class("Cert", ["key", "der", "chain_der"])(
-        OWN.key, OWN.leaf_der, OWN.chain_der
+        LOCAL.key, LOCAL.leaf_der, LOCAL.chain_der
     )
-    assert verdicts(Ring(), own) == [GOOD] * 4
+    assert verdicts(Cache(), own) == [GOOD] * 4
 
 
-def test_a_certificate_below_an_intermediate_is_good():
-    one = speaker(issuer=PKI.authority("between"))
+def test_certificate_below_an_intermediate_is_good():
+    one = member(issuer=PKI.authority("between"))
     assert len(one.chain) == 2
-    assert verdicts(Ring(OWN, one), one) == [GOOD] * 4
+    assert verdicts(Cache(LOCAL, one), one) == [GOOD] * 4
 
 
-def test_a_key_that_is_not_known_is_said_to_be_unknown_until_it_is_learnt():
-    one, ring = speaker(), Ring()
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNKNOWN_KEY
-    assert ring.check_update(one.fact(), 0.0) is SignatureVerdict.UNKNOWN_KEY
-    assert ring.chain(one.key_id) is None
-    assert ring.add_chain(one.chain, 0.0)
-    assert ring.chain(one.key_id) == one.chain
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert ring.check_update(one.fact(), 0.0) is GOOD
+def test_key_is_unknown_until_its_chain_is_added():
+    one, cache = member(), Cache()
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNKNOWN_KEY
+    assert cache.check_update(one.update(), 0.0) is SignatureVerdict.UNKNOWN_KEY
+    assert cache.chain(one.key_id) is None
+    assert cache.add_chain(one.chain, 0.0)
+    assert cache.chain(one.key_id) == one.chain
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
+    assert cache.check_update(one.update(), 0.0) is GOOD
 
 
-def test_a_record_brings_its_own_certificate():
-    one, ring = speaker(), Ring()
-    assert ring.check_record(one.record(), 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
+def test_record_carries_its_own_certificate():
+    one, cache = member(), Cache()
+    assert cache.check_record(one.record(), 0.0) is GOOD
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
 
 
-# --- who speaks ---------------------------------------------------------------------------------
+# --- signer identity ------------------------------------------------------------------------------
 
 
-def test_nobody_speaks_for_another():
-    one = speaker()
-    ring = Ring(OWN, one, speaker("b"))
-    assert ring.check_bundle(one.bundle(origin=B), 0.0) is SignatureVerdict.UNTRUSTED
-    assert ring.check_update(one.fact(signer=B), 0.0) is SignatureVerdict.UNTRUSTED
-    accusation = one.fact(signer=B, state=MemberState.SUSPECT)
-    assert ring.check_update(accusation, 0.0) is SignatureVerdict.UNTRUSTED
-    assert ring.check_record(one.record(node_id=B), 0.0) is SignatureVerdict.UNTRUSTED
-    assert ring.counters.keys_signatures_checked == 0
+def test_member_cannot_sign_for_another():
+    one = member()
+    cache = Cache(LOCAL, one, member("b"))
+    assert cache.check_bundle(one.bundle(origin=B), 0.0) is SignatureVerdict.UNTRUSTED
+    assert cache.check_update(one.update(signer=B), 0.0) is SignatureVerdict.UNTRUSTED
+    suspicion = one.update(signer=B, state=MemberState.SUSPECT)
+    assert cache.check_update(suspicion, 0.0) is SignatureVerdict.UNTRUSTED
+    assert cache.check_record(one.record(node_id=B), 0.0) is SignatureVerdict.UNTRUSTED
+    assert cache.counters.keys_signatures_checked == 0
 
 
-def test_a_name_that_another_key_stands_behind_is_a_bad_signature_and_a_strike():
-    one, other = speaker(), speaker()
-    ring = Ring(OWN, one)
+def test_signature_under_another_key_id_is_bad_and_a_strike():
+    one, other = member(), member()
+    cache = Cache(LOCAL, one)
     forged = other.bundle()
     forged = wire.parse_bundle(forged.raw.replace(other.key_id, one.key_id))
-    assert ring.check_bundle(forged, 0.0) is SignatureVerdict.BAD_SIGNATURE
+    assert cache.check_bundle(forged, 0.0) is SignatureVerdict.BAD_SIGNATURE
     assert SignatureVerdict.BAD_SIGNATURE.is_strike
 
 
@@ -226,68 +226,68 @@ def test_only_a_bad_signature_is_a_strike():
     assert [each for each in SignatureVerdict if each.is_strike] == [SignatureVerdict.BAD_SIGNATURE]
 
 
-def test_an_altered_body_is_a_bad_signature():
-    one = speaker()
+def test_altered_body_is_a_bad_signature():
+    one = member()
     raw = bytearray(one.bundle().raw)
     raw[-1] ^= 1
     bundle = wire.parse_bundle(bytes(raw))
-    assert Ring(OWN, one).check_bundle(bundle, 0.0) is SignatureVerdict.BAD_SIGNATURE
+    assert Cache(LOCAL, one).check_bundle(bundle, 0.0) is SignatureVerdict.BAD_SIGNATURE
 
 
-def test_one_kind_of_statement_is_not_taken_for_another():
-    one = speaker()
-    ring = Ring(OWN, one)
+def test_signature_of_one_kind_is_invalid_for_another():
+    one = member()
+    cache = Cache(LOCAL, one)
     bad = SignatureVerdict.BAD_SIGNATURE
     suspect = MemberState.SUSPECT
     for kind in SignatureKind:
-        assert (ring.check_bundle(one.bundle(kind=kind), 0.0) is bad) == (
+        assert (cache.check_bundle(one.bundle(kind=kind), 0.0) is bad) == (
             kind != SignatureKind.BUNDLE
         )
-        assert (ring.check_update(one.fact(kind=kind), 0.0) is bad) == (
+        assert (cache.check_update(one.update(kind=kind), 0.0) is bad) == (
             kind != SignatureKind.STATE_UPDATE
         )
-        accusation = one.fact(kind=kind, state=suspect)
-        assert (ring.check_update(accusation, 0.0) is bad) == (kind != SignatureKind.SUSPICION)
+        suspicion = one.update(kind=kind, state=suspect)
+        assert (cache.check_update(suspicion, 0.0) is bad) == (kind != SignatureKind.SUSPICION)
 
 
-def test_what_was_signed_for_another_cluster_is_refused():
-    one = speaker()
+def test_signature_for_another_cluster_is_rejected():
+    one = member()
     one.cluster = "another"
-    assert verdicts(Ring(OWN, one), one) == [SignatureVerdict.BAD_SIGNATURE] * 4
+    assert verdicts(Cache(LOCAL, one), one) == [SignatureVerdict.BAD_SIGNATURE] * 4
 
 
-def test_an_identity_of_another_trust_domain_is_not_learnt():
-    one = Speaker(PKI.node("a", uris=["spiffe://other/node/a"]), NodeId("spiffe://other/node/a"))
-    ring = Ring()
-    assert not ring.add_chain(one.chain, 0.0)
-    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
+def test_identity_of_another_trust_domain_is_not_cached():
+    one = Member(PKI.node("a", uris=["spiffe://other/node/a"]), NodeId("spiffe://other/node/a"))
+    cache = Cache()
+    assert not cache.add_chain(one.chain, 0.0)
+    assert cache.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
 
 
-def test_what_is_not_signed_says_so_and_costs_nothing():
-    one, ring = speaker(), Ring()
-    bare = {"algorithm": SignatureAlgorithm.NONE, "key_id": b"", "signed_at": 0}
-    record = one.record(**bare)
+def test_unsigned_statement_is_reported_without_checking_a_chain():
+    one, cache = member(), Cache()
+    unsigned = {"algorithm": SignatureAlgorithm.NONE, "key_id": b"", "signed_at": 0}
+    record = one.record(**unsigned)
     bundle = wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")])
-    fact = wire.build_update(
+    update = wire.build_update(
         subject=member_key(A),
         epoch=1,
         incarnation=0,
         state=MemberState.ALIVE,
         signer=member_key(A),
     )
-    assert ring.check_record(record, 0.0) is SignatureVerdict.UNSIGNED
-    assert ring.check_bundle(bundle, 0.0) is SignatureVerdict.UNSIGNED
-    assert ring.check_update(fact, 0.0) is SignatureVerdict.UNSIGNED
-    assert ring.counters.keys_chains_checked == 0
+    assert cache.check_record(record, 0.0) is SignatureVerdict.UNSIGNED
+    assert cache.check_bundle(bundle, 0.0) is SignatureVerdict.UNSIGNED
+    assert cache.check_update(update, 0.0) is SignatureVerdict.UNSIGNED
+    assert cache.counters.keys_chains_checked == 0
 
 
-def test_the_algorithm_that_is_stated_must_fit_the_key():
-    one = speaker()
-    ring = Ring(OWN, one)
+def test_stated_algorithm_must_match_the_key():
+    one = member()
+    cache = Cache(LOCAL, one)
     for algorithm in SignatureAlgorithm:
         bundle = one.bundle()
         bundle = attrs.evolve(bundle, algorithm=algorithm)
-        verdict = ring.check_bundle(bundle, 0.0)
+        verdict = cache.check_bundle(bundle, 0.0)
         if algorithm is SignatureAlgorithm.NONE:
             assert verdict is SignatureVerdict.UNSIGNED
         elif algorithm is SignatureAlgorithm.ECDSA_P256_SHA256:
@@ -299,8 +299,8 @@ def test_the_algorithm_that_is_stated_must_fit_the_key():
 # --- records ------------------------------------------------------------------------------------
 
 
-def test_a_records_chain_must_begin_with_the_key_that_it_names():
-    one, other, ring = speaker(), speaker(), Ring()
+def test_record_chain_must_start_with_the_stated_key():
+    one, other, cache = member(), member(), Cache()
     for record in (
         one.record(chain=()),
         one.record(chain=other.chain),
@@ -308,123 +308,123 @@ def test_a_records_chain_must_begin_with_the_key_that_it_names():
         one.record(key_id=other.key_id),
         one.record(key_id=b""),
     ):
-        assert ring.check_record(record, 0.0) is SignatureVerdict.UNTRUSTED
-    assert len(ring) == 1
+        assert cache.check_record(record, 0.0) is SignatureVerdict.UNTRUSTED
+    assert len(cache) == 1
 
 
-def test_a_record_past_its_valid_until_is_too_old():
-    one, ring = speaker(), Ring()
-    assert ring.check_record(one.record(valid_until=NOW_MS), 0.0) is GOOD
-    assert ring.check_record(one.record(valid_until=NOW_MS - 1), 0.0) is SignatureVerdict.TOO_OLD
+def test_record_past_valid_until_is_too_old():
+    one, cache = member(), Cache()
+    assert cache.check_record(one.record(valid_until=NOW_MS), 0.0) is GOOD
+    assert cache.check_record(one.record(valid_until=NOW_MS - 1), 0.0) is SignatureVerdict.TOO_OLD
 
 
-def test_a_record_that_claims_a_longer_life_gets_no_more_than_a_day_from_its_signature():
-    one = speaker(not_before=at(hours=-50), not_after=at(hours=50))
-    ring = Ring(OWN, one)
+def test_record_expires_a_day_after_signing_despite_valid_until():
+    one = member(not_before=at(hours=-50), not_after=at(hours=50))
+    cache = Cache(LOCAL, one)
     forever = (1 << 48) - 1
     oldest = NOW_MS - LIFETIME_MS - CLOCK_SKEW_MS
-    assert ring.check_record(one.record(oldest, valid_until=forever), 0.0) is GOOD
+    assert cache.check_record(one.record(oldest, valid_until=forever), 0.0) is GOOD
     late = one.record(oldest - 1, valid_until=forever)
-    assert ring.check_record(late, 0.0) is SignatureVerdict.TOO_OLD
+    assert cache.check_record(late, 0.0) is SignatureVerdict.TOO_OLD
 
 
-def test_our_own_records_live_no_longer_than_others_believe_them():
-    assert author.RECORD_VALID_MS <= LIFETIME_MS
+def test_local_records_do_not_outlive_the_accepted_lifetime():
+    assert signing.RECORD_VALID_MS <= LIFETIME_MS
 
 
-def test_a_fact_counts_for_a_day_after_its_signature():
-    one = speaker(not_before=at(hours=-50), not_after=at(hours=50))
-    ring = Ring(OWN, one)
+def test_update_expires_a_day_after_signing():
+    one = member(not_before=at(hours=-50), not_after=at(hours=50))
+    cache = Cache(LOCAL, one)
     oldest = NOW_MS - LIFETIME_MS - CLOCK_SKEW_MS
     for state in (MemberState.ALIVE, MemberState.LEFT, MemberState.SUSPECT):
-        assert ring.check_update(one.fact(oldest, state=state), 0.0) is GOOD
-        late = one.fact(oldest - 1, state=state)
-        assert ring.check_update(late, 0.0) is SignatureVerdict.TOO_OLD
+        assert cache.check_update(one.update(oldest, state=state), 0.0) is GOOD
+        late = one.update(oldest - 1, state=state)
+        assert cache.check_update(late, 0.0) is SignatureVerdict.TOO_OLD
 
 
 # --- dates --------------------------------------------------------------------------------------
 
 
-def test_nothing_may_be_signed_more_than_a_minute_ahead_of_us():
-    one = speaker()
-    ring = Ring(OWN, one)
-    assert verdicts(ring, one, NOW_MS + CLOCK_SKEW_MS) == [GOOD] * 4
-    assert verdicts(ring, one, NOW_MS + CLOCK_SKEW_MS + 1) == [SignatureVerdict.TOO_NEW] * 4
+def test_signature_more_than_a_minute_ahead_is_too_new():
+    one = member()
+    cache = Cache(LOCAL, one)
+    assert verdicts(cache, one, NOW_MS + CLOCK_SKEW_MS) == [GOOD] * 4
+    assert verdicts(cache, one, NOW_MS + CLOCK_SKEW_MS + 1) == [SignatureVerdict.TOO_NEW] * 4
 
 
-def test_a_bundle_may_not_be_older_than_the_retention_window_and_a_minute():
-    one = speaker()
-    ring = Ring(OWN, one)
+def test_bundle_older_than_retention_plus_skew_is_too_old():
+    one = member()
+    cache = Cache(LOCAL, one)
     oldest = NOW_MS - int(RETENTION_S * 1000) - CLOCK_SKEW_MS
-    assert ring.check_bundle(one.bundle(oldest), 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(oldest - 1), 0.0) is SignatureVerdict.TOO_OLD
-    assert ring.check_bundle(one.bundle(0), 0.0) is SignatureVerdict.TOO_OLD
+    assert cache.check_bundle(one.bundle(oldest), 0.0) is GOOD
+    assert cache.check_bundle(one.bundle(oldest - 1), 0.0) is SignatureVerdict.TOO_OLD
+    assert cache.check_bundle(one.bundle(0), 0.0) is SignatureVerdict.TOO_OLD
 
 
-def test_what_is_too_old_or_too_new_is_refused_before_its_key_is_asked_for():
-    one, ring = speaker(), Ring()
-    assert ring.check_bundle(one.bundle(NOW_MS - HOUR_MS), 0.0) is SignatureVerdict.TOO_OLD
-    assert ring.check_bundle(one.bundle(NOW_MS + HOUR_MS), 0.0) is SignatureVerdict.TOO_NEW
+def test_age_is_checked_before_the_key_is_looked_up():
+    one, cache = member(), Cache()
+    assert cache.check_bundle(one.bundle(NOW_MS - HOUR_MS), 0.0) is SignatureVerdict.TOO_OLD
+    assert cache.check_bundle(one.bundle(NOW_MS + HOUR_MS), 0.0) is SignatureVerdict.TOO_NEW
 
 
-def test_what_was_signed_outside_of_the_certificates_dates_is_refused():
-    one = speaker(not_before=at(hours=-2), not_after=at(hours=-1))
-    ring = Ring(OWN, one, retention_s=86_400.0)
+def test_signature_outside_the_certificate_validity_is_rejected():
+    one = member(not_before=at(hours=-2), not_after=at(hours=-1))
+    cache = Cache(LOCAL, one, retention_s=86_400.0)
     first, last = ms(at(hours=-2)), ms(at(hours=-1))
     for signed_at, verdict in (
         (first - CLOCK_SKEW_MS - 1, SignatureVerdict.OUT_OF_DATES),
         (first - CLOCK_SKEW_MS, GOOD),  # the CA's clock may be ahead of the node's
         (first, GOOD),
         (last, GOOD),
-        (last + 999, GOOD),  # a certificate's last second is its own
+        (last + 999, GOOD),  # notAfter is inclusive
         (last + 1000, SignatureVerdict.OUT_OF_DATES),
         (NOW_MS, SignatureVerdict.OUT_OF_DATES),
     ):
-        assert verdicts(ring, one, signed_at) == [verdict] * 4, signed_at
+        assert verdicts(cache, one, signed_at) == [verdict] * 4, signed_at
 
 
-def test_a_certificate_that_has_expired_still_verifies_what_it_signed_while_it_was_valid():
-    one = speaker(not_after=at(seconds=10))
-    ring = Ring(OWN, one)
-    things = one.bundle(), one.record(), one.fact()
-    ring.wall += 40_000
-    assert ring.check_bundle(things[0], 0.0) is GOOD
-    assert ring.check_record(things[1], 0.0) is GOOD
-    assert ring.check_update(things[2], 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(ring.wall), 0.0) is SignatureVerdict.OUT_OF_DATES
+def test_expired_certificate_verifies_its_earlier_signatures():
+    one = member(not_after=at(seconds=10))
+    cache = Cache(LOCAL, one)
+    statements = one.bundle(), one.record(), one.update()
+    cache.wall += 40_000
+    assert cache.check_bundle(statements[0], 0.0) is GOOD
+    assert cache.check_record(statements[1], 0.0) is GOOD
+    assert cache.check_update(statements[2], 0.0) is GOOD
+    assert cache.check_bundle(one.bundle(cache.wall), 0.0) is SignatureVerdict.OUT_OF_DATES
 
 
-def test_a_certificate_that_has_expired_can_still_be_learnt():
-    one, ring = speaker(not_after=at(seconds=10)), Ring()
+def test_expired_certificate_can_still_be_added():
+    one, cache = member(not_after=at(seconds=10)), Cache()
     bundle = one.bundle()
-    ring.wall += 40_000
-    assert ring.add_chain(one.chain, 0.0)
-    assert ring.check_bundle(bundle, 0.0) is GOOD
+    cache.wall += 40_000
+    assert cache.add_chain(one.chain, 0.0)
+    assert cache.check_bundle(bundle, 0.0) is GOOD
 
 
-def test_a_chain_is_judged_when_it_signed_and_not_by_a_ca_that_has_expired_since():
+def test_chain_is_validated_as_of_the_signing_time():
     old = Pki("test", not_before=at(hours=-9), not_after=at(seconds=10))
-    one = speaker(pki=old)
+    one = member(pki=old)
     assert one.cert.cert.not_valid_after_utc > old.ca.cert.not_valid_after_utc
-    for learnt_before in (True, False):
-        ring = Ring(anchors=(PKI.ca.cert, old.ca.cert))
-        if learnt_before:
-            assert ring.add_chain(one.chain, 0.0)
-        ring.wall = NOW_MS + 40_000
-        assert ring.add_chain(one.chain, 0.0)
-        assert ring.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
-        assert ring.check_bundle(one.bundle(NOW_MS + 20_000), 0.0) is SignatureVerdict.UNTRUSTED
-        assert ring.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
+    for cached_before in (True, False):
+        cache = Cache(anchors=(PKI.ca.cert, old.ca.cert))
+        if cached_before:
+            assert cache.add_chain(one.chain, 0.0)
+        cache.wall = NOW_MS + 40_000
+        assert cache.add_chain(one.chain, 0.0)
+        assert cache.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
+        assert cache.check_bundle(one.bundle(NOW_MS + 20_000), 0.0) is SignatureVerdict.UNTRUSTED
+        assert cache.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
 
 
-def test_who_stole_an_expired_key_can_use_it_for_a_day_at_most():
-    one = speaker(not_before=at(hours=-30), not_after=at(hours=-26))
-    ring = Ring(OWN, one)
+def test_stolen_key_is_useless_a_day_after_it_expires():
+    one = member(not_before=at(hours=-30), not_after=at(hours=-26))
+    cache = Cache(LOCAL, one)
     for signed_at in (ms(at(hours=-30)), ms(at(hours=-26)), NOW_MS - LIFETIME_MS, NOW_MS):
         forged = (
-            ring.check_record(one.record(signed_at, valid_until=(1 << 48) - 1), 0.0),
-            ring.check_update(one.fact(signed_at, state=MemberState.LEFT), 0.0),
-            ring.check_bundle(one.bundle(signed_at), 0.0),
+            cache.check_record(one.record(signed_at, valid_until=(1 << 48) - 1), 0.0),
+            cache.check_update(one.update(signed_at, state=MemberState.LEFT), 0.0),
+            cache.check_bundle(one.bundle(signed_at), 0.0),
         )
         assert set(forged) <= {SignatureVerdict.TOO_OLD, SignatureVerdict.OUT_OF_DATES}
 
@@ -432,408 +432,414 @@ def test_who_stole_an_expired_key_can_use_it_for_a_day_at_most():
 # --- revocation ---------------------------------------------------------------------------------
 
 
-def test_revocation_does_not_look_at_the_date_that_a_statement_carries():
-    one = speaker(not_before=at(hours=-9))
-    ring = Ring(OWN, one, retention_s=86_400.0)
+def test_revocation_applies_regardless_of_the_signing_time():
+    one = member(not_before=at(hours=-9))
+    cache = Cache(LOCAL, one, retention_s=86_400.0)
     dates = (NOW_MS, NOW_MS - HOUR_MS, ms(at(hours=-9)), NOW_MS + CLOCK_SKEW_MS)
     for signed_at in dates:
-        assert verdicts(ring, one, signed_at) == [GOOD] * 4
-    ring.revoke(one.cert)
+        assert verdicts(cache, one, signed_at) == [GOOD] * 4
+    cache.revoke(one.cert)
     for signed_at in dates:
-        assert verdicts(ring, one, signed_at) == [SignatureVerdict.REVOKED] * 4
+        assert verdicts(cache, one, signed_at) == [SignatureVerdict.REVOKED] * 4
 
 
-def test_what_is_revoked_when_it_comes_is_known_to_be_so():
-    one, ring = speaker(), Ring()
-    ring.revoke(one.cert)
-    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.REVOKED
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
-    assert ring.counters.keys_signatures_checked == 0
+def test_certificate_that_arrives_revoked_is_reported_as_revoked():
+    one, cache = member(), Cache()
+    cache.revoke(one.cert)
+    assert cache.check_record(one.record(), 0.0) is SignatureVerdict.REVOKED
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    assert cache.counters.keys_signatures_checked == 0
 
 
-def test_a_revoked_intermediate_takes_all_below_it():
-    inter = PKI.authority("between")
-    below, beside = speaker("a", issuer=inter), speaker("b")
-    ring = Ring(OWN, below, beside)
-    ring.revoke(inter)
-    assert verdicts(ring, below) == [SignatureVerdict.REVOKED] * 4
-    assert verdicts(ring, beside) == [GOOD] * 4
+def test_revoked_intermediate_revokes_its_leaves():
+    intermediate = PKI.authority("between")
+    below, unrelated = member("a", issuer=intermediate), member("b")
+    cache = Cache(LOCAL, below, unrelated)
+    cache.revoke(intermediate)
+    assert verdicts(cache, below) == [SignatureVerdict.REVOKED] * 4
+    assert verdicts(cache, unrelated) == [GOOD] * 4
 
 
-def test_a_revoked_certificate_that_is_merely_sent_along_says_nothing_of_the_leaf():
+def test_revoked_certificate_off_the_path_is_ignored():
     decoy = PKI.authority("decoy")
-    one, ring = speaker(), Ring()
-    ring.revoke(decoy)
-    assert ring.add_chain((one.cert.der, decoy.der), 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
+    one, cache = member(), Cache()
+    cache.revoke(decoy)
+    assert cache.add_chain((one.cert.der, decoy.der), 0.0)
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
 
 
-def test_a_leaf_that_came_with_a_revoked_issuer_is_learnt_with_another_one():
+def test_chain_with_a_revoked_issuer_is_replaced_by_a_valid_one():
     key = make_key("p256")
     old, new = (PKI.authority("between", key=key) for _ in range(2))
-    one, ring = speaker(issuer=new), Ring()
-    ring.revoke(old)
-    assert ring.add_chain((one.cert.der, old.der), 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
-    assert ring.add_chain(one.chain, 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert ring.add_chain((one.cert.der, old.der), 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
+    one, cache = member(issuer=new), Cache()
+    cache.revoke(old)
+    assert cache.add_chain((one.cert.der, old.der), 0.0)
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    assert cache.add_chain(one.chain, 0.0)
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
+    assert cache.add_chain((one.cert.der, old.der), 0.0)
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
 
 
-def test_revocation_is_asked_once_per_path_and_again_when_it_changed():
-    one = speaker()
-    ring = Ring(OWN, one)
+def test_revocation_is_cached_per_path_until_invalidated():
+    one = member()
+    cache = Cache(LOCAL, one)
     for _ in range(3):
-        assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert ring.asked == [((one.cert.cert, PKI.ca.cert), A)]
-    ring.revoke(one.cert)
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
-    ring.revoked.clear()
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
-    ring.invalidate_revocation()
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert len(ring.asked) == 3
+        assert cache.check_bundle(one.bundle(), 0.0) is GOOD
+    assert cache.revocation_checks == [((one.cert.cert, PKI.ca.cert), A)]
+    cache.revoke(one.cert)
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    cache.revoked.clear()
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    cache.invalidate_revocation()
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
+    assert len(cache.revocation_checks) == 3
 
 
-def test_without_revocations_nothing_is_revoked():
-    one = speaker()
-    ring = CertificateCache(OWN, wall_ms=lambda: NOW_MS, retention_s=60.0)
-    assert ring.add_chain(one.chain, 0.0)
-    assert verdicts(ring, one) == [GOOD] * 4
+def test_nothing_is_revoked_without_a_revocation_check():
+    one = member()
+    cache = CertificateCache(LOCAL, wall_ms=lambda: NOW_MS, retention_s=60.0)
+    assert cache.add_chain(one.chain, 0.0)
+    assert verdicts(cache, one) == [GOOD] * 4
 
 
 # --- anchors ------------------------------------------------------------------------------------
 
 
-def test_a_new_ca_is_believed_from_the_moment_it_is_an_anchor_and_the_old_one_until_it_is_none():
+def test_ca_is_trusted_exactly_while_it_is_an_anchor():
     new = Pki("test", common_name="new CA")
-    old_one, new_one = speaker("a"), speaker("b", pki=new)
-    ring = Ring(OWN, old_one)
-    assert not ring.add_chain(new_one.chain, 0.0)
+    old_one, new_one = member("a"), member("b", pki=new)
+    cache = Cache(LOCAL, old_one)
+    assert not cache.add_chain(new_one.chain, 0.0)
 
-    ring.set_credentials(credentials(PKI, new))
-    assert ring.add_chain(new_one.chain, 0.0)
-    assert verdicts(ring, old_one) == [GOOD] * 4
-    assert verdicts(ring, new_one) == [GOOD] * 4
+    cache.set_credentials(credentials(PKI, new))
+    assert cache.add_chain(new_one.chain, 0.0)
+    assert verdicts(cache, old_one) == [GOOD] * 4
+    assert verdicts(cache, new_one) == [GOOD] * 4
 
-    ring.set_credentials(credentials(new))
-    assert verdicts(ring, old_one) == [SignatureVerdict.UNTRUSTED] * 4
-    assert verdicts(ring, new_one) == [GOOD] * 4
+    cache.set_credentials(credentials(new))
+    assert verdicts(cache, old_one) == [SignatureVerdict.UNTRUSTED] * 4
+    assert verdicts(cache, new_one) == [GOOD] * 4
 
-    ring.set_credentials(credentials(new, PKI))
-    assert verdicts(ring, old_one) == [GOOD] * 4
+    cache.set_credentials(credentials(new, PKI))
+    assert verdicts(cache, old_one) == [GOOD] * 4
 
 
-def test_a_certificate_that_others_can_follow_to_their_anchor_is_kept_though_we_need_it_not():
+def test_cross_certificate_is_retained_for_peers_that_need_it():
     new = Pki("test", common_name="new CA")
     cross = PKI.authority("new CA", key=new.ca.key)
-    one = speaker(pki=new)
+    one = member(pki=new)
     chain = (one.cert.der, cross.der)
-    ring = Ring(credentials(PKI, new))
-    assert ring.add_chain(chain, 0.0)
-    assert ring.chain(one.key_id) == chain
-    other = Ring()
-    assert other.add_chain(ring.chain(one.key_id), 0.0)
+    cache = Cache(credentials(PKI, new))
+    assert cache.add_chain(chain, 0.0)
+    assert cache.chain(one.key_id) == chain
+    other = Cache()
+    assert other.add_chain(cache.chain(one.key_id), 0.0)
     assert other.check_bundle(one.bundle(), 0.0) is GOOD
 
 
-def test_a_leaf_that_is_known_with_a_chain_that_leads_nowhere_now_is_learnt_with_a_better_one():
+def test_chain_that_lost_its_anchor_is_replaced_by_a_valid_one():
     new = Pki("test", common_name="new CA")
-    inter_key = make_key("p256")
-    below_old = PKI.authority("between", key=inter_key)
-    below_new = new.authority("between", key=inter_key)
-    one = speaker(issuer=below_old)
-    ring = Ring(OWN, one)
-    ring.set_credentials(credentials(new))
-    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
-    assert ring.check_record(one.record(chain=(one.cert.der, below_new.der)), 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    # And nothing worse takes its place.
-    assert ring.add_chain((one.cert.der, below_old.der), 0.0)
-    assert ring.add_chain((one.cert.der,), 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is GOOD
+    intermediate_key = make_key("p256")
+    below_old = PKI.authority("between", key=intermediate_key)
+    below_new = new.authority("between", key=intermediate_key)
+    one = member(issuer=below_old)
+    cache = Cache(LOCAL, one)
+    cache.set_credentials(credentials(new))
+    assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
+    assert cache.check_record(one.record(chain=(one.cert.der, below_new.der)), 0.0) is GOOD
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
+    # A worse chain does not replace it.
+    assert cache.add_chain((one.cert.der, below_old.der), 0.0)
+    assert cache.add_chain((one.cert.der,), 0.0)
+    assert cache.check_bundle(one.bundle(), 0.0) is GOOD
 
 
-# --- what it costs ------------------------------------------------------------------------------
+# --- verification cost ----------------------------------------------------------------------------
 
 
-def test_a_chain_is_verified_once_and_a_signature_once_per_call():
-    one = speaker(issuer=PKI.authority("between"))
-    ring = Ring(OWN, one)
+def test_chain_is_verified_once_and_a_signature_on_every_call():
+    one = member(issuer=PKI.authority("between"))
+    cache = Cache(LOCAL, one)
     for number in range(5):
         for _ in range(2):
-            assert ring.check_bundle(one.bundle(NOW_MS - number), 0.0) is GOOD
-    assert ring.check_record(one.record(), 0.0) is GOOD
-    assert ring.add_chain(one.chain, 0.0)
-    assert ring.counters.keys_chains_checked == 1
-    assert ring.counters.keys_signatures_checked == 11
+            assert cache.check_bundle(one.bundle(NOW_MS - number), 0.0) is GOOD
+    assert cache.check_record(one.record(), 0.0) is GOOD
+    assert cache.add_chain(one.chain, 0.0)
+    assert cache.counters.keys_chains_checked == 1
+    assert cache.counters.keys_signatures_checked == 11
 
 
-def test_a_chain_that_leads_nowhere_is_verified_once_as_well():
-    one = speaker()
-    ring = Ring(OWN, one)
-    ring.set_credentials(credentials(Pki("test")))
-    checked = ring.counters.keys_chains_checked
+def test_untrusted_chain_is_also_verified_only_once():
+    one = member()
+    cache = Cache(LOCAL, one)
+    cache.set_credentials(credentials(Pki("test")))
+    checked = cache.counters.keys_chains_checked
     for _ in range(5):
-        assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
-    assert ring.counters.keys_chains_checked == checked + 1
-    assert ring.counters.keys_signatures_checked == 0
+        assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
+    assert cache.counters.keys_chains_checked == checked + 1
+    assert cache.counters.keys_signatures_checked == 0
 
 
-def test_a_chain_is_verified_once_for_each_span_in_which_its_dates_do_not_change():
+def test_chain_is_verified_once_per_validity_span():
     old = Pki("test", not_before=at(hours=-9), not_after=at(hours=-2))
-    one = speaker(pki=old, not_before=at(hours=-8))
-    ring = Ring(credentials(), one, retention_s=86_400.0, anchors=(PKI.ca.cert, old.ca.cert))
-    checked = ring.counters.keys_chains_checked
+    one = member(pki=old, not_before=at(hours=-8))
+    cache = Cache(credentials(), one, retention_s=86_400.0, anchors=(PKI.ca.cert, old.ca.cert))
+    checked = cache.counters.keys_chains_checked
     for _ in range(3):
-        assert ring.check_bundle(one.bundle(ms(at(hours=-3))), 0.0) is GOOD
-        assert ring.check_bundle(one.bundle(ms(at(hours=-7))), 0.0) is GOOD
-        assert ring.check_bundle(one.bundle(ms(at(hours=-1.5))), 0.0) is SignatureVerdict.UNTRUSTED
-    # Until two hours ago, and since: both were judged when the certificate was learnt.
-    assert ring.counters.keys_chains_checked == checked == 2
+        assert cache.check_bundle(one.bundle(ms(at(hours=-3))), 0.0) is GOOD
+        assert cache.check_bundle(one.bundle(ms(at(hours=-7))), 0.0) is GOOD
+        assert cache.check_bundle(one.bundle(ms(at(hours=-1.5))), 0.0) is SignatureVerdict.UNTRUSTED
+    # Both spans, before and after the CA expired, were checked when the chain was added.
+    assert cache.counters.keys_chains_checked == checked == 2
 
 
 def test_every_verdict_is_counted_under_its_name():
-    one = speaker()
-    ring = Ring(OWN, one)
-    ring.check_bundle(one.bundle(), 0.0)
-    ring.check_bundle(one.bundle(origin=B), 0.0)
-    ring.check_update(one.fact(NOW_MS + HOUR_MS), 0.0)
-    ring.check_record(one.record(chain=()), 0.0)
-    counters = attrs.asdict(ring.counters)
+    one = member()
+    cache = Cache(LOCAL, one)
+    cache.check_bundle(one.bundle(), 0.0)
+    cache.check_bundle(one.bundle(origin=B), 0.0)
+    cache.check_update(one.update(NOW_MS + HOUR_MS), 0.0)
+    cache.check_record(one.record(chain=()), 0.0)
+    counters = attrs.asdict(cache.counters)
     assert counters["keys_good"] == counters["keys_too_new"] == 1
     assert counters["keys_untrusted"] == 2
-    # What the policy does not allow is the gate's to say.
+    # Only the MessageVerifier returns NOT_ALLOWED.
     verdicts = set(SignatureVerdict) - {SignatureVerdict.NOT_ALLOWED}
     assert {f"keys_{each.name.lower()}" for each in verdicts} <= set(counters)
 
 
-# --- what is kept -------------------------------------------------------------------------------
+# --- eviction -------------------------------------------------------------------------------------
 
 
-def test_a_key_is_forgotten_when_nothing_used_it_for_longer_than_a_store_keeps_its_bundles():
-    one, other = speaker("a"), speaker("b")
-    ring = Ring(OWN, one, other)
-    assert ring.check_bundle(one.bundle(), 100.0) is GOOD
-    ring.expire(125.9)
-    assert names_of(ring, one, other) == [True, True]
-    ring.expire(126.1)
-    assert names_of(ring, one, other) == [True, False]
-    ring.expire(226.1)
-    assert names_of(ring, one, other) == [False, False]
-    assert ring.counters.keys_forgotten == 2
+def test_key_expires_when_unused_for_longer_than_retention():
+    one, other = member("a"), member("b")
+    cache = Cache(LOCAL, one, other)
+    assert cache.check_bundle(one.bundle(), 100.0) is GOOD
+    cache.expire(125.9)
+    assert are_cached(cache, one, other) == [True, True]
+    cache.expire(126.1)
+    assert are_cached(cache, one, other) == [True, False]
+    cache.expire(226.1)
+    assert are_cached(cache, one, other) == [False, False]
+    assert cache.counters.keys_forgotten == 2
 
 
-def test_a_forgery_does_not_keep_the_key_that_it_names():
-    one = speaker()
+def test_forgery_does_not_keep_a_key_cached():
+    one = member()
     raw = bytearray(one.bundle().raw)
     raw[-1] ^= 1
-    ring = Ring(OWN, one)
-    assert ring.check_bundle(wire.parse_bundle(bytes(raw)), 100.0) is SignatureVerdict.BAD_SIGNATURE
-    ring.expire(126.1)
-    assert names_of(ring, one) == [False]
+    cache = Cache(LOCAL, one)
+    assert (
+        cache.check_bundle(wire.parse_bundle(bytes(raw)), 100.0) is SignatureVerdict.BAD_SIGNATURE
+    )
+    cache.expire(126.1)
+    assert are_cached(cache, one) == [False]
 
 
-def test_keys_under_which_members_records_are_signed_stay():
-    one, other = speaker("a"), speaker("b")
-    ring = Ring(OWN, one, other)
-    ring.expire(1e6, {one.key_id})
-    assert names_of(ring, one, other) == [True, False]
-    ring.expire(2e6)
-    assert names_of(ring, one) == [False]
+def test_pinned_keys_do_not_expire():
+    one, other = member("a"), member("b")
+    cache = Cache(LOCAL, one, other)
+    cache.expire(1e6, {one.key_id})
+    assert are_cached(cache, one, other) == [True, False]
+    cache.expire(2e6)
+    assert are_cached(cache, one) == [False]
 
 
-def test_our_own_key_stays_and_our_former_one_while_what_it_signed_travels():
-    ring = Ring()
-    former = key_id_of(OWN.leaf_der)
-    ring.expire(1e6)
-    assert ring.chain(former) == (OWN.leaf_der,)
+def test_local_key_never_expires_and_its_predecessor_does_later():
+    cache = Cache()
+    previous = key_id_of(LOCAL.leaf_der)
+    cache.expire(1e6)
+    assert cache.chain(previous) == (LOCAL.leaf_der,)
     fresh = credentials()
-    ring.set_credentials(fresh)
-    ring.expire(1e6 + 30)
-    ring.expire(1e6 + 155)
-    assert ring.chain(former) == (OWN.leaf_der,)
-    ring.expire(1e6 + 157)
-    assert ring.chain(former) is None
-    assert ring.chain(key_id_of(fresh.leaf_der)) == (fresh.leaf_der,)
+    cache.set_credentials(fresh)
+    cache.expire(1e6 + 30)
+    cache.expire(1e6 + 155)
+    assert cache.chain(previous) == (LOCAL.leaf_der,)
+    cache.expire(1e6 + 157)
+    assert cache.chain(previous) is None
+    assert cache.chain(key_id_of(fresh.leaf_der)) == (fresh.leaf_der,)
 
 
-def test_the_same_certificate_under_new_anchors_stays_ours():
-    ring = Ring()
-    ring.set_credentials(attrs.evolve(OWN, anchors=(*OWN.anchors, Pki("test").ca.cert)))
-    ring.expire(1e6)
-    ring.expire(2e6)
-    assert ring.chain(key_id_of(OWN.leaf_der)) == (OWN.leaf_der,)
-    assert len(ring) == 1
+def test_local_key_survives_a_change_of_anchors():
+    cache = Cache()
+    cache.set_credentials(attrs.evolve(LOCAL, anchors=(*LOCAL.anchors, Pki("test").ca.cert)))
+    cache.expire(1e6)
+    cache.expire(2e6)
+    assert cache.chain(key_id_of(LOCAL.leaf_der)) == (LOCAL.leaf_der,)
+    assert len(cache) == 1
 
 
-def test_the_key_that_was_used_longest_ago_makes_room_when_the_ring_is_full(monkeypatch):
-    monkeypatch.setattr(keyring, "KEYS_MAX", 4)
-    one, two, three, four, five = (speaker(name) for name in "abcde")
-    ring = Ring(OWN, one, two, three)
-    ring.expire(1.0, {two.key_id})
-    assert ring.check_bundle(one.bundle(), 1.0) is GOOD
-    assert ring.add_chain(four.chain, 2.0)
-    # The kept one and our own stay, though both were used before the third.
-    assert keys_of(ring) == {key_id_of(OWN.leaf_der), one.key_id, two.key_id, four.key_id}
-    assert ring.add_chain(five.chain, 3.0)
-    assert names_of(ring, one, two, three, four, five) == [False, True, False, True, True]
-    assert len(ring) == 4
+def test_full_cache_evicts_the_least_recently_used_key(monkeypatch):
+    monkeypatch.setattr(cert_cache, "KEYS_MAX", 4)
+    one, two, three, four, five = (member(name) for name in "abcde")
+    cache = Cache(LOCAL, one, two, three)
+    cache.expire(1.0, {two.key_id})
+    assert cache.check_bundle(one.bundle(), 1.0) is GOOD
+    assert cache.add_chain(four.chain, 2.0)
+    # The pinned key and the local key stay, although both are older than the third.
+    assert keys_of(cache) == {key_id_of(LOCAL.leaf_der), one.key_id, two.key_id, four.key_id}
+    assert cache.add_chain(five.chain, 3.0)
+    assert are_cached(cache, one, two, three, four, five) == [False, True, False, True, True]
+    assert len(cache) == 4
 
 
-def test_one_identity_cannot_push_out_the_keys_of_others(monkeypatch):
-    monkeypatch.setattr(keyring, "KEYS_PER_IDENTITY_MAX", 8)
-    honest = speaker("b")
-    ring = Ring(OWN, honest)
-    many = [speaker("a", key=make_key("p256")) for _ in range(11)]
+def test_one_identity_cannot_evict_the_keys_of_others(monkeypatch):
+    monkeypatch.setattr(cert_cache, "KEYS_PER_IDENTITY_MAX", 8)
+    honest = member("b")
+    cache = Cache(LOCAL, honest)
+    many = [member("a", key=make_key("p256")) for _ in range(11)]
     for number, each in enumerate(many):
-        assert ring.add_chain(each.chain, float(number))
-    assert len(ring) == 2 + 8
-    assert names_of(ring, honest, many[2], many[3]) == [True, False, True]
-    assert verdicts(ring, many[-1]) == [GOOD] * 4
+        assert cache.add_chain(each.chain, float(number))
+    assert len(cache) == 2 + 8
+    assert are_cached(cache, honest, many[2], many[3]) == [True, False, True]
+    assert verdicts(cache, many[-1]) == [GOOD] * 4
 
 
-def test_keys_of_living_replicas_stay_beside_as_many_others_as_one_identity_may_have(monkeypatch):
-    monkeypatch.setattr(keyring, "KEYS_PER_IDENTITY_MAX", 2)
-    replicas = [speaker("a") for _ in range(5)]
-    ring = Ring(OWN, *replicas[:2])
+def test_pinned_replica_keys_do_not_count_toward_the_identity_limit(monkeypatch):
+    monkeypatch.setattr(cert_cache, "KEYS_PER_IDENTITY_MAX", 2)
+    replicas = [member("a") for _ in range(5)]
+    cache = Cache(LOCAL, *replicas[:2])
     for number in range(2, 5):
-        # They join one by one, and each signs its record under a certificate of its own.
-        ring.expire(0.0, {each.key_id for each in replicas[:number]})
-        assert ring.add_chain(replicas[number].chain, float(number))
-    ring.expire(5.0, {each.key_id for each in replicas})
-    renewed = [speaker("a") for _ in range(3)]
+        # Replicas join one by one, each with its own certificate.
+        cache.expire(0.0, {each.key_id for each in replicas[:number]})
+        assert cache.add_chain(replicas[number].chain, float(number))
+    cache.expire(5.0, {each.key_id for each in replicas})
+    renewed = [member("a") for _ in range(3)]
     for number, each in enumerate(renewed, start=5):
-        assert ring.add_chain(each.chain, float(number))
-    assert names_of(ring, *replicas, *renewed) == [True] * 5 + [False, True, True]
+        assert cache.add_chain(each.chain, float(number))
+    assert are_cached(cache, *replicas, *renewed) == [True] * 5 + [False, True, True]
 
 
-def test_replicas_that_renew_together_leave_their_last_messages_verifiable():
-    """Late members still ask for messages that were signed under the former certificates."""
-    replicas, renewed = ([speaker("a") for _ in range(20)] for _ in range(2))
-    ring = Ring(OWN, *replicas, *renewed)
-    ring.expire(1.0, {each.key_id for each in renewed})
-    assert {ring.check_bundle(each.bundle(), 1.0) for each in replicas} == {GOOD}
+def test_messages_stay_verifiable_when_all_replicas_renew_at_once():
+    """Lagging members still request messages that were signed with the previous certificates."""
+    replicas, renewed = ([member("a") for _ in range(20)] for _ in range(2))
+    cache = Cache(LOCAL, *replicas, *renewed)
+    cache.expire(1.0, {each.key_id for each in renewed})
+    assert {cache.check_bundle(each.bundle(), 1.0) for each in replicas} == {GOOD}
 
 
-def test_a_ring_that_many_keys_passed_through_holds_on_to_none_of_them():
-    ring = Ring()
+def test_expired_keys_leave_no_index_entries():
+    cache = Cache()
     for number in range(20):
-        assert ring.add_chain(speaker(f"n{number}").chain, float(number))
-    ring.expire(1e6)
-    assert len(ring) == 1
-    assert list(ring._by_member) == [member_key(ME)]
+        assert cache.add_chain(member(f"n{number}").chain, float(number))
+    cache.expire(1e6)
+    assert len(cache) == 1
+    assert list(cache._by_member) == [member_key(ME)]
 
 
 # --- chains from peers --------------------------------------------------------------------------
 
 
-def test_certificates_that_lead_nowhere_are_neither_kept_nor_passed_on():
+def test_unrelated_certificates_are_neither_cached_nor_forwarded():
     padding = [Pki("test").authority("padding") for _ in range(2)]
     own_root = PKI.ca
-    one, ring = speaker(), Ring()
+    one, cache = member(), Cache()
     sent = (one.cert.der, padding[0].der, own_root.der, padding[1].der)
-    assert ring.add_chain(sent, 0.0)
-    assert ring.chain(one.key_id) == one.chain
+    assert cache.add_chain(sent, 0.0)
+    assert cache.chain(one.key_id) == one.chain
 
 
-def test_an_issuer_in_name_alone_is_not_kept():
-    inter = PKI.authority("between")
+def test_impostor_issuer_with_the_same_name_is_not_cached():
+    intermediate = PKI.authority("between")
     fake = Pki("test").authority("between", issuer_name=f"{PKI.trust_domain} CA")
-    one, ring = speaker(issuer=inter), Ring()
-    assert ring.add_chain((one.cert.der, fake.der, inter.der), 0.0)
-    assert ring.chain(one.key_id) == one.chain
+    one, cache = member(issuer=intermediate), Cache()
+    assert cache.add_chain((one.cert.der, fake.der, intermediate.der), 0.0)
+    assert cache.chain(one.key_id) == one.chain
 
 
-STRANGER = Pki("test")
-GARBAGE = {
+FOREIGN_PKI = Pki("test")
+INVALID_CHAINS = {
     "nothing": lambda: (),
     "an empty certificate": lambda: (b"",),
     "bytes": lambda: (b"\x30\x82\x01\x00" + bytes(256),),
-    "another CA": lambda: speaker(pki=STRANGER).chain,
-    "self-signed": lambda: speaker(issuer="self").chain,
-    "an issuer by name alone": lambda: speaker(pki=Pki("test"), issuer_name="test CA").chain,
-    "a missing intermediate": lambda: speaker(issuer=PKI.authority("x")).chain[:1],
-    "junk for an intermediate": lambda: (*speaker().chain, b"junk"),
-    "too many": lambda: speaker().chain * 5,
-    "too long": lambda: (*speaker().chain, bytes(16_384)),
+    "another CA": lambda: member(pki=FOREIGN_PKI).chain,
+    "self-signed": lambda: member(issuer="self").chain,
+    "an impostor issuer": lambda: member(pki=Pki("test"), issuer_name="test CA").chain,
+    "a missing intermediate": lambda: member(issuer=PKI.authority("x")).chain[:1],
+    "junk for an intermediate": lambda: (*member().chain, b"junk"),
+    "too many": lambda: member().chain * 5,
+    "too long": lambda: (*member().chain, bytes(16_384)),
     "a CA": lambda: (PKI.ca.der,),
     "an intermediate": lambda: (PKI.authority("y").der,),
-    "a leaf that signs leaves": lambda: speaker(issuer=PKI.node("leaf")).chain,
-    "no identity": lambda: speaker(uris=()).chain,
-    "two identities": lambda: speaker(uris=[A, B]).chain,
-    "an identity that is none": lambda: speaker(uris=["https://test/node/a"]).chain,
-    "server only": lambda: speaker(eku=(SERVER,)).chain,
-    "client only": lambda: speaker(eku=(CLIENT,)).chain,
-    "no usages": lambda: speaker(key_usage=None).chain,
-    "a wrong key usage": lambda: speaker(key_usage=("key_agreement",)).chain,
-    "a short RSA key": lambda: speaker(key_type="rsa1024").chain,
-    "a dear RSA key": lambda: speaker(key_type="rsa-exponent").chain,
-    "a curve of coins": lambda: speaker(key_type="secp256k1").chain,
-    "Ed448": lambda: speaker(key_type="ed448").chain,
-    "a dear issuer": lambda: speaker(issuer=PKI.authority("z", key_type="rsa-exponent")).chain,
+    "a leaf that signs leaves": lambda: member(issuer=PKI.node("leaf")).chain,
+    "no identity": lambda: member(uris=()).chain,
+    "two identities": lambda: member(uris=[A, B]).chain,
+    "a non-SPIFFE identity": lambda: member(uris=["https://test/node/a"]).chain,
+    "server only": lambda: member(eku=(SERVER,)).chain,
+    "client only": lambda: member(eku=(CLIENT,)).chain,
+    "no usages": lambda: member(key_usage=None).chain,
+    "a wrong key usage": lambda: member(key_usage=("key_agreement",)).chain,
+    "a short RSA key": lambda: member(key_type="rsa1024").chain,
+    "a large RSA exponent": lambda: member(key_type="rsa-exponent").chain,
+    "secp256k1": lambda: member(key_type="secp256k1").chain,
+    "Ed448": lambda: member(key_type="ed448").chain,
+    "an issuer with a large RSA exponent": lambda: (
+        member(issuer=PKI.authority("z", key_type="rsa-exponent")).chain
+    ),
 }
 
 
-@pytest.mark.parametrize("name", GARBAGE)
-def test_a_chain_that_a_peers_handshake_would_be_refused_for_is_not_learnt(name):
-    ring = Ring()
-    chain = GARBAGE[name]()
-    assert not ring.add_chain(chain, 0.0)
-    assert len(ring) == 1
+@pytest.mark.parametrize("name", INVALID_CHAINS)
+def test_chain_that_would_fail_the_handshake_is_not_cached(name):
+    cache = Cache()
+    chain = INVALID_CHAINS[name]()
+    assert not cache.add_chain(chain, 0.0)
+    assert len(cache) == 1
     if chain:
-        assert ring.chain(key_id_of(chain[0])) is None
+        assert cache.chain(key_id_of(chain[0])) is None
 
 
 @pytest.mark.parametrize("year", [b"0000", b"0001", b"1949", b"1970", b"9999"])
 @pytest.mark.parametrize("where", ["leaf", "issuer"])
-def test_dates_at_the_ends_of_the_calendar_raise_nothing(year, where):
+def test_extreme_dates_do_not_raise(year, where):
     then = utc().replace(year=2060)
     dates = {"not_before": then, "not_after": then.replace(year=2061)}
-    inter = STRANGER.authority("between", **(dates if where == "issuer" else {}))
-    one = speaker(pki=STRANGER, issuer=inter, **(dates if where == "leaf" else {}))
+    intermediate = FOREIGN_PKI.authority("between", **(dates if where == "issuer" else {}))
+    one = member(pki=FOREIGN_PKI, issuer=intermediate, **(dates if where == "leaf" else {}))
     for swaps in ((b"2060", b"2061"), (b"2060",), (b"2061",)):
         chain = one.chain
         for old in swaps:
             chain = tuple(each.replace(old, year) for each in chain)
-        assert not Ring(anchors=(PKI.ca.cert, STRANGER.ca.cert)).add_chain(chain, 0.0)
+        assert not Cache(anchors=(PKI.ca.cert, FOREIGN_PKI.ca.cert)).add_chain(chain, 0.0)
 
 
-def test_no_damaged_certificate_is_learnt_and_none_makes_the_ring_raise():
+def test_corrupted_chain_is_rejected_without_raising():
     rng = random.Random(11)
-    one, ring = speaker(issuer=PKI.authority("between")), Ring()
+    one, cache = member(issuer=PKI.authority("between")), Cache()
     for _ in range(400):
         chain = [bytearray(each) for each in one.chain]
         hit = rng.randrange(2)
         for _ in range(rng.choice((1, 1, 2, 8))):
-            place = rng.randrange(len(chain[hit]))
+            position = rng.randrange(len(chain[hit]))
             match rng.randrange(3):
                 case 0:
-                    chain[hit][place] ^= 1 << rng.randrange(8)
+                    chain[hit][position] ^= 1 << rng.randrange(8)
                 case 1:
-                    del chain[hit][place : place + rng.choice((1, 2, 30))]
+                    del chain[hit][position : position + rng.choice((1, 2, 30))]
                 case _:
-                    chain[hit][place:place] = rng.randbytes(rng.choice((1, 4)))
+                    chain[hit][position:position] = rng.randbytes(rng.choice((1, 4)))
         if tuple(map(bytes, chain)) != one.chain:
-            assert not ring.add_chain([bytes(each) for each in chain], 0.0)
-    assert len(ring) == 1
-    assert ring.add_chain(one.chain, 0.0)
+            assert not cache.add_chain([bytes(each) for each in chain], 0.0)
+    assert len(cache) == 1
+    assert cache.add_chain(one.chain, 0.0)
 
 
-def test_a_fact_cannot_be_given_the_name_of_a_certificate_that_was_refused():
-    one, ring = speaker(pki=STRANGER), Ring()
-    assert not ring.add_chain(one.chain, 0.0)
-    assert ring.check_update(one.fact(), 0.0) is SignatureVerdict.UNKNOWN_KEY
-    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
+def test_update_under_a_rejected_certificate_has_an_unknown_key():
+    one, cache = member(pki=FOREIGN_PKI), Cache()
+    assert not cache.add_chain(one.chain, 0.0)
+    assert cache.check_update(one.update(), 0.0) is SignatureVerdict.UNKNOWN_KEY
+    assert cache.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
 
 
-def test_an_intermediate_may_be_our_anchor_and_travels_for_those_who_trust_its_issuer():
-    inter = PKI.authority("between")
-    one = speaker(issuer=inter)
-    own = PKI.node("me", issuer=inter)
-    ring = Ring(
-        QuicConfig.from_pem(cert=own.cert_pem, key=own.key_pem, ca=inter.leaf_pem).credentials
+def test_intermediate_anchor_is_forwarded_for_peers_that_trust_the_root():
+    intermediate = PKI.authority("between")
+    one = member(issuer=intermediate)
+    own = PKI.node("me", issuer=intermediate)
+    cache = Cache(
+        QuicConfig.from_pem(
+            cert=own.cert_pem, key=own.key_pem, ca=intermediate.leaf_pem
+        ).credentials
     )
-    assert ring.add_chain(one.chain, 0.0)
-    assert ring.chain(one.key_id) == one.chain
+    assert cache.add_chain(one.chain, 0.0)
+    assert cache.chain(one.key_id) == one.chain

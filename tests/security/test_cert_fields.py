@@ -1,4 +1,4 @@
-"""What tools print of a certificate is what a deny list may say."""
+"""Deny lists accept certificate fields in the formats that common tools print."""
 
 import base64
 import hashlib
@@ -42,24 +42,24 @@ NAME = x509.Name(
         "issuer=\n    countryName               = DE\n    stateOrProvinceName       = Bayern\n"
         "    localityName = München\n    organizationName = Example, Inc.\n"
         '    organizationIdentifier    = NTRDE-1\n    commonName                = prod "A" CA\n',
-        # keytool -printcert, and Windows: the dialog, PowerShell.
+        # keytool -printcert, the Windows certificate dialog and PowerShell.
         r'Issuer: CN="prod \"A\" CA", OID.2.5.4.97=NTRDE-1, O="Example, Inc.", L=München, '
         "ST=Bayern, C=DE",
         'CN = prod "A" CA\r\n2.5.4.97 = NTRDE-1\r\nO = Example, Inc.\r\nL = München\r\n'
         "S = Bayern\r\nC = DE",
         'CN="prod ""A"" CA", OID.2.5.4.97=NTRDE-1, O="Example, Inc.", L=München, S=Bayern, C=DE',
-        # Other case and spaces are the same name (RFC 5280, section 7.1).
+        # Case and extra spaces are ignored (RFC 5280, section 7.1).
         'c=de;st=BAYERN;l=münchen;o="example,  inc.";2.5.4.97=ntrde-1;cn=PROD  "A"  CA',
         NAME.rfc4514_string().replace("ü", "u\u0308"),
     ],
 )
-def test_an_issuer_is_the_same_however_it_is_printed(printed):
+def test_issuer_is_parsed_in_every_printed_format(printed):
     assert attributes_of(parse_issuer(printed)) == attributes_of(NAME)
 
 
 @pytest.mark.parametrize("text", ["", "prod CA", "=x", "XY=prod CA", "/", "issuer="])
-def test_what_is_no_name_is_refused(text):
-    with pytest.raises(ValueError, match=r"is not like CN=|no attribute|empty"):
+def test_invalid_issuer_is_rejected(text):
+    with pytest.raises(ValueError, match=r"is not of the form CN=|not a name attribute|empty"):
         parse_issuer(text)
 
 
@@ -72,17 +72,17 @@ def test_what_is_no_name_is_refused(text):
         (str(1 << 158), [1 << 158]),
     ],
 )  # fmt: skip
-def test_a_serial_number_is_read_in_hex_and_decimal_and_as_both_when_it_may_be(text, numbers):
+def test_serial_is_parsed_as_hex_or_decimal_or_both_if_ambiguous(text, numbers):
     assert sorted(parse_serial(text)) == sorted(numbers)
 
 
 @pytest.mark.parametrize("text", ["", "0x", "g1", "-5", "1.5", "f" * 41, "9" * 60, "1" * 5_000])
-def test_what_no_certificate_has_is_no_serial_number(text):
-    with pytest.raises(ValueError, match="no serial number"):
+def test_invalid_serial_is_rejected(text):
+    with pytest.raises(ValueError, match="invalid serial number"):
         parse_serial(text)
 
 
-def test_a_digest_is_read_as_openssl_keytool_and_curl_print_it():
+def test_digest_is_parsed_in_openssl_keytool_and_curl_formats():
     digest = hashlib.sha256(b"x").digest()
     in_base64 = base64.b64encode(digest).decode()
     for printed in (
@@ -92,5 +92,5 @@ def test_a_digest_is_read_as_openssl_keytool_and_curl_print_it():
     ):  # fmt: skip
         assert parse_digest(printed) == digest
     for wrong in ("12", hashlib.sha1(b"x").hexdigest(), digest.hex() + "0"):
-        with pytest.raises(ValueError, match="no SHA-256"):
+        with pytest.raises(ValueError, match="invalid SHA-256"):
             parse_digest(wrong)

@@ -1,4 +1,4 @@
-"""The development CA: certificates that our own check accepts, keys that nobody else can read."""
+"""The development CA issues certificates that nodes accept, and keeps private keys private."""
 
 import datetime
 import os
@@ -32,7 +32,7 @@ def certificate(issued):
 
 
 @pytest.mark.parametrize("key_type", KEY_TYPES)
-def test_what_it_issues_our_own_check_accepts(ca, key_type):
+def test_issued_certificate_is_accepted(ca, key_type):
     issued = ca.issue("a", key_type=key_type)
     quic = load(issued, ca)
     assert quic.node_id == issued.node_id == "spiffe://test/node/a"
@@ -46,7 +46,7 @@ def test_what_it_issues_our_own_check_accepts(ca, key_type):
     assert isinstance(quic.credentials.key, kinds[key_type])
 
 
-def test_the_ca_has_what_the_verifier_asks_of_one(ca):
+def test_ca_has_the_required_extensions(ca):
     extensions = ca.cert.extensions
     constraints = extensions.get_extension_for_class(x509.BasicConstraints)
     assert constraints.critical
@@ -72,7 +72,7 @@ def test_private_keys_are_0600_under_any_umask(tmp_path, umask):
     assert mode(issued.key_path) == 0o600
 
 
-def test_a_private_key_is_0600_from_its_first_byte(ca, monkeypatch):
+def test_private_key_is_created_with_mode_0600(ca, monkeypatch):
     opened = []
     real = os.open
 
@@ -90,7 +90,7 @@ def test_a_private_key_is_0600_from_its_first_byte(ca, monkeypatch):
     assert keys[0][1] == 0o600
 
 
-def test_force_narrows_the_mode_of_a_key_that_was_open(ca):
+def test_force_resets_the_mode_of_a_readable_key(ca):
     issued = ca.issue("a")
     issued.key_path.chmod(0o644)
     ca.issue("a", force=True)
@@ -112,19 +112,19 @@ def test_no_temporary_file_is_left(ca):
 def test_nothing_is_overwritten_without_force(ca):
     issued = ca.issue("a")
     before = issued.cert_path.read_bytes(), issued.key_path.read_bytes()
-    with pytest.raises(CredentialsError, match=r"a\.crt exists; --force"):
+    with pytest.raises(CredentialsError, match=r"a\.crt exists; use --force"):
         ca.issue("a")
     assert (issued.cert_path.read_bytes(), issued.key_path.read_bytes()) == before
 
 
-def test_a_key_alone_is_not_overwritten_either(ca):
+def test_key_without_a_certificate_is_not_overwritten(ca):
     issued = ca.issue("a")
     issued.cert_path.unlink()
     with pytest.raises(CredentialsError, match=r"a\.key exists"):
         ca.issue("a")
 
 
-def test_of_two_that_issue_one_name_at_once_one_wins_whole(ca):
+def test_concurrent_issue_of_one_name_leaves_a_matching_pair(ca):
     barrier = threading.Barrier(2)
     outcomes = []
 
@@ -153,7 +153,7 @@ def test_force_renews_key_and_certificate(ca):
     assert load(second, ca).node_id.name == "a"
 
 
-def test_days_say_how_long(ca):
+def test_days_sets_the_validity_period(ca):
     issued = ca.issue("a", days=3)
     left = certificate(issued).not_valid_after_utc - datetime.datetime.now(datetime.UTC)
     assert datetime.timedelta(days=2, hours=23) < left <= datetime.timedelta(days=3)
@@ -172,25 +172,25 @@ def test_days_are_1_to_3650(ca, days):
 
 
 @pytest.mark.parametrize("name", ["", "A", "a/b", "..", "a b", "ä", "ca", "a\n", "x" * 200, "../a"])
-def test_a_bad_name_is_refused_before_anything_is_written(ca, name):
+def test_invalid_name_is_rejected_before_anything_is_written(ca, name):
     with pytest.raises(ConfigError) as caught:
         ca.issue(name)
     assert not isinstance(caught.value, CredentialsError)
     assert sorted(each.name for each in ca.directory.iterdir()) == ["ca.crt", "ca.key"]
 
 
-def test_a_long_name_fits_although_a_common_name_has_64_characters(ca):
+def test_name_may_exceed_the_64_character_common_name_limit(ca):
     name = "n" * 100
     assert load(ca.issue(name), ca).node_id.name == name
 
 
-def test_an_unknown_key_type_is_refused(ca):
+def test_unknown_key_type_is_rejected(ca):
     with pytest.raises(ConfigError, match="p256, p384, ed25519, rsa"):
         ca.issue("a", key_type="dsa")
 
 
 @pytest.mark.parametrize("trust_domain", ["", "Test", "a/b", "a b", "spiffe://a", "t" * 256])
-def test_a_bad_trust_domain_is_refused(tmp_path, trust_domain):
+def test_invalid_trust_domain_is_rejected(tmp_path, trust_domain):
     with pytest.raises(ConfigError):
         DevCa.create(tmp_path / "ca", trust_domain=trust_domain)
     assert not (tmp_path / "ca").exists()
@@ -199,14 +199,14 @@ def test_a_bad_trust_domain_is_refused(tmp_path, trust_domain):
 # --- an existing CA -----------------------------------------------------------------------------
 
 
-def test_an_existing_ca_is_used_again(ca):
-    again = DevCa.open_or_create(ca.directory)
-    assert again.cert == ca.cert
-    assert again.trust_domain == "test"
-    assert load(again.issue("a"), ca).node_id == "spiffe://test/node/a"
+def test_existing_ca_is_reused(ca):
+    reopened = DevCa.open_or_create(ca.directory)
+    assert reopened.cert == ca.cert
+    assert reopened.trust_domain == "test"
+    assert load(reopened.issue("a"), ca).node_id == "spiffe://test/node/a"
 
 
-def test_a_ca_is_never_overwritten(ca):
+def test_ca_is_never_overwritten(ca):
     with pytest.raises(CredentialsError, match=r"ca\.crt exists"):
         DevCa.create(ca.directory, trust_domain="test")
 
@@ -216,41 +216,41 @@ def test_another_trust_domain_needs_another_directory(ca):
         DevCa.open_or_create(ca.directory, trust_domain="prod")
 
 
-@pytest.mark.parametrize("gone", ["ca.crt", "ca.key"])
-def test_half_a_ca_is_not_replaced(ca, gone):
-    (ca.directory / gone).unlink()
-    with pytest.raises(CredentialsError, match=gone):
+@pytest.mark.parametrize("missing", ["ca.crt", "ca.key"])
+def test_incomplete_ca_is_not_replaced(ca, missing):
+    (ca.directory / missing).unlink()
+    with pytest.raises(CredentialsError, match=missing):
         DevCa.open_or_create(ca.directory)
 
 
-def test_a_ca_key_of_another_ca_is_refused(ca, tmp_path):
+def test_mismatched_ca_key_is_rejected(ca, tmp_path):
     other = DevCa.create(tmp_path / "other", trust_domain="test")
     (ca.directory / "ca.key").write_bytes((other.directory / "ca.key").read_bytes())
-    with pytest.raises(CredentialsError, match="is not the key of"):
+    with pytest.raises(CredentialsError, match=r"ca\.key does not match .*ca\.crt"):
         DevCa.open(ca.directory)
 
 
 @pytest.mark.parametrize("name", ["ca.crt", "ca.key"])
-def test_a_damaged_ca_file_is_named(ca, name):
+def test_corrupt_ca_file_is_named(ca, name):
     (ca.directory / name).write_bytes(b"-----BEGIN nonsense")
     with pytest.raises(CredentialsError, match=name):
         DevCa.open(ca.directory)
 
 
-def test_an_expired_ca_is_refused(tmp_path):
+def test_expired_ca_is_rejected(tmp_path):
     pki = Pki("test", not_before=utc(days=-9), not_after=utc(days=-1))
     pki.ca.write(tmp_path, "ca")
     with pytest.raises(CredentialsError, match="expired at"):
         DevCa.open(tmp_path)
 
 
-def test_a_ca_that_names_no_trust_domain_is_refused(tmp_path):
+def test_ca_without_a_trust_domain_is_rejected(tmp_path):
     Pki("test").ca.write(tmp_path, "ca")
     with pytest.raises(CredentialsError, match="names no trust domain"):
         DevCa.open(tmp_path)
 
 
-def test_an_unwritable_directory_is_named(tmp_path):
+def test_unwritable_directory_is_named(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(CredentialsError, match="file"):
         DevCa.create(tmp_path / "file" / "ca", trust_domain="test")

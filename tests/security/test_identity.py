@@ -1,4 +1,4 @@
-"""The ordered check as functions: what the handshake tests cannot reach on the wire."""
+"""The individual certificate checks, for cases that the handshake tests cannot reach."""
 
 import pytest
 from cryptography import x509
@@ -36,49 +36,49 @@ def duplicated_extension():
     )
 
 
-def test_the_steps_are_numbered_from_1_to_13_and_each_says_what_to_do():
+def test_checks_are_numbered_1_to_13_and_each_has_a_fix():
     assert [each.step for each in CHECKS] == list(range(1, 14))
     assert all(each.name and each.fix for each in CHECKS)
 
 
-def test_our_own_certificate_defines_the_trust_domain():
+def test_local_certificate_defines_the_trust_domain():
     assert parse_identity(PKI.node("a").cert, None) == A
     assert failure(parse_identity, PKI.node("a").cert, "other") == (10, 42)
 
 
-def test_a_certificate_without_any_san_has_no_identity():
+def test_certificate_without_a_san_has_no_identity():
     assert failure(parse_identity, PKI.node("a", uris=()).cert, "test") == (10, 42)
 
 
-def test_extensions_that_do_not_parse_are_a_bad_certificate_in_every_step():
+def test_unparsable_extensions_are_a_bad_certificate_in_every_step():
     cert = duplicated_extension()
     assert failure(check_chain, cert, [], [PKI.ca.cert], utc()) == (9, 42)
     assert failure(parse_identity, cert, "test") == (10, 42)
     assert failure(parse_certificates, [cert.public_bytes(Encoding.DER)]) == (4, 42)
 
 
-def test_no_anchor_no_path():
+def test_expired_or_untrusted_chain_is_rejected():
     assert failure(check_chain, PKI.node("a").cert, [], [PKI.ca.cert], utc(days=5)) == (8, 45)
     assert failure(check_chain, PKI.node("a").cert, [], [Pki("x").ca.cert], utc()) == (9, 48)
 
 
-def test_keys_that_are_fine_and_things_that_are_no_keys():
+def test_supported_keys_pass_and_unreadable_keys_fail():
     for kind in ("p256", "p384", "p521", "ed25519", "rsa"):
         check_key(make_key(kind).public_key())
     assert failure(check_key, ValueError("unreadable")) == (5, 43)
     assert public_key_of(PKI.ca.cert) == PKI.ca.key.public_key()
 
 
-def test_an_rsa_exponent_that_makes_checking_dear_is_refused_in_leaf_and_issuer():
+def test_large_rsa_exponent_is_rejected_in_leaf_and_issuer():
     key = make_key("rsa-exponent").public_key()
     assert failure(check_key, key) == (5, 43)
-    dear = PKI.authority("dear", key_type="rsa-exponent")
-    leaf = PKI.node("a", issuer=dear)
+    expensive = PKI.authority("dear", key_type="rsa-exponent")
+    leaf = PKI.node("a", issuer=expensive)
     assert failure(check_chain, leaf.cert, leaf.chain, [PKI.ca.cert], utc()) == (5, 43)
 
 
 @pytest.mark.parametrize("year", [b"0001", b"1940", b"9999"])
-def test_years_at_the_ends_of_the_calendar_are_refused_like_any_others(year):
+def test_extreme_years_fail_with_check_failed(year):
     then = utc().replace(year=2060)
     der = PKI.node("a", not_before=then, not_after=then.replace(year=2061)).der
     der = der.replace(b"2060", year).replace(b"2061", year)
@@ -88,7 +88,7 @@ def test_years_at_the_ends_of_the_calendar_are_refused_like_any_others(year):
             check_chain(cert, [], [PKI.ca.cert], when)
 
 
-def test_whom_we_meant():
+def test_peer_must_be_the_expected_one_and_not_ourselves():
     check_expected_peer(B, A, None)
     check_expected_peer(B, A, B)
     assert failure(check_expected_peer, B, A, NodeId("spiffe://test/node/c")) == (12, 49)
@@ -96,7 +96,7 @@ def test_whom_we_meant():
         check_expected_peer(A, A, A)
 
 
-def test_a_failure_says_its_step_and_keeps_detail_out_of_the_reason():
+def test_failure_names_its_step_and_keeps_detail_out_of_the_reason():
     failed = CheckFailed(9, 48, "no path to a trusted CA", "peer text")
     assert str(failed) == "step 9: no path to a trusted CA (peer text)"
     assert failed.reason == "no path to a trusted CA"

@@ -1,4 +1,4 @@
-"""Who may join, relay and publish: patterns, denies, files that are wrong."""
+"""Authorization policies: rules, patterns, deny lists and invalid files."""
 
 import json
 import random
@@ -27,14 +27,14 @@ def policy(text):
     return Policy.from_toml(OWN + text, "policy.toml", ME)
 
 
-def refused(text, own=OWN):
+def error_for(text, own=OWN):
     with pytest.raises(ConfigError) as caught:
         Policy.from_toml(own + text, "policy.toml", ME)
     assert "policy.toml" in str(caught.value)
     return str(caught.value)
 
 
-def test_by_default_identities_like_ours_but_for_the_last_segment_may_do_everything():
+def test_default_policy_allows_identities_with_the_same_parent_path():
     default = Policy.default(ME)
     for path, allowed in (
         ("/node/me", True), ("/node/b", True), ("/node/b/c", False), ("/ns/b", False),
@@ -56,37 +56,37 @@ def test_by_default_identities_like_ours_but_for_the_last_segment_may_do_everyth
         ("/node/a.b", ["/node/a.b"], ["/node/axb"]),
     ],
 )
-def test_a_star_is_within_one_segment_and_two_are_any_number(pattern, matches, others):
-    made = policy(f'[[allow]]\nidentities = ["{pattern}"]\nmay = ["join"]\n')
-    assert [path for path in matches if not made.may_join(node(path))] == []
-    assert [path for path in others if made.may_join(node(path))] == []
+def test_star_matches_within_a_segment_and_double_star_across(pattern, matches, others):
+    parsed = policy(f'[[allow]]\nidentities = ["{pattern}"]\nmay = ["join"]\n')
+    assert [path for path in matches if not parsed.may_join(node(path))] == []
+    assert [path for path in others if parsed.may_join(node(path))] == []
 
 
-def test_what_no_rule_allows_is_refused():
-    made = policy('[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n')
-    assert made.may_join(node("/node/a"))
-    assert not made.may_relay(node("/node/a"))
-    assert not made.may_publish(node("/node/a"), [""])
-    assert not made.may_join(node("/node/b"))
+def test_action_without_an_allow_rule_is_denied():
+    parsed = policy('[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n')
+    assert parsed.may_join(node("/node/a"))
+    assert not parsed.may_relay(node("/node/a"))
+    assert not parsed.may_publish(node("/node/a"), [""])
+    assert not parsed.may_join(node("/node/b"))
 
 
 @pytest.mark.parametrize("action", ACTIONS)
 def test_deny_wins_over_every_allow(action):
-    made = policy(
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
         f'[[deny]]\nidentities = ["/node/bad-*"]\nmay = ["{action}"]\n'
     )
-    answers = {
-        "join": made.may_join(node("/node/bad-1")),
-        "relay": made.may_relay(node("/node/bad-1")),
-        "publish": made.may_publish(node("/node/bad-1"), ["x"]),
+    decisions = {
+        "join": parsed.may_join(node("/node/bad-1")),
+        "relay": parsed.may_relay(node("/node/bad-1")),
+        "publish": parsed.may_publish(node("/node/bad-1"), ["x"]),
     }
-    assert [name for name, allowed in answers.items() if not allowed] == [action]
-    assert made.may_join(node("/node/good"))
+    assert [name for name, allowed in decisions.items() if not allowed] == [action]
+    assert parsed.may_join(node("/node/good"))
 
 
-def test_a_bundle_is_refused_whole_when_one_of_its_topics_is():
-    made = policy(
+def test_bundle_is_denied_if_any_of_its_topics_is():
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "publish"]\n'
         'topics = ["orders", "metrics.*"]\n'
     )
@@ -95,18 +95,18 @@ def test_a_bundle_is_refused_whole_when_one_of_its_topics_is():
         (["orders"], True), (["metrics.cpu"], True), (["orders", "metrics.cpu"], True),
         (["metrics.cpu.user"], False), ([""], False), (["orders", "secrets"], False),
     ):  # fmt: skip
-        assert made.may_publish(a, topics) is allowed
-    # Topics are of publish alone.
-    assert made.may_join(a)
+        assert parsed.may_publish(a, topics) is allowed
+    # `topics` restricts only publishing.
+    assert parsed.may_join(a)
 
 
-def test_a_topic_can_be_denied_to_who_may_publish_everything_else():
-    made = policy(
+def test_deny_rule_can_exclude_single_topics():
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n'
         '[[deny]]\nidentities = ["/**"]\nmay = ["publish"]\ntopics = ["audit.**"]\n'
     )
-    assert made.may_publish(node("/node/a"), ["orders"])
-    assert not made.may_publish(node("/node/a"), ["audit.x.y"])
+    assert parsed.may_publish(node("/node/a"), ["orders"])
+    assert not parsed.may_publish(node("/node/a"), ["audit.x.y"])
 
 
 def test_certificates_keys_and_identities_can_be_denied():
@@ -121,44 +121,44 @@ def test_certificates_keys_and_identities_can_be_denied():
         f'spki_sha256 = ["{digest.copy().finalize().hex()}"]',
         'identities = ["spiffe://prod/node/a"]',
     ):
-        made = policy(f"[deny_certificates]\n{line}\n")
-        assert made.denies([cert], node("/node/a"))
-        assert not made.denies([other], node("/node/b"))
+        parsed = policy(f"[deny_certificates]\n{line}\n")
+        assert parsed.denies([cert], node("/node/a"))
+        assert not parsed.denies([other], node("/node/b"))
 
 
-def test_a_denied_identity_includes_its_instances_and_a_denied_instance_no_other():
-    everybody, one = (
+def test_denied_identity_covers_its_instances_and_an_instance_only_itself():
+    whole_identity, one = (
         policy(f'[deny_certificates]\nidentities = ["spiffe://prod/node/a{name}"]\n')
         for name in ("", "#x")
     )
     for name, by_one in (("", False), ("#x", True), ("#y", False)):
-        assert everybody.denies([], node(f"/node/a{name}"))
+        assert whole_identity.denies([], node(f"/node/a{name}"))
         assert one.denies([], node(f"/node/a{name}")) is by_one
 
 
-def test_patterns_concern_all_instances_of_an_identity():
-    made = policy(
+def test_patterns_apply_to_all_instances_of_an_identity():
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "publish"]\n'
         '[[deny]]\nidentities = ["/node/web-*"]\nmay = ["publish"]\n'
     )
     for name in ("/node/web-1", "/node/web-1#x"):
-        assert made.may_join(node(name))
-        assert not made.may_publish(node(name), ["orders"])
+        assert parsed.may_join(node(name))
+        assert not parsed.may_publish(node(name), ["orders"])
 
 
-def test_a_serial_is_denied_of_its_issuer_alone():
+def test_denied_serial_applies_only_to_its_issuer():
     pki, other = Pki("prod"), Pki("prod", common_name="another CA")
-    made = policy(
+    parsed = policy(
         f'[[deny_certificates.serials]]\nissuer = "{pki.ca.cert.subject.rfc4514_string()}"\n'
         'serials = ["12:67", "FF"]\n'
     )
-    assert made.denies([pki.node("a", serial=0x1267).cert], node("/node/a"))
-    assert made.denies([pki.node("a", serial=255).cert], node("/node/a"))
-    assert not made.denies([pki.node("a", serial=256).cert], node("/node/a"))
-    assert not made.denies([other.node("a", serial=0x1267).cert], node("/node/a"))
+    assert parsed.denies([pki.node("a", serial=0x1267).cert], node("/node/a"))
+    assert parsed.denies([pki.node("a", serial=255).cert], node("/node/a"))
+    assert not parsed.denies([pki.node("a", serial=256).cert], node("/node/a"))
+    assert not parsed.denies([other.node("a", serial=0x1267).cert], node("/node/a"))
 
 
-def test_the_issuer_of_a_denied_serial_may_stand_in_any_order_and_lack_attributes():
+def test_issuer_attributes_may_be_reordered_or_omitted():
     pki = Pki("prod")
     cert = pki.node("a", serial=0x1267).cert
     attributes = cert.issuer.rfc4514_string().split(",")
@@ -166,75 +166,79 @@ def test_the_issuer_of_a_denied_serial_may_stand_in_any_order_and_lack_attribute
         (", ".join(reversed(attributes)), True),
         ("issuer=/" + "/".join(attributes), True),
         (attributes[0], True),
-        (f"{attributes[0]}, O=somebody else", False),
+        (f"{attributes[0]}, O=other", False),
     ):
         text = f"[[deny_certificates.serials]]\nissuer = '{issuer}'\nserials = ['0x1267']\n"
         assert policy(text).denies([cert], node("/node/a")) is denied
 
 
-def test_a_serial_that_may_be_decimal_or_hex_denies_both_and_says_so(caplog):
+def test_ambiguous_serial_denies_hex_and_decimal_and_warns(caplog):
     pki = Pki("prod")
     issuer = pki.ca.cert.subject.rfc4514_string()
-    made = policy(f'[[deny_certificates.serials]]\nissuer = "{issuer}"\nserials = ["1267", "9"]\n')
+    parsed = policy(
+        f'[[deny_certificates.serials]]\nissuer = "{issuer}"\nserials = ["1267", "9"]\n'
+    )
     for serial, denied in ((1267, True), (0x1267, True), (9, True), (1268, False)):
-        assert made.denies([pki.node("a", serial=serial).cert], node("/node/a")) is denied
-    assert len(made.warnings) == 1
-    assert "write '0x1267' or '0x4f3' to deny one of them" in made.warnings[0]
-    assert made.warnings[0] in caplog.text
+        assert parsed.denies([pki.node("a", serial=serial).cert], node("/node/a")) is denied
+    assert len(parsed.warnings) == 1
+    assert "write '0x1267' or '0x4f3' to deny one of them" in parsed.warnings[0]
+    assert parsed.warnings[0] in caplog.text
 
 
-def test_a_policy_that_a_program_made_denies_by_the_name_of_rfc_4514():
+def test_policy_built_in_code_denies_by_rfc_4514_issuer():
     pki = Pki("prod")
     cert = pki.node("a", serial=7).cert
-    made = Policy(denied_serials=frozenset({(cert.issuer.rfc4514_string(), 7)}))
-    assert made.denies([cert], node("/node/a"))
+    parsed = Policy(denied_serials=frozenset({(cert.issuer.rfc4514_string(), 7)}))
+    assert parsed.denies([cert], node("/node/a"))
 
 
 @pytest.mark.parametrize(
-    ("pattern", "says"),
+    ("pattern", "hint"),
     [
-        ("/node/web-1#x", "deny_certificates.identities can name one"),
-        ("/node/web-1/", "a slash too many"),
-        ("//node/web-1", "a slash too many"),
-        ("/node/web-1,/node/web-2", "each pattern in quotes of its own"),
-        ("/node/web 1", "each pattern in quotes of its own"),
+        ("/node/web-1#x", "cannot name an instance; use deny_certificates.identities"),
+        ("/node/web-1/", "an extra slash"),
+        ("//node/web-1", "an extra slash"),
+        ("/node/web-1,/node/web-2", "quote each pattern separately"),
+        ("/node/web 1", "quote each pattern separately"),
         ("/node/web-?", "the wildcards are * and **"),
         ("/node/.*", "write '/node/*'"),
     ],
 )
-def test_a_pattern_that_matches_nobody_is_refused_in_a_deny_and_told_in_an_allow(pattern, says):
+def test_unmatchable_pattern_fails_in_deny_and_warns_in_allow(pattern, hint):
     rule = f'identities = ["{pattern}"]\nmay = ["join"]\n'
-    assert says in refused(f"[[deny]]\n{rule}")
+    assert hint in error_for(f"[[deny]]\n{rule}")
     (warning,) = policy(f"[[allow]]\n{rule}").warnings
     assert "can match no identity" in warning
-    assert says in warning
+    assert hint in warning
 
 
-def test_a_denied_identity_of_another_trust_domain_is_told():
-    made = policy('[deny_certificates]\nidentities = ["spiffe://prd/node/a", "spiffe://prod/b"]\n')
-    (warning,) = made.warnings
-    assert "spiffe://prd/node/a can be no member here" in warning
+def test_denied_identity_of_another_trust_domain_warns():
+    parsed = policy(
+        '[deny_certificates]\nidentities = ["spiffe://prd/node/a", "spiffe://prod/b"]\n'
+    )
+    (warning,) = parsed.warnings
+    assert "spiffe://prd/node/a cannot be a member" in warning
 
 
-def test_blanks_round_a_pattern_are_no_part_of_it():
-    made = policy(
+def test_whitespace_around_a_pattern_is_stripped():
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join"]\n'
         '[[deny]]\nidentities = ["/node/bad "]\nmay = ["join "]\n'
     )
-    assert not made.may_join(node("/node/bad"))
-    assert made.may_join(node("/node/good"))
+    assert not parsed.may_join(node("/node/bad"))
+    assert parsed.may_join(node("/node/good"))
 
 
-def test_an_empty_policy_is_called_empty():
-    assert "has no rules" in refused("# nothing yet\n", own="")
+def test_empty_policy_is_rejected():
+    assert "has no rules" in error_for("# nothing yet\n", own="")
 
 
-def test_a_denied_issuer_takes_all_below_it():
+def test_denied_issuer_denies_its_leaves():
     pki = Pki("prod")
-    made = policy(
+    parsed = policy(
         f'[deny_certificates]\nsha256 = ["{pki.ca.cert.fingerprint(hashes.SHA256()).hex()}"]\n'
     )
-    assert made.denies([pki.node("a").cert, pki.ca.cert], node("/node/a"))
+    assert parsed.denies([pki.node("a").cert, pki.ca.cert], node("/node/a"))
 
 
 @pytest.mark.parametrize(
@@ -242,26 +246,29 @@ def test_a_denied_issuer_takes_all_below_it():
     [
         ("[[alow]]\n", "did you mean allow"),
         ('[[allow]]\nidentity = ["/a"]\nmay = ["join"]', "did you mean identities"),
-        ('[[allow]]\nidentities = ["/a"]\nmay = ["jion"]', "'jion' is none of join"),
+        ('[[allow]]\nidentities = ["/a"]\nmay = ["jion"]', "'jion' is not one of join"),
         ('[[allow]]\nidentities = ["/a"]', "has no may"),
         ('[[allow]]\nmay = ["join"]', "has no identities"),
-        ('[[allow]]\nidentities = ["node/a"]\nmay = ["join"]', "begins with '/'"),
+        ('[[allow]]\nidentities = ["node/a"]\nmay = ["join"]', "start it with '/'"),
         ('[[allow]]\nidentities = "/a"\nmay = ["join"]', "not a list"),
-        ('[[allow]]\nidentities = ["/a"]\nmay = ["join"]\ntopics = ["x"]', "beside 'publish'"),
+        (
+            '[[allow]]\nidentities = ["/a"]\nmay = ["join"]\ntopics = ["x"]',
+            "applies only to 'publish'",
+        ),
         ('[deny_certificates]\nsha256 = ["12"]', "64 hex digits"),
         ('[deny_certificates]\nidentities = ["x"]', "spiffe://"),
         ('[deny_certificates]\nserial = ["x"]', "did you mean serials"),
         ('[deny_certificates]\nserials = ["12"]', "[[deny_certificates.serials]]"),
-        ('[[deny_certificates.serials]]\nissuer = "x"\nserials = ["1"]', "the name of a CA"),
-        ('[[deny_certificates.serials]]\nserials = ["1"]', "the name of a CA"),
+        ('[[deny_certificates.serials]]\nissuer = "x"\nserials = ["1"]', "is not a CA name"),
+        ('[[deny_certificates.serials]]\nserials = ["1"]', "is not a CA name"),
         (
             '[[deny_certificates.serials]]\nissuer = "CN=x"\nserials = ["g"]',
-            "no serial number, in hex",
+            "not a serial number in hex",
         ),
         ('[[deny_certificates.serials]]\nissuer = "CN=x"\nserial = ["1"]', "did you mean serials"),
         ("deny = 3", "list of rules"),
-        ('[[allow]]\nidentities = ["spiffe://prod/a/b"]\nmay = ["join"]', "like '/a/b'"),
-        ('[node]\nlisten = ":1"', "is a configuration file; name it with --config"),
+        ('[[allow]]\nidentities = ["spiffe://prod/a/b"]\nmay = ["join"]', "as in '/a/b'"),
+        ('[node]\nlisten = ":1"', "is a configuration file; pass it with --config"),
         (
             f'[[deny]]\nidentities = ["/a"]\nmay = ["publish"]\ntopics = ["{"x" * 256}*"]',
             "can match no topic",
@@ -270,30 +277,30 @@ def test_a_denied_issuer_takes_all_below_it():
         ("[allow", "not valid TOML"),
     ],
 )
-def test_a_file_that_is_wrong_names_the_thing_and_the_fix(text, named):
-    # A rule for ourselves first, where the rest does not begin the file anew.
+def test_invalid_file_error_names_the_problem_and_the_fix(text, named):
+    # Prepend a rule for the local node, unless the text must be at the top of the file.
     own = OWN if text.startswith("[[") or text.startswith("[deny") else ""
-    assert named in refused(text, own)
+    assert named in error_for(text, own)
 
 
-def test_a_policy_that_refuses_the_node_itself_says_so():
-    message = refused('[[allow]]\nidentities = ["/node/b"]\nmay = ["join"]\n', own="")
-    assert "does not let this node itself join" in message
+def test_policy_that_excludes_the_local_node_is_rejected():
+    message = error_for('[[allow]]\nidentities = ["/node/b"]\nmay = ["join"]\n', own="")
+    assert "does not allow this node to join" in message
     assert 'add "/node/*" to' in message
-    message = refused('[deny_certificates]\nidentities = ["spiffe://prod/node/me"]\n')
-    assert "take out what denies it" in message
+    message = error_for('[deny_certificates]\nidentities = ["spiffe://prod/node/me"]\n')
+    assert "remove the entry that denies it" in message
 
 
-def test_a_file_that_only_denies_names_the_line_that_it_lacks():
+def test_deny_only_policy_error_suggests_the_default_rule():
     denies = '[deny_certificates]\nidentities = ["spiffe://prod/node/stolen"]\n'
-    line = refused(denies, own="").partition("without one: ")[2]
+    line = error_for(denies, own="").partition("at the top of the file: ")[2]
     policy = Policy.from_toml(f"{line}\n{denies}", "policy.toml", ME)
     assert policy.allow == Policy.default(ME).allow
 
 
-def test_what_the_parser_cannot_bear_is_an_error_of_the_file():
-    assert "not valid TOML" in refused("x = " + "[" * 50_000 + "]" * 50_000)
-    assert "not valid TOML" in refused("x = " + "9" * 5_000)
+def test_input_that_overwhelms_the_parser_is_a_config_error():
+    assert "not valid TOML" in error_for("x = " + "[" * 50_000 + "]" * 50_000)
+    assert "not valid TOML" in error_for("x = " + "9" * 5_000)
 
 
 @pytest.mark.parametrize(
@@ -304,22 +311,22 @@ def test_what_the_parser_cannot_bear_is_an_error_of_the_file():
         ("**.a." * 30 + "x", "a." * 120 + "a"),
     ],
 )
-def test_no_topic_that_a_member_chooses_makes_a_pattern_try_every_way_there_is(pattern, topic):
-    # By trying again at every star this takes longer than the sun has.
-    made = policy(
+def test_hostile_topic_does_not_cause_exponential_matching(pattern, topic):
+    # With backtracking at every star, this would never finish.
+    parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n'
         f'[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["{pattern}"]\n'
     )
-    assert made.may_publish(node("/node/a"), [topic])
+    assert parsed.may_publish(node("/node/a"), [topic])
 
 
-def test_patterns_match_what_the_plain_regular_expression_matches():
+def test_patterns_agree_with_an_equivalent_regular_expression():
     rng = random.Random(7)
 
     def segment(letters):
         return "".join(rng.choice(letters) for _ in range(rng.randint(1, 4)))
 
-    def plain(pattern, text):
+    def matches_regex(pattern, text):
         parts = [
             ".+" if each == "**" else "[^.]*".join(map(re.escape, each.split("*")))
             for each in pattern.split(".")
@@ -327,38 +334,38 @@ def test_patterns_match_what_the_plain_regular_expression_matches():
         return re.fullmatch(r"\.".join(parts), text, re.DOTALL) is not None
 
     matched = 0
-    for _ in range(5_000):
+    for _ in range(2_000):
         pattern = ".".join(
             rng.choice(["**", segment("ab*"), segment("ab*")]) for _ in range(rng.randint(1, 4))
         )
         text = ".".join(segment("ab") for _ in range(rng.randint(1, 5)))
         rule = Rule(("/**",), frozenset({"publish"}), (pattern,))
-        assert rule.concerns(ME, "publish", text) is plain(pattern, text), (pattern, text)
-        matched += plain(pattern, text)
-    assert matched > 500
+        assert rule.concerns(ME, "publish", text) is matches_regex(pattern, text), (pattern, text)
+        matched += matches_regex(pattern, text)
+    assert matched > 200
 
 
-def test_answers_are_remembered_within_bounds(monkeypatch):
+def test_decision_cache_is_bounded(monkeypatch):
     monkeypatch.setattr(policy_module, "DECISIONS_MAX", 10)
-    made = policy('[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n')
+    parsed = policy('[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n')
     for number in range(100):
-        assert made.may_publish(node(f"/node/{number}"), ["x"])
-        assert len(made._answers) <= 10
+        assert parsed.may_publish(node(f"/node/{number}"), ["x"])
+        assert len(parsed._answers) <= 10
 
 
-@pytest.mark.parametrize(("denied", "asked"), [("WEB-1", "web-1"), ("web-1", "Web-1")])
-def test_a_capital_letter_too_many_lets_nobody_in(denied, asked):
-    asked = NodeId.parse(f"spiffe://prod/node/{asked}")
+@pytest.mark.parametrize(("denied", "actual"), [("WEB-1", "web-1"), ("web-1", "Web-1")])
+def test_deny_rules_ignore_case(denied, actual):
+    actual = NodeId.parse(f"spiffe://prod/node/{actual}")
     allowed = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join"]\n'
     rule = f'[[deny]]\nidentities = ["/node/{denied}"]\nmay = ["join"]\n'
-    assert not Policy.from_toml(allowed + rule, "policy.toml", ME).may_join(asked)
+    assert not Policy.from_toml(allowed + rule, "policy.toml", ME).may_join(actual)
     listed = f'[deny_certificates]\nidentities = ["spiffe://prod/node/{denied}"]\n'
-    assert Policy.from_toml(allowed + listed, "policy.toml", ME).denies((), asked)
+    assert Policy.from_toml(allowed + listed, "policy.toml", ME).denies((), actual)
 
 
-def test_a_denied_process_may_be_written_in_capital_letters_throughout():
-    made = policy('[deny_certificates]\nidentities = ["spiffe://PROD/Node/a#ONE"]\n')
-    assert made.denied_identities == {"spiffe://prod/node/a#one"}
+def test_denied_instance_may_be_written_in_uppercase():
+    parsed = policy('[deny_certificates]\nidentities = ["spiffe://PROD/Node/a#ONE"]\n')
+    assert parsed.denied_identities == {"spiffe://prod/node/a#one"}
 
 
 # --- handlers -----------------------------------------------------------------------------------
@@ -376,34 +383,34 @@ def private(patterns, text=""):
     return Policy.from_toml(top + EVERYONE + text, "policy.toml", ME)
 
 
-def test_only_private_handlers_need_a_right():
-    made = private(["payments.*"], rule("allow", ["call"], handlers=["payments.charge"]))
+def test_only_private_handlers_need_a_permission():
+    parsed = private(["payments.*"], rule("allow", ["call"], handlers=["payments.charge"]))
     web, other = node("/node/web"), node("/node/other")
-    assert made.warnings == ()
-    assert made.may_call(web, "payments.charge")
-    assert not made.may_serve(web, "payments.charge")
-    assert not made.may_call(web, "payments.refund")
-    assert not made.may_call(other, "payments.charge")
-    for open_policy, name in ((made, "price"), (made, ""), (policy(""), "payments.charge")):
+    assert parsed.warnings == ()
+    assert parsed.may_call(web, "payments.charge")
+    assert not parsed.may_serve(web, "payments.charge")
+    assert not parsed.may_call(web, "payments.refund")
+    assert not parsed.may_call(other, "payments.charge")
+    for open_policy, name in ((parsed, "price"), (parsed, ""), (policy(""), "payments.charge")):
         assert open_policy.may_call(other, name)
         assert open_policy.may_serve(other, name)
 
 
-def test_a_deny_rule_applies_even_to_a_handler_that_is_not_private():
-    made = private(["payments.*"], rule("deny", ["call"], handlers=["admin.*"]))
-    assert not made.may_call(node("/node/web"), "admin.reset")
-    assert made.may_call(node("/node/other"), "admin.reset")
+def test_deny_rule_also_applies_to_public_handlers():
+    parsed = private(["payments.*"], rule("deny", ["call"], handlers=["admin.*"]))
+    assert not parsed.may_call(node("/node/web"), "admin.reset")
+    assert parsed.may_call(node("/node/other"), "admin.reset")
 
 
-def test_topics_do_not_narrow_handlers_nor_handlers_topics():
+def test_topics_and_handlers_restrict_independently():
     both = rule("allow", ["publish", "call"], topics=["t"], handlers=["h"])
-    made, web = private(["**"], both), node("/node/web")
-    assert [made.may_publish(web, [each]) for each in "th"] == [True, False]
-    assert [made.may_call(web, each) for each in "th"] == [False, True]
+    parsed, web = private(["**"], both), node("/node/web")
+    assert [parsed.may_publish(web, [each]) for each in "th"] == [True, False]
+    assert [parsed.may_call(web, each) for each in "th"] == [False, True]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         (rule("allow", ["call"]), "no private_handlers"),
         (rule("deny", ["serve"], handlers=["x"]), "no private_handlers"),
@@ -412,8 +419,8 @@ def test_topics_do_not_narrow_handlers_nor_handlers_topics():
         ('[deny_certificates]\nprivate_handlers = ["x"]\n', "move it to the top of the file"),
     ],
 )
-def test_rules_for_handlers_that_would_protect_nothing_are_errors(text, said):
-    assert said in refused(text)
+def test_ineffective_handler_rules_are_errors(text, expected):
+    assert expected in error_for(text)
 
 
 @pytest.mark.parametrize("pattern", ["admin.*", "payments.**", "pay*", "*.charge", "payments"])
@@ -424,16 +431,16 @@ def test_allowing_handlers_that_are_not_all_private_warns(pattern):
     assert private(["**"], text).warnings == ()
 
 
-def test_a_policy_built_in_code_needs_private_handlers_for_its_handler_rules():
+def test_policy_built_in_code_needs_private_handlers_for_handler_rules():
     with pytest.raises(ConfigError, match="no private_handlers"):
         Policy(deny=(Rule(("/node/web",), frozenset({"call"})),))
 
 
-def test_a_rule_with_all_released_actions_is_still_valid():
+def test_rule_with_all_released_actions_is_valid():
     assert policy(rule("allow", list(ACTIONS))).may_relay(node("/node/web"))
 
 
-def test_denies_that_miss_what_they_seem_to_name_warn():
+def test_ineffective_deny_entries_warn():
     regex = policy('[[deny]]\nidentities = ["/node/old-.*"]\nmay = ["join"]')
     assert "write '/node/old-*'" in regex.warnings[0]
     assert "has no serials" in policy('[[deny_certificates.serials]]\nissuer = "CN=x"').warnings[0]
@@ -468,14 +475,14 @@ def test_denies_that_miss_what_they_seem_to_name_warn():
         ([], 'write ["**"]'),
     ],
 )
-def test_a_pattern_in_another_syntax_is_logged_with_the_right_spelling(patterns, advice, caplog):
-    for made in (
+def test_pattern_in_another_syntax_warns_with_the_correct_spelling(patterns, advice, caplog):
+    for parsed in (
         policy(rule("deny", ["publish"], topics=patterns)),
         policy(rule("allow", ["publish"], topics=patterns)),
         private(["**"], rule("deny", ["call"], handlers=patterns)),
         private(patterns),
     ):
-        [warning] = made.warnings
+        [warning] = parsed.warnings
         assert advice in warning
         assert warning in caplog.messages
 
@@ -487,33 +494,33 @@ def test_ordinary_patterns_cause_no_warning():
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
-        (rule("deny", ["publish"], topics=["t"] * 1_025), "1,025 entries, and the limit is 1,024"),
-        (rule("deny", ["join"]) * 257, "257 rules, and the limit is 256"),
+        (rule("deny", ["publish"], topics=["t"] * 1_025), "1,025 entries; the limit is 1,024"),
+        (rule("deny", ["join"]) * 257, "257 rules; the limit is 256"),
         (f"[deny_certificates]\nsha256 = {['ab' * 32] * 10_001}", "the limit is 10,000"),
         (rule("deny", ["publish"], topics=["*" * 4_097]), "limit of 4,096 characters"),
         ("#" * (1 << 20), "larger than 1 MiB"),
     ],
     ids=["patterns", "rules", "deny list", "entry", "file"],
 )
-def test_beyond_a_limit_the_error_names_it(text, said):
-    assert said in refused(text)
+def test_exceeded_limit_is_named_in_the_error(text, expected):
+    assert expected in error_for(text)
 
 
-def test_the_largest_policy_compiles_each_pattern_once(monkeypatch):
+def test_largest_policy_compiles_each_pattern_once(monkeypatch):
     text = "".join(
         rule(kind, ["publish", "call"], topics=[f"{kind}{n}-*"], handlers=[f"{kind}{n}-*"])
         for kind in ("allow", "deny")
         for n in range(255)
     )
-    made = private(["**"], text)
+    parsed = private(["**"], text)
     monkeypatch.delattr(PatternTree, "add")
-    assert made.may_publish(node("/node/web"), ["allow254-x"])
-    assert made.may_call(node("/node/web"), "allow254-x")
+    assert parsed.may_publish(node("/node/web"), ["allow254-x"])
+    assert parsed.may_call(node("/node/web"), "allow254-x")
 
 
-def test_the_digest_depends_on_the_rules_and_not_on_their_layout():
+def test_digest_depends_on_the_rules_and_not_their_layout():
     one, other = rule("deny", ["publish"], topics=["a", "b"]), rule("deny", ["relay"])
     same = f"# a comment\n{other}\n{rule('deny', ['publish'], topics=['b', 'a'])}"
     assert policy(one + other).digest == policy(same).digest

@@ -20,6 +20,8 @@ from tests.rigs.pages import ROOT, blocks
 from tests.rigs.site import peers
 from tests.rigs.waiting import WAIT_S, until
 
+pytestmark = pytest.mark.slow
+
 RECIPES = [each.text for each in blocks(ROOT / "docs/certificates.md") if each.language == "bash"]
 OPENSSL, VAULT = RECIPES[:4], RECIPES[4:]
 # Debian does not put it on PATH.
@@ -32,7 +34,7 @@ def needs(*programs):
 
 
 class Ca:
-    """A CA in a folder, run by four shell scripts. Each gets a node's name as $NAME."""
+    """A CA in a folder, driven by four shell scripts. Each gets the node's name as $NAME."""
 
     def __init__(self, folder, scripts, **environ):
         self.folder, self.environ = folder, {"PATH": os.environ["PATH"], "HOME": folder, **environ}
@@ -43,7 +45,7 @@ class Ca:
         self.run(self._publish)
 
     def run(self, script, name=""):
-        done = subprocess.run(
+        result = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             cwd=self.folder,
             env=self.environ | {"NAME": name},
@@ -51,7 +53,7 @@ class Ca:
             text=True,
             timeout=WAIT_S,
         )
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
 
     def revoke(self, name):
         self.run(self._revoke, name)
@@ -67,7 +69,7 @@ class Ca:
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
+def fast_reload(monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
@@ -87,15 +89,15 @@ async def check_cluster_and_revocation(ca):
         await c.shutdown()
         rejected = a.stats()["net_refused_revoked"]
         thief = QuicConfig(*(ca.folder / each for each in ("c.crt", "c.key", "ca.crt")))
-        async with Node(thief, config, listen="127.0.0.1:0") as again:
+        async with Node(thief, config, listen="127.0.0.1:0") as returning:
             with pytest.raises(JoinError):
-                await again.join([a.address], timeout=0.1)
+                await returning.join([a.address], timeout=0.1)
             await until(lambda: a.stats()["net_refused_revoked"] > rejected)
         assert peers(a) == {"b"}
 
 
 @needs("openssl")
-async def test_the_openssl_recipe(tmp_path):
+async def test_openssl_recipe(tmp_path):
     await check_cluster_and_revocation(Ca(tmp_path, OPENSSL))
 
 
@@ -129,7 +131,7 @@ class CfsslCrls(Ca):
 
 
 @needs("openssl", "cfssl")
-async def test_a_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
+async def test_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
     ca = CfsslCrls(tmp_path)
     own = ca.quic("a").credentials
     assert own.revocation.crls[0].issuer.public_bytes() != own.leaf.issuer.public_bytes()
@@ -137,7 +139,7 @@ async def test_a_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
 
 
 @needs("openssl", "cfssl")
-def test_a_crl_in_which_cfssl_has_changed_the_issuers_name_still_revokes(tmp_path):
+def test_crl_with_an_issuer_name_rewritten_by_cfssl_still_revokes(tmp_path):
     ca = CfsslCrls(tmp_path, "/CN=prod CA/O=Example/emailAddress=ca@example.org")
     ca.revoke("c")
     assert [ca.status(name) for name in "ac"] == [
@@ -179,9 +181,8 @@ def vault(tmp_path):
         server.wait()
 
 
-@pytest.mark.slow
 @needs("openssl", "vault")
-async def test_the_vault_recipe(tmp_path, vault):
+async def test_vault_recipe(tmp_path, vault):
     ca = Ca(tmp_path, VAULT, **vault)
     assert len(ca.quic("a").credentials.path) == 3
     await check_cluster_and_revocation(ca)

@@ -1,6 +1,6 @@
-"""Replicas of one identity with certificates of their own, as SPIRE issues them: what stops which.
+"""Denying replicas that share an identity but have their own certificates, as with SPIRE.
 
-Their keys are of different kinds, and come from different intermediate CAs.
+The replicas have different key types and different intermediate CAs.
 """
 
 import pytest
@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from plumtree_quic import PlumtreeConfig
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import Watch, collect, node, running
 from tests.rigs.site import ALL
 from tests.rigs.waiting import until
@@ -17,8 +18,8 @@ KEY_TYPES = ("p256", "p384", "p521", "ed25519")
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Files are looked at five times a second."""
+def fast_reload(monkeypatch):
+    """Check the files five times a second."""
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
 
 
@@ -41,9 +42,9 @@ class Shop:
 
     def node(self, pki, cert, **options):
         config, watch = PlumtreeConfig.lan(shutdown_timeout=0.4), Watch()
-        made = node(pki, cert=cert, config=config, delegate=watch, policy=self.policy, **options)
-        self.watches[made] = watch
-        return made
+        replica = node(pki, cert=cert, config=config, delegate=watch, policy=self.policy, **options)
+        self.watches[replica] = watch
+        return replica
 
     def deny(self, text):
         new = self.policy.with_suffix(".new")
@@ -71,38 +72,38 @@ def instance(_cert, name):
     return f'identities = ["{name}"]'
 
 
-@pytest.mark.parametrize("how", [serial, certificate, key, instance])
-async def test_what_is_denied_stops_the_replica_that_it_names_and_no_other(pki, tmp_path, how):
+@pytest.mark.parametrize("deny_entry", rest_slow([serial, certificate, key, instance]))
+async def test_deny_entry_disconnects_only_the_matching_replica(pki, tmp_path, deny_entry):
     shop = Shop(pki, tmp_path)
     async with running(shop.other, *shop.api) as nodes:
         stolen = shop.api[1]
         others = [each for each in nodes if each is not stolen]
-        shop.deny(how(shop.certs[1], stolen.id))
+        shop.deny(deny_entry(shop.certs[1], stolen.id))
         await until(lambda: all(inside.link(each, stolen.id) is None for each in others))
         subscriptions = [each.subscribe() for each in others]
         for each in others:
             await each.broadcast(each.id.encode())
         for subscription in subscriptions:
-            got = await collect(subscription, len(others) - 1)
-            assert all(message.payload == message.origin.encode() for message in got)
+            messages = await collect(subscription, len(others) - 1)
+            assert all(message.payload == message.origin.encode() for message in messages)
         for each in others:
             watch = shop.watches[each]
-            assert {told["peer"] for told in watch.of("revoked.closed")} <= {stolen.id}
+            assert {event["peer"] for event in watch.of("revoked.closed")} <= {stolen.id}
             assert set(watch.failed) <= {stolen.id}
         await until(lambda: not stolen.peers())
 
 
-async def test_a_denied_identity_stops_all_its_replicas(pki, tmp_path):
+async def test_denied_identity_disconnects_all_its_replicas(pki, tmp_path):
     shop = Shop(pki, tmp_path)
     async with running(shop.other, *shop.api):
         shop.deny(f'identities = ["{shop.api[0].id.identity}"]')
         await until(lambda: not shop.other.peers())
 
 
-async def test_instances_link_with_a_plain_member_of_their_identity(pki):
-    """As while a service is restarted with `instance`, one process after the other."""
+async def test_instances_connect_to_a_member_without_an_instance_name(pki):
+    """This happens during a rolling restart that introduces `instance`."""
     cert = pki.node("api")
     nodes = [node(pki, cert=cert, instance=name) for name in ("x", None, "y")]
-    async with running(*nodes) as (first, plain, _):
-        assert plain.id == first.id.identity
-        assert {each.node_id for each in plain.peers()} == {nodes[0].id, nodes[2].id}
+    async with running(*nodes) as (first, unnamed, _):
+        assert unnamed.id == first.id.identity
+        assert {each.node_id for each in unnamed.peers()} == {nodes[0].id, nodes[2].id}

@@ -1,4 +1,4 @@
-"""CRLs: which ones apply, the three statuses, and what a reload keeps."""
+"""CRLs: which ones apply, the three statuses, and what survives a reload."""
 
 import datetime
 import re
@@ -25,7 +25,7 @@ def days(number):
     return NOW + datetime.timedelta(days=number)
 
 
-GONE = "a CRL has disappeared; restore it (its revocations apply until a restart)"
+DISAPPEARED = "a CRL has disappeared; restore it (its revocations apply until a restart)"
 TOMORROW, LAST_WEEK = days(1), days(-9)
 
 
@@ -35,8 +35,8 @@ def tlv(tag, content):
     return head + content
 
 
-def hand_made(pki, cert, *, has_next_update=True, sha1=False):
-    """A list as no library makes it any more."""
+def raw_crl(pki, cert, *, has_next_update=True, sha1=False):
+    """Build a CRL that cryptography no longer can: signed with SHA-1, or without nextUpdate."""
     oid = "06072a8648ce3d0401" if sha1 else "06082a8648ce3d040302"
     algorithm = tlv(0x30, bytes.fromhex(oid))
     times = [LAST_WEEK, TOMORROW][: 1 + has_next_update]
@@ -54,7 +54,7 @@ def hand_made(pki, cert, *, has_next_update=True, sha1=False):
     return tlv(0x30, tbs + algorithm + tlv(0x03, b"\x00" + signature))
 
 
-def loaded(contents, anchors, **options):
+def load_files(contents, anchors, **options):
     return Revocation.load([CrlFile.parse(*each) for each in contents], anchors, **options)
 
 
@@ -67,85 +67,83 @@ def statuses(revocation, *certs):
 
 
 def load(pki, *contents, **options):
-    named = [(f"list{number}", content) for number, content in enumerate(contents)]
-    return loaded(named, [pki.ca.cert], **options)
+    named = [(f"crl{number}", content) for number, content in enumerate(contents)]
+    return load_files(named, [pki.ca.cert], **options)
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
-def test_a_certificate_on_the_list_is_revoked_and_no_other(pki, encoding):
+def test_only_listed_certificates_are_revoked(pki, encoding):
     bad, good = pki.node("a").cert, pki.node("b").cert
-    lists = load(pki, crl(pki, bad, encoding=encoding))
-    assert lists.problems == ()
-    assert rejects(lists, [bad, pki.ca.cert], NOW)
-    assert not rejects(lists, [good, pki.ca.cert], NOW)
+    revocation = load(pki, crl(pki, bad, encoding=encoding))
+    assert revocation.problems == ()
+    assert rejects(revocation, [bad, pki.ca.cert], NOW)
+    assert not rejects(revocation, [good, pki.ca.cert], NOW)
 
 
-def test_several_lists_in_one_file_and_in_several_count_together(pki):
+def test_crls_in_one_file_and_in_several_are_combined(pki):
     a, b, c = (pki.node(name).cert for name in "abc")
-    lists = load(pki, crl(pki, a) + b"# and\n" + crl(pki, b), crl(pki))
-    assert [rejects(lists, [each], NOW) for each in (a, b, c)] == [True, True, False]
+    revocation = load(pki, crl(pki, a) + b"# and\n" + crl(pki, b), crl(pki))
+    assert [rejects(revocation, [each], NOW) for each in (a, b, c)] == [True, True, False]
 
 
-def test_the_same_serial_of_another_ca_is_not_revoked(pki):
+def test_same_serial_from_another_ca_is_not_revoked(pki):
     other = Pki("test", common_name="another CA")
     mine = pki.node("a", serial=4711).cert
     theirs = other.node("a", serial=4711).cert
-    lists = loaded([("list", crl(pki, mine))], [pki.ca.cert, other.ca.cert])
-    assert rejects(lists, [mine], NOW)
-    assert not rejects(lists, [theirs], NOW)
+    revocation = load_files([("crl", crl(pki, mine))], [pki.ca.cert, other.ca.cert])
+    assert rejects(revocation, [mine], NOW)
+    assert not rejects(revocation, [theirs], NOW)
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
-@pytest.mark.parametrize("spoil", ["another key", "no list", "empty"])
-def test_a_list_that_is_not_our_cas_is_a_problem_and_counts_as_the_operator_chose(
-    pki, on_stale, spoil
-):
+@pytest.mark.parametrize("fault", ["another key", "not a CRL", "empty"])
+def test_invalid_crl_is_reported_and_handled_per_on_stale(pki, on_stale, fault):
     a = pki.node("a").cert
     content = {
         "another key": crl(pki, a, key=Pki("test").ca.key),
-        "no list": b"-----BEGIN X509 CRL-----\nnonsense\n-----END X509 CRL-----\n",
+        "not a CRL": b"-----BEGIN X509 CRL-----\nnonsense\n-----END X509 CRL-----\n",
         "empty": b"",
-    }[spoil]
-    lists = load(pki, content, on_stale=on_stale)
-    assert "list0" in lists.problems[0]
-    assert lists.check([a], NOW).status is RevocationStatus.UNKNOWN
-    assert rejects(lists, [a], NOW) is (on_stale == "closed")
+    }[fault]
+    revocation = load(pki, content, on_stale=on_stale)
+    assert "crl0" in revocation.problems[0]
+    assert revocation.check([a], NOW).status is RevocationStatus.UNKNOWN
+    assert rejects(revocation, [a], NOW) is (on_stale == "closed")
 
 
-def test_a_good_list_does_not_make_up_for_one_that_is_no_good_where_that_was_chosen(pki):
+def test_valid_crl_does_not_excuse_a_forged_one_when_closed(pki):
     foreign = crl(pki, key=Pki("test").ca.key)
     for on_stale in ("open", "closed"):
-        lists = load(pki, crl(pki), foreign, on_stale=on_stale)
-        assert rejects(lists, [pki.node("a").cert], NOW) is (on_stale == "closed")
+        revocation = load(pki, crl(pki), foreign, on_stale=on_stale)
+        assert rejects(revocation, [pki.node("a").cert], NOW) is (on_stale == "closed")
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
-def test_a_stale_list_still_counts_and_refuses_everybody_only_when_chosen(pki, on_stale):
+def test_stale_crl_still_revokes_and_rejects_all_only_when_closed(pki, on_stale):
     bad, good = pki.node("a").cert, pki.node("b").cert
     yesterday = NOW - datetime.timedelta(days=1)
-    lists = load(pki, crl(pki, bad, next_update=yesterday), on_stale=on_stale)
-    assert lists.stale_warnings(NOW)
-    assert rejects(lists, [bad], NOW)
-    assert rejects(lists, [good], NOW) is (on_stale == "closed")
-    # It was not stale two days ago, and a newer one heals it.
-    assert not rejects(lists, [good], NOW - datetime.timedelta(days=2))
+    revocation = load(pki, crl(pki, bad, next_update=yesterday), on_stale=on_stale)
+    assert revocation.stale_warnings(NOW)
+    assert rejects(revocation, [bad], NOW)
+    assert rejects(revocation, [good], NOW) is (on_stale == "closed")
+    # It was current two days ago, and a newer CRL supersedes it.
+    assert not rejects(revocation, [good], NOW - datetime.timedelta(days=2))
     both = load(pki, crl(pki, bad, next_update=yesterday), crl(pki), on_stale=on_stale)
     assert not rejects(both, [good], NOW)
 
 
-def test_without_crls_nothing_is_checked_and_closed_rejects_everything(pki):
+def test_without_crls_open_accepts_and_closed_rejects_everything(pki):
     a = pki.node("a").cert
     assert load(pki).check([a], NOW).status is RevocationStatus.GOOD
     assert rejects(load(pki, on_stale="closed"), [a], NOW)
 
 
-def test_a_directory_is_read_whole_and_what_cannot_be_read_is_named(pki, tmp_path):
+def test_directory_is_read_except_for_hidden_entries(pki, tmp_path):
     (tmp_path / "one.crl").write_bytes(crl(pki))
     (tmp_path / "two.pem").write_bytes(crl(pki))
     assert [each.name for each in read_crls(tmp_path)] == [
         str(tmp_path / "one.crl"), str(tmp_path / "two.pem")
     ]  # fmt: skip
-    # Another program writes these, and renames them when they are whole.
+    # Temporary files that another program renames once they are complete.
     (tmp_path / ".one.crl.5f3a").write_bytes(b"half")
     (tmp_path / "..2026").mkdir()
     assert len(read_crls(tmp_path)) == 2
@@ -153,33 +151,33 @@ def test_a_directory_is_read_whole_and_what_cannot_be_read_is_named(pki, tmp_pat
         read_crls(tmp_path / "missing.crl")
 
 
-def test_a_directory_without_a_list_is_an_error_not_a_list_that_revokes_nobody(tmp_path):
-    with pytest.raises(CredentialsError, match="holds no CRL"):
+def test_directory_without_a_crl_is_an_error(tmp_path):
+    with pytest.raises(CredentialsError, match="contains no CRL"):
         read_crls(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("name", "most", "said"),
+    ("name", "limit", "expected"),
     [
         ("CRL_FILE_BYTES_MAX", 10, "is larger than"),
-        ("TOTAL_BYTES_MAX", 30, "holds more than"),
-        ("FILES_MAX", 2, "holds more than 2 files"),
+        ("TOTAL_BYTES_MAX", 30, "contains more than"),
+        ("FILES_MAX", 2, "contains more than 2 files"),
     ],
 )
-def test_what_is_read_has_bounds(tmp_path, monkeypatch, name, most, said):
+def test_size_and_number_of_crl_files_are_limited(tmp_path, monkeypatch, name, limit, expected):
     for each in "abc":
         (tmp_path / each).write_bytes(b"x" * 11)
     assert len(read_crls(tmp_path)) == 3
-    monkeypatch.setattr(crl_module, name, most)
-    with pytest.raises(CredentialsError, match=said):
+    monkeypatch.setattr(crl_module, name, limit)
+    with pytest.raises(CredentialsError, match=expected):
         read_crls(tmp_path)
 
 
-# --- what a list may be -------------------------------------------------------------------------
+# --- kinds of CRL ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("extension", "critical", "said"),
+    ("extension", "critical", "expected"),
     [
         (x509.DeltaCRLIndicator(3), True, "is a delta CRL"),
         (
@@ -205,62 +203,63 @@ def test_what_is_read_has_bounds(tmp_path, monkeypatch, name, most, said):
     ],
     ids=["delta", "indirect", "unknown critical", "unknown", "number"],
 )
-def test_an_incomplete_crl_revokes_but_shows_nothing_to_be_good(pki, extension, critical, said):
+def test_incomplete_crl_revokes_but_cannot_prove_good_status(pki, extension, critical, expected):
     a, b = pki.node("a").cert, pki.node("b").cert
-    lists = load(pki, crl(pki, a, extensions=[(extension, critical)]))
-    assert statuses(lists, a, b) == ["revoked", "good" if said is None else "unknown"]
-    assert re.search(said, lists.problems[0]) if said else lists.problems == ()
+    revocation = load(pki, crl(pki, a, extensions=[(extension, critical)]))
+    assert statuses(revocation, a, b) == ["revoked", "good" if expected is None else "unknown"]
+    assert re.search(expected, revocation.problems[0]) if expected else revocation.problems == ()
 
 
-def test_a_crl_signed_with_sha1_revokes_but_shows_nothing_to_be_good(pki):
+def test_sha1_crl_revokes_but_cannot_prove_good_status(pki):
     a, b = pki.node("a").cert, pki.node("b").cert
-    assert statuses(load(pki, hand_made(pki, a)), a, b) == ["revoked", "good"]
-    lists = load(pki, hand_made(pki, a, sha1=True))
-    assert statuses(lists, a, b) == ["revoked", "unknown"]
-    assert "is signed with a weak hash" in lists.problems[0]
+    assert statuses(load(pki, raw_crl(pki, a)), a, b) == ["revoked", "good"]
+    revocation = load(pki, raw_crl(pki, a, sha1=True))
+    assert statuses(revocation, a, b) == ["revoked", "unknown"]
+    assert "is signed with a weak hash" in revocation.problems[0]
 
 
-def test_a_list_that_does_not_say_when_it_ends_counts_and_is_stale_from_the_start(pki):
+def test_crl_without_next_update_revokes_and_is_always_stale(pki):
     a, b = pki.node("a").cert, pki.node("b").cert
     for on_stale in ("open", "closed"):
-        lists = load(pki, hand_made(pki, a, has_next_update=False), on_stale=on_stale)
-        assert rejects(lists, [a], NOW)
-        assert rejects(lists, [b], NOW) is (on_stale == "closed")
-        assert "has no nextUpdate" in lists.stale_warnings(NOW)[0]
+        revocation = load(pki, raw_crl(pki, a, has_next_update=False), on_stale=on_stale)
+        assert rejects(revocation, [a], NOW)
+        assert rejects(revocation, [b], NOW) is (on_stale == "closed")
+        assert "has no nextUpdate" in revocation.stale_warnings(NOW)[0]
 
 
-def test_a_ca_without_crl_sign_revokes_but_shows_nothing_to_be_good():
+def test_ca_without_crl_sign_revokes_but_cannot_prove_good_status():
     pki = Pki("test", key_usage=("key_cert_sign",))
     a, b = pki.node("a").cert, pki.node("b").cert
-    lists = load(pki, crl(pki, a))
-    assert statuses(lists, a, b) == ["revoked", "unknown"]
-    assert "lacks cRLSign" in lists.problems[0]
+    revocation = load(pki, crl(pki, a))
+    assert statuses(revocation, a, b) == ["revoked", "unknown"]
+    assert "lacks cRLSign" in revocation.problems[0]
 
 
-def test_a_crl_signed_with_the_cas_key_under_another_name_still_revokes(pki):
+def test_crl_with_the_ca_key_under_another_name_still_revokes(pki):
     """cfssl reorders the attributes of the name, and drops those that it does not know."""
     a, b = pki.node("a").cert, pki.node("b").cert
     alias = pki.authority("alias", key=pki.ca.key)
     key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(pki.ca.key.public_key())
-    lists = load(pki, crl(pki, a, ca=alias, extensions=[(key_id, False)]))
-    assert statuses(lists, a, b) == ["revoked", "unknown"]
-    assert "differs from that of its CA 'CN=test CA'" in lists.problems[0]
+    revocation = load(pki, crl(pki, a, ca=alias, extensions=[(key_id, False)]))
+    assert statuses(revocation, a, b) == ["revoked", "unknown"]
+    assert "differs from that of its CA 'CN=test CA'" in revocation.problems[0]
 
 
-def test_a_crl_from_the_future_is_not_current(pki):
+def test_crl_from_the_future_is_not_current(pki):
     a = pki.node("a").cert
-    lists = load(pki, crl(pki, last_update=days(1), next_update=days(3)))
-    assert statuses(lists, a) == ["unknown"]
-    assert "not valid before" in lists.stale_warnings(NOW)[0]
+    revocation = load(pki, crl(pki, last_update=days(1), next_update=days(3)))
+    assert statuses(revocation, a) == ["unknown"]
+    assert "not valid before" in revocation.stale_warnings(NOW)[0]
     assert (
-        lists.check([a], days(1) - datetime.timedelta(seconds=30)).status is RevocationStatus.GOOD
+        revocation.check([a], days(1) - datetime.timedelta(seconds=30)).status
+        is RevocationStatus.GOOD
     )
 
 
-def test_a_fresh_delta_or_forgery_does_not_hide_that_the_full_crl_is_stale(pki):
+def test_fresh_delta_or_forgery_does_not_hide_a_stale_full_crl(pki):
     delta = crl(pki, extensions=[(x509.DeltaCRLIndicator(1), True)])
-    lists = load(pki, crl(pki, next_update=days(-1)), delta, crl(pki, key=Pki("test").ca.key))
-    assert [each.partition(":")[0] for each in lists.stale_warnings(NOW)] == ["list0"]
+    revocation = load(pki, crl(pki, next_update=days(-1)), delta, crl(pki, key=Pki("test").ca.key))
+    assert [each.partition(":")[0] for each in revocation.stale_warnings(NOW)] == ["crl0"]
 
 
 def partition(pki, number, *certs, **dates):
@@ -269,36 +268,38 @@ def partition(pki, number, *certs, **dates):
     return crl(pki, *certs, extensions=[(point, True)], **dates)
 
 
-def test_renewing_partitioned_crls_compares_each_with_its_own_predecessor(pki, monkeypatch):
+def test_partitioned_crl_is_compared_only_with_its_predecessor(pki, monkeypatch):
     old, new = (
         b"".join(partition(pki, n, last_update=days(age)) for n in range(50)) for age in (-2, -1)
     )
-    before, compared = load(pki, old), []
-    succeeds = revocation_module._can_supersede
+    previous, compared = load(pki, old), []
+    can_supersede = revocation_module._can_supersede
     monkeypatch.setattr(
-        revocation_module, "_can_supersede", lambda *pair: compared.append(pair) or succeeds(*pair)
+        revocation_module,
+        "_can_supersede",
+        lambda *pair: compared.append(pair) or can_supersede(*pair),
     )
-    renewed = load(pki, new, before=before)
+    renewed = load(pki, new, previous=previous)
     assert (len(renewed.crls), renewed.problems, renewed.stale_warnings(NOW)) == (50, (), ())
     assert len(compared) == 50
 
 
 @pytest.mark.parametrize("damage", ["issuer is a bit string", "first line lost"])
-def test_a_crl_that_cannot_be_parsed_is_damage_and_hides_no_other_file(pki, damage):
+def test_unparsable_crl_is_reported_and_other_files_still_apply(pki, damage):
     a, b = pki.node("a").cert, pki.node("b").cert
     content = crl(pki) + crl(pki, b).partition(b"\n")[2]
     if damage == "issuer is a bit string":
         content = crl(pki, encoding=Encoding.DER).replace(b"\x0c\x07test CA", b"\x03\x07\0est CA")
-    lists = load(pki, crl(pki, a), content)
-    assert statuses(lists, a, b) == ["revoked", "unknown"]
-    assert "list1: is not a valid CRL" in lists.problems[0]
+    revocation = load(pki, crl(pki, a), content)
+    assert statuses(revocation, a, b) == ["revoked", "unknown"]
+    assert "crl1: is not a valid CRL" in revocation.problems[0]
 
 
-def test_a_subdirectory_and_a_dangling_link_are_not_ignored(pki, tmp_path):
+def test_subdirectory_and_dangling_symlink_are_reported(pki, tmp_path):
     (tmp_path / "ca.crl").write_bytes(crl(pki))
     (tmp_path / "newer").mkdir()
     [problem] = Revocation.load(read_crls(tmp_path), [pki.ca.cert]).problems
-    assert "newer: is not a file with CRLs" in problem
+    assert "newer: contains no CRLs" in problem
     (tmp_path / "next.crl").symlink_to("nowhere")
     with pytest.raises(CredentialsError, match=r"next\.crl \(crl_path\) does not exist"):
         read_crls(tmp_path)
@@ -311,20 +312,20 @@ def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):
     monkeypatch.setattr(
         crl_module.Crl, "names_issuer", lambda *pair: compared.add(pair) or names(*pair)
     )
-    assert loaded(contents, [each.cert for each in cas]).problems == ()
+    assert load_files(contents, [each.cert for each in cas]).problems == ()
     assert len(compared) == 50
 
 
-def test_the_number_of_crls_is_limited(pki, tmp_path):
+def test_number_of_crls_is_limited(pki, tmp_path):
     for name in "ab":
         (tmp_path / name).write_bytes(crl(pki) * (crl_module.CRLS_MAX // 2))
     assert sum(len(each.crls) for each in read_crls(tmp_path)) == crl_module.CRLS_MAX
     (tmp_path / "c").write_bytes(crl(pki))
-    with pytest.raises(CredentialsError, match="holds more than 1,024 CRLs"):
+    with pytest.raises(CredentialsError, match="contains more than 1,024 CRLs"):
         read_crls(tmp_path)
 
 
-# --- CAs that are no anchors --------------------------------------------------------------------
+# --- intermediate CAs -----------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -332,19 +333,19 @@ def below(pki):
     return pki.authority("below", path_length=0)
 
 
-def test_a_list_of_an_intermediate_counts_for_whoever_sends_it_along(pki, below):
+def test_intermediate_crl_applies_to_its_leaves(pki, below):
     bad, good = pki.node("a", issuer=below).cert, pki.node("b", issuer=below).cert
-    content = [("list", crl(pki, bad, ca=below)), ("root", crl(pki))]
-    lists = loaded(content, [pki.ca.cert], intermediates=[below.cert])
-    assert lists.problems == ()
-    assert rejects(lists, [bad, below.cert, pki.ca.cert], NOW)
-    assert not rejects(lists, [good, below.cert, pki.ca.cert], NOW)
+    content = [("crl", crl(pki, bad, ca=below)), ("root", crl(pki))]
+    revocation = load_files(content, [pki.ca.cert], intermediates=[below.cert])
+    assert revocation.problems == ()
+    assert rejects(revocation, [bad, below.cert, pki.ca.cert], NOW)
+    assert not rejects(revocation, [good, below.cert, pki.ca.cert], NOW)
 
 
-def test_an_intermediate_is_revoked_by_its_root_and_all_below_with_it(pki, below):
+def test_revoked_intermediate_revokes_its_leaves(pki, below):
     leaf = pki.node("a", issuer=below).cert
-    lists = load(pki, crl(pki, below.cert))
-    assert rejects(lists, [leaf, below.cert, pki.ca.cert], NOW)
+    revocation = load(pki, crl(pki, below.cert))
+    assert rejects(revocation, [leaf, below.cert, pki.ca.cert], NOW)
 
 
 @pytest.mark.parametrize("missing", ["root", "below"])
@@ -354,184 +355,186 @@ def test_each_ca_on_the_path_needs_a_crl(pki, below, missing):
     name = {"root": "test CA", "below": "below"}[missing]
     del contents[missing]
     for on_stale in ("open", "closed"):
-        lists = loaded(contents.items(), [pki.ca.cert], intermediates=path[1:], on_stale=on_stale)
-        result = lists.check(path, NOW)
+        revocation = load_files(
+            contents.items(), [pki.ca.cert], intermediates=path[1:], on_stale=on_stale
+        )
+        result = revocation.check(path, NOW)
         assert (result.status, result.is_rejected) == (
             RevocationStatus.UNKNOWN,
             on_stale == "closed",
         )
         assert result.reason.startswith(f"no usable CRL from 'CN={name}'")
-        assert lists.problems == (result.reason,)
+        assert revocation.problems == (result.reason,)
 
 
-def test_a_trusted_intermediate_is_checked_unless_it_is_the_topmost_ca(pki, below):
+def test_trusted_intermediate_is_checked_unless_it_is_the_topmost_ca(pki, below):
     path = [pki.node("a", issuer=below).cert, below.cert]
     contents = [("below", crl(pki, ca=below)), ("root", crl(pki, below.cert))]
     assert (
-        loaded(contents, [below.cert, pki.ca.cert]).check(path, NOW).status
+        load_files(contents, [below.cert, pki.ca.cert]).check(path, NOW).status
         is RevocationStatus.REVOKED
     )
-    assert loaded(contents[:1], [below.cert]).check(path, NOW).status is RevocationStatus.GOOD
+    assert load_files(contents[:1], [below.cert]).check(path, NOW).status is RevocationStatus.GOOD
 
 
-def test_a_crl_is_verified_once_for_each_ca(pki, below, monkeypatch):
+def test_crl_signature_is_verified_once_per_ca(pki, below, monkeypatch):
     path = [pki.node("a", issuer=below).cert, below.cert, pki.ca.cert]
-    lists = load(pki, crl(pki), crl(pki, ca=below))
-    assert lists.check(path, NOW).status is RevocationStatus.GOOD
+    revocation = load(pki, crl(pki), crl(pki, ca=below))
+    assert revocation.check(path, NOW).status is RevocationStatus.GOOD
     monkeypatch.delattr(Signature, "_verify")
     path[0] = pki.node("b", issuer=below).cert
-    assert lists.check(path, NOW).status is RevocationStatus.GOOD
+    assert revocation.check(path, NOW).status is RevocationStatus.GOOD
 
 
-def test_a_list_signed_by_another_than_the_intermediate_on_the_path_says_nothing_of_it(pki, below):
+def test_forged_intermediate_crl_revokes_nothing(pki, below):
     a = pki.node("a", issuer=below).cert
     forged = crl(pki, a, ca=below, key=pki.node("evil").key)
-    lists = loaded([("list", forged)], [pki.ca.cert], intermediates=[below.cert])
-    assert not rejects(lists, [a, below.cert, pki.ca.cert], NOW)
-    assert "is not signed by the trusted CA 'CN=below'" in lists.problems[0]
+    revocation = load_files([("crl", forged)], [pki.ca.cert], intermediates=[below.cert])
+    assert not rejects(revocation, [a, below.cert, pki.ca.cert], NOW)
+    assert "is not signed by the trusted CA 'CN=below'" in revocation.problems[0]
 
 
-def test_a_list_of_a_ca_that_nobody_here_has_is_told_and_when_alone_as_good_as_none(pki):
+def test_crl_of_an_unknown_ca_is_reported_and_ignored(pki):
     other = Pki("test", common_name="another CA")
     foreign, a = crl(other), pki.node("a").cert
     for on_stale in ("open", "closed"):
         alone = load(pki, foreign, on_stale=on_stale)
         assert "its CA 'CN=another CA' is not in ca_path" in alone.problems[0]
         assert rejects(alone, [a, pki.ca.cert], NOW) is (on_stale == "closed")
-        beside = load(pki, foreign, crl(pki), on_stale=on_stale)
-        assert len(beside.problems) == 1
-        assert not rejects(beside, [a, pki.ca.cert], NOW)
+        with_own = load(pki, foreign, crl(pki), on_stale=on_stale)
+        assert len(with_own.problems) == 1
+        assert not rejects(with_own, [a, pki.ca.cert], NOW)
 
 
-def test_when_our_own_intermediate_changes_the_lists_of_the_former_still_count(pki, below):
+def test_crl_of_the_previous_local_intermediate_still_applies(pki, below):
     bad, good = pki.node("a", issuer=below).cert, pki.node("b", issuer=below).cert
     fresh = pki.authority("fresh", path_length=0)
-    content = [("list", crl(pki, bad, ca=below)), ("root", crl(pki))]
-    before = loaded(content, [pki.ca.cert], intermediates=[below.cert], on_stale="closed")
-    after = loaded(
-        content, [pki.ca.cert], intermediates=[fresh.cert], on_stale="closed", before=before
+    content = [("crl", crl(pki, bad, ca=below)), ("root", crl(pki))]
+    previous = load_files(content, [pki.ca.cert], intermediates=[below.cert], on_stale="closed")
+    after = load_files(
+        content, [pki.ca.cert], intermediates=[fresh.cert], on_stale="closed", previous=previous
     )
     assert rejects(after, [bad, below.cert, pki.ca.cert], NOW)
     assert not rejects(after, [good, below.cert, pki.ca.cert], NOW)
     assert rejects(after, [pki.node("c", issuer=fresh).cert, fresh.cert, pki.ca.cert], NOW)
 
 
-# --- what counted before ------------------------------------------------------------------------
+# --- reloading ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
-@pytest.mark.parametrize("spoil", ["half", "empty", "another CA's"])
-def test_a_list_that_was_good_counts_on_while_its_file_is_damaged(pki, on_stale, spoil):
+@pytest.mark.parametrize("fault", ["half", "empty", "another CA's"])
+def test_previous_crl_applies_while_its_file_is_damaged(pki, on_stale, fault):
     bad, good = pki.node("a").cert, pki.node("b").cert
     content = crl(pki, bad)
-    before = load(pki, content)
+    previous = load(pki, content)
     content = {
         "half": content[: len(content) // 2],
         "empty": b"",
         "another CA's": crl(pki, key=Pki("test").ca.key),
-    }[spoil]
-    lists = load(pki, content, on_stale=on_stale, before=before)
+    }[fault]
+    revocation = load(pki, content, on_stale=on_stale, previous=previous)
     for _ in range(3):
-        assert len(lists.problems) == 1
-        assert len(lists.crls) <= 2
-        assert rejects(lists, [bad], NOW)
-        assert not rejects(lists, [good], NOW)
-        lists = load(pki, content, on_stale=on_stale, before=lists)
-    # Until it is stale.
-    assert rejects(lists, [good], days(2)) is (on_stale == "closed")
-    # And no longer than the file is damaged.
-    assert not rejects(load(pki, crl(pki), on_stale=on_stale, before=lists), [bad], NOW)
+        assert len(revocation.problems) == 1
+        assert len(revocation.crls) <= 2
+        assert rejects(revocation, [bad], NOW)
+        assert not rejects(revocation, [good], NOW)
+        revocation = load(pki, content, on_stale=on_stale, previous=revocation)
+    # It still becomes stale.
+    assert rejects(revocation, [good], days(2)) is (on_stale == "closed")
+    # It is dropped once the file is valid again.
+    assert not rejects(load(pki, crl(pki), on_stale=on_stale, previous=revocation), [bad], NOW)
 
 
 @pytest.mark.parametrize(
-    ("left", "is_kept"),
+    ("remaining", "is_retained"),
     [
-        ("another CA's list", True),
+        ("another CA's CRL", True),
         ("an older one", True),
         ("the same one under another name", False),
         ("a newer one under another name", False),
     ],
 )
-def test_a_list_that_vanishes_from_a_directory_takes_nothing_back(pki, left, is_kept):
+def test_crl_removed_from_a_directory_still_revokes(pki, remaining, is_retained):
     bad, other = pki.node("a").cert, Pki("test", common_name="other CA")
     anchors = [pki.ca.cert, other.ca.cert]
     own, others = crl(pki, bad, last_update=days(-2)), crl(other)
-    before = loaded([("a.crl", own), ("b.crl", others)], anchors)
+    previous = load_files([("a.crl", own), ("b.crl", others)], anchors)
     name, content = {
-        "another CA's list": ("b.crl", others),
+        "another CA's CRL": ("b.crl", others),
         "an older one": ("c.crl", crl(pki, last_update=days(-3))),
         "the same one under another name": ("c.crl", own),
         "a newer one under another name": ("c.crl", crl(pki, bad, last_update=days(-1))),
-    }[left]
-    lists = loaded([("b.crl", others), (name, content)], anchors, before=before)
-    assert rejects(lists, [bad], NOW)
-    told = [each for each in lists.problems if each.startswith("a.crl: ")]
-    assert len(told) == is_kept
-    # As long as its CA is trusted.
-    lists = loaded([("b.crl", others)], anchors[1:], before=before)
-    assert not rejects(lists, [bad], NOW)
+    }[remaining]
+    revocation = load_files([("b.crl", others), (name, content)], anchors, previous=previous)
+    assert rejects(revocation, [bad], NOW)
+    problems = [each for each in revocation.problems if each.startswith("a.crl: ")]
+    assert len(problems) == is_retained
+    # It is retained only while its CA is trusted.
+    revocation = load_files([("b.crl", others)], anchors[1:], previous=previous)
+    assert not rejects(revocation, [bad], NOW)
 
 
-def test_a_list_that_vanishes_from_a_file_of_several_takes_nothing_back(pki):
+def test_crl_removed_from_a_shared_file_still_revokes(pki):
     bad, new = pki.node("a").cert, Pki("test", common_name="test CA")
     anchors, own, others = [pki.ca.cert, new.ca.cert], crl(pki, bad), crl(new)
-    lists = loaded([("crl", own + others)], anchors)
+    revocation = load_files([("crl", own + others)], anchors)
     for _ in range(2):
-        lists = loaded([("crl", others)], anchors, before=lists)
-        assert rejects(lists, [bad, pki.ca.cert], NOW)
-        assert lists.unusable == (f"crl: {GONE}",)
-    assert loaded([("crl", own + others)], anchors, before=lists).problems == ()
+        revocation = load_files([("crl", others)], anchors, previous=revocation)
+        assert rejects(revocation, [bad, pki.ca.cert], NOW)
+        assert revocation.unusable == (f"crl: {DISAPPEARED}",)
+    assert load_files([("crl", own + others)], anchors, previous=revocation).problems == ()
 
 
-def test_the_list_of_an_unknown_ca_that_was_there_by_mistake_is_not_missed(pki):
+def test_removing_the_crl_of_an_unknown_ca_is_not_reported(pki):
     wrong = load(pki, crl(Pki("test", common_name="another CA")))
-    assert load(pki, crl(pki), before=wrong).problems == ()
+    assert load(pki, crl(pki), previous=wrong).problems == ()
 
 
-def test_a_good_list_does_not_make_up_for_a_damaged_one_in_its_file_that_was_never_read(pki):
+def test_valid_crl_does_not_excuse_a_damaged_one_that_never_loaded(pki):
     other, a = Pki("test", common_name="another CA"), pki.node("a").cert
     anchors, whole = [pki.ca.cert, other.ca.cert], crl(other) + crl(pki)
 
-    def read(content, before):
-        return loaded([("crl", content)], anchors, on_stale="closed", before=before)
+    def read(content, previous):
+        return load_files([("crl", content)], anchors, on_stale="closed", previous=previous)
 
-    lists = None
+    revocation = None
     for _ in range(2):
-        lists = read(whole[:-100], lists)
-        assert rejects(lists, [a], NOW)
-    lists = read(whole, lists)
-    assert not rejects(lists, [a], NOW)
-    assert not rejects(read(whole[:-100], lists), [a], NOW)
+        revocation = read(whole[:-100], revocation)
+        assert rejects(revocation, [a], NOW)
+    revocation = read(whole, revocation)
+    assert not rejects(revocation, [a], NOW)
+    assert not rejects(read(whole[:-100], revocation), [a], NOW)
 
 
-def test_the_list_of_an_intermediate_ca_that_vanishes_takes_nothing_back(pki):
+def test_removed_intermediate_crl_still_revokes(pki):
     below = pki.authority("below")
     bad = pki.node("a", issuer=below)
     contents = [("a.crl", crl(pki, bad.cert, ca=below)), ("b.crl", crl(pki))]
     path = [bad.cert, below.cert, pki.ca.cert]
-    before = loaded(contents, [pki.ca.cert])
-    assert rejects(before, path, NOW)
-    lists = loaded(contents[1:], [pki.ca.cert], before=before)
-    assert rejects(lists, path, NOW)
-    assert lists.problems == (f"a.crl: {GONE}",)
+    previous = load_files(contents, [pki.ca.cert])
+    assert rejects(previous, path, NOW)
+    revocation = load_files(contents[1:], [pki.ca.cert], previous=previous)
+    assert rejects(revocation, path, NOW)
+    assert revocation.problems == (f"a.crl: {DISAPPEARED}",)
 
 
-def test_two_intermediates_with_one_name_have_lists_of_their_own(pki):
+def test_intermediates_with_the_same_name_have_separate_crls(pki):
     old, new = (pki.authority("below") for _ in range(2))
     bad = pki.node("a", issuer=old).cert
 
-    def list_of(ca, *certs, **dates):
+    def crl_of(ca, *certs, **dates):
         key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
         return crl(pki, *certs, ca=ca, extensions=[(key_id, False)], **dates)
 
-    contents = [("old", list_of(old, bad, next_update=days(-1))), ("new", list_of(new))]
-    before = loaded(contents, [pki.ca.cert])
-    assert [each.partition(":")[0] for each in before.stale_warnings(NOW)] == ["old"]
-    lists = loaded(contents[1:], [pki.ca.cert], before=before)
-    assert rejects(lists, [bad, old.cert, pki.ca.cert], NOW)
+    contents = [("old", crl_of(old, bad, next_update=days(-1))), ("new", crl_of(new))]
+    previous = load_files(contents, [pki.ca.cert])
+    assert [each.partition(":")[0] for each in previous.stale_warnings(NOW)] == ["old"]
+    revocation = load_files(contents[1:], [pki.ca.cert], previous=previous)
+    assert rejects(revocation, [bad, old.cert, pki.ca.cert], NOW)
 
 
-def test_one_part_of_a_divided_list_does_not_replace_another(pki):
+def test_crl_partition_does_not_replace_another_partition(pki):
     def part(uri, *certs):
         name = [x509.UniformResourceIdentifier(uri)]
         point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
@@ -539,73 +542,71 @@ def test_one_part_of_a_divided_list_does_not_replace_another(pki):
 
     bad = pki.node("a").cert
     contents = [part("urn:one", bad), part("urn:two")]
-    before = loaded(contents, [pki.ca.cert])
-    assert rejects(loaded(contents[1:], [pki.ca.cert], before=before), [bad], NOW)
+    previous = load_files(contents, [pki.ca.cert])
+    assert rejects(load_files(contents[1:], [pki.ca.cert], previous=previous), [bad], NOW)
 
 
-@pytest.mark.parametrize("list_first", [False, True])
+@pytest.mark.parametrize("crl_first", [False, True])
 @pytest.mark.parametrize("name", ["test CA", "new CA"])
-def test_a_ca_is_replaced_in_the_steps_of_the_manual_and_nothing_stays_unusable(
-    pki, name, list_first
-):
+def test_documented_ca_rotation_leaves_no_unusable_crl(pki, name, crl_first):
     new = Pki("test", common_name=name)
     old_ca, new_ca = [pki.ca.cert], [new.ca.cert]
-    old_list, new_list = crl(pki, pki.node("a").cert), crl(new, new.node("a").cert)
-    both = old_list + new_list
+    old_crl, new_crl = crl(pki, pki.node("a").cert), crl(new, new.node("a").cert)
+    both = old_crl + new_crl
     steps = [
-        (old_list, old_ca),
-        (both, old_ca) if list_first else (old_list, old_ca + new_ca),
+        (old_crl, old_ca),
+        (both, old_ca) if crl_first else (old_crl, old_ca + new_ca),
         (both, old_ca + new_ca),
-        (new_list, old_ca + new_ca) if list_first else (both, new_ca),
-        (new_list, new_ca),
+        (new_crl, old_ca + new_ca) if crl_first else (both, new_ca),
+        (new_crl, new_ca),
     ]
-    lists = None
+    revocation = None
     for number, (content, anchors) in enumerate(steps):
-        lists = loaded([("crl", content)], anchors, before=lists)
-        assert number % 2 or lists.unusable == ()
+        revocation = load_files([("crl", content)], anchors, previous=revocation)
+        assert number % 2 or revocation.unusable == ()
 
 
-def test_an_intermediate_is_replaced_in_its_file_and_what_it_revoked_stays_revoked(pki, below):
+def test_revocations_of_a_replaced_intermediate_still_apply(pki, below):
     bad = pki.node("a", issuer=below).cert
-    before = load(pki, crl(pki, bad, ca=below))
-    lists = load(pki, crl(pki, ca=pki.authority("fresh")), before=before)
-    assert rejects(lists, [bad, below.cert, pki.ca.cert], NOW)
-    assert lists.unusable == ()
+    previous = load(pki, crl(pki, bad, ca=below))
+    revocation = load(pki, crl(pki, ca=pki.authority("fresh")), previous=previous)
+    assert rejects(revocation, [bad, below.cert, pki.ca.cert], NOW)
+    assert revocation.unusable == ()
 
 
-def test_a_list_that_names_another_place_replaces_one_whose_revocations_it_has(pki):
+def test_crl_with_another_scope_supersedes_if_it_has_all_revocations(pki):
     name, bad = [x509.UniformResourceIdentifier("urn:one")], pki.node("a").cert
     point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
-    before = load(pki, crl(pki, bad, extensions=[(point, True)]))
-    lists = load(pki, crl(pki, bad), before=before)
-    assert (lists.problems, len(lists.crls)) == ((), 1)
+    previous = load(pki, crl(pki, bad, extensions=[(point, True)]))
+    revocation = load(pki, crl(pki, bad), previous=previous)
+    assert (revocation.problems, len(revocation.crls)) == ((), 1)
 
 
-def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
+def test_rolled_back_crl_does_not_undo_revocations(pki):
     first, second, third = (pki.node(name).cert for name in "abc")
-    lists = load(pki, crl(pki, first, second, last_update=days(-2)))
+    revocation = load(pki, crl(pki, first, second, last_update=days(-2)))
     for age in (-3, -4, -5):
-        lists = load(pki, crl(pki, third, last_update=days(age)), before=lists)
-        assert "is older than before" in lists.problems[0]
-        assert [rejects(lists, [each], NOW) for each in (first, second, third)] == [True] * 3
-        assert len(lists.crls) == 2
-    newer = load(pki, crl(pki, first, last_update=days(-1)), before=lists)
+        revocation = load(pki, crl(pki, third, last_update=days(age)), previous=revocation)
+        assert "was rolled back" in revocation.problems[0]
+        assert [rejects(revocation, [each], NOW) for each in (first, second, third)] == [True] * 3
+        assert len(revocation.crls) == 2
+    newer = load(pki, crl(pki, first, last_update=days(-1)), previous=revocation)
     assert newer.problems == ()
     assert [rejects(newer, [each], NOW) for each in (first, second)] == [True, False]
 
 
-def test_of_two_lists_from_one_second_that_with_the_lower_number_takes_nothing_back(pki):
+def test_crl_number_detects_a_rollback_within_one_second(pki):
     cert = pki.node("a").cert
     earlier = crl(pki, extensions=[(x509.CRLNumber(1), False)])
     later = crl(pki, cert, extensions=[(x509.CRLNumber(2), False)])
-    lists = load(pki, later, before=load(pki, earlier))
-    assert lists.problems == ()
-    lists = load(pki, earlier, before=lists)
-    assert rejects(lists, [cert], NOW)
-    assert "is older than before" in lists.problems[0]
+    revocation = load(pki, later, previous=load(pki, earlier))
+    assert revocation.problems == ()
+    revocation = load(pki, earlier, previous=revocation)
+    assert rejects(revocation, [cert], NOW)
+    assert "was rolled back" in revocation.problems[0]
 
 
-def test_closed_a_good_list_does_not_make_up_for_one_whose_signature_is_damaged(tmp_path):
+def test_crl_with_a_corrupt_signature_is_unread_despite_a_valid_one(tmp_path):
     first, second = (DevCa.create(tmp_path / name) for name in ("first", "second"))
     damaged = bytearray(
         x509.load_pem_x509_crl(first.revoke().read_bytes()).public_bytes(Encoding.DER)
@@ -613,53 +614,55 @@ def test_closed_a_good_list_does_not_make_up_for_one_whose_signature_is_damaged(
     damaged[-1] ^= 1
     content = x509.load_der_x509_crl(bytes(damaged)).public_bytes(Encoding.PEM)
     good = second.revoke().read_bytes()
-    assert loaded([("crl", content + good)], [first.cert, second.cert]).unread
-    # The list of a CA that has been replaced is not damaged.
-    assert not loaded([("crl", content + good)], [second.cert]).unread
+    assert load_files([("crl", content + good)], [first.cert, second.cert]).unread
+    # The CRL of a CA that is no longer trusted does not count as damaged.
+    assert not load_files([("crl", content + good)], [second.cert]).unread
 
 
-def test_a_list_with_a_wrong_version_is_damaged(pki):
+def test_crl_with_a_wrong_version_is_damaged(pki):
     cert = pki.node("a").cert
     good = crl(pki, cert, encoding=Encoding.DER)
-    lists = load(pki, good.replace(b"\x02\x01\x01", b"\x02\x01\x00", 1), before=load(pki, good))
-    assert "is not a valid CRL" in lists.problems[0]
-    assert rejects(lists, [cert], NOW)
+    revocation = load(
+        pki, good.replace(b"\x02\x01\x01", b"\x02\x01\x00", 1), previous=load(pki, good)
+    )
+    assert "is not a valid CRL" in revocation.problems[0]
+    assert rejects(revocation, [cert], NOW)
 
 
-def test_the_list_of_a_new_ca_with_the_name_of_the_old_one_may_be_older(pki):
+def test_older_crl_of_a_new_ca_with_the_same_name_is_no_rollback(pki):
     new = Pki("test", common_name="test CA")
-    old_list, new_list = crl(pki, last_update=days(-1)), crl(new, last_update=days(-2))
-    both = loaded([("crl", old_list + new_list)], [pki.ca.cert, new.ca.cert])
-    alone = loaded([("crl", new_list)], [new.ca.cert], before=both)
+    old_crl, new_crl = crl(pki, last_update=days(-1)), crl(new, last_update=days(-2))
+    both = load_files([("crl", old_crl + new_crl)], [pki.ca.cert, new.ca.cert])
+    alone = load_files([("crl", new_crl)], [new.ca.cert], previous=both)
     assert (both.problems, alone.problems) == ((), ())
     assert (len(both.crls), len(alone.crls)) == (2, 1)
 
 
-# --- stale --------------------------------------------------------------------------------------
+# --- stale CRLs -----------------------------------------------------------------------------------
 
 
-def test_a_stale_list_says_nothing_of_another_cas_certificates(pki):
+def test_stale_crl_does_not_affect_another_ca(pki):
     other = Pki("test", common_name="another CA")
-    lists = loaded(
+    revocation = load_files(
         [("old", crl(pki, next_update=days(-1))), ("new", crl(other))],
         [pki.ca.cert, other.ca.cert],
         on_stale="closed",
     )
-    assert rejects(lists, [pki.node("a").cert, pki.ca.cert], NOW)
-    assert not rejects(lists, [other.node("a").cert, other.ca.cert], NOW)
-    (sentence,) = lists.stale_warnings(NOW)
-    assert sentence == f"old: stale since {days(-1):%Y-%m-%d %H:%M:%S} UTC; renew it"
+    assert rejects(revocation, [pki.node("a").cert, pki.ca.cert], NOW)
+    assert not rejects(revocation, [other.node("a").cert, other.ca.cert], NOW)
+    (warning,) = revocation.stale_warnings(NOW)
+    assert warning == f"old: stale since {days(-1):%Y-%m-%d %H:%M:%S} UTC; renew it"
 
 
-def test_a_fresh_list_does_not_make_up_for_the_stale_one_of_another_ca_with_its_name(pki):
+def test_fresh_crl_does_not_cover_another_ca_with_the_same_name(pki):
     new = Pki("test", common_name="test CA")
     contents = [("crl", crl(pki, next_update=days(-1)) + crl(new))]
-    lists = loaded(contents, [pki.ca.cert, new.ca.cert], on_stale="closed")
-    assert rejects(lists, [pki.node("a").cert, pki.ca.cert], NOW)
-    assert not rejects(lists, [new.node("a").cert, new.ca.cert], NOW)
+    revocation = load_files(contents, [pki.ca.cert, new.ca.cert], on_stale="closed")
+    assert rejects(revocation, [pki.node("a").cert, pki.ca.cert], NOW)
+    assert not rejects(revocation, [new.node("a").cert, new.ca.cert], NOW)
 
 
-def test_the_development_ca_revokes_and_keeps_what_it_has_revoked(tmp_path):
+def test_development_ca_accumulates_revocations(tmp_path):
     ca = DevCa.create(tmp_path)
     for name in "abc":
         ca.issue(name)
@@ -669,10 +672,10 @@ def test_the_development_ca_revokes_and_keeps_what_it_has_revoked(tmp_path):
     }
     for name in "ab":
         path = ca.revoke(name)
-    lists = Revocation.load(read_crls(path), [ca.cert])
-    assert [rejects(lists, [certs[name]], NOW) for name in "abc"] == [True, True, False]
+    revocation = Revocation.load(read_crls(path), [ca.cert])
+    assert [rejects(revocation, [certs[name]], NOW) for name in "abc"] == [True, True, False]
     with pytest.raises(CredentialsError, match="cannot read"):
-        ca.revoke("nobody")
+        ca.revoke("missing")
     (tmp_path / "x.crt").write_bytes(Pki("dev").node("x").cert_pem)
-    with pytest.raises(CredentialsError, match="not a certificate of this CA"):
+    with pytest.raises(CredentialsError, match="was not issued by this CA"):
         ca.revoke("x")

@@ -26,7 +26,7 @@ STRING_TYPES = (_ASN1Type.UTF8String, _ASN1Type.PrintableString, _ASN1Type.BMPSt
 SPELLINGS = (str, str, str, str.upper, lambda text: text.replace(" ", "  "))
 UNKNOWN_EXTENSION = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")
 COMPROMISE = frozenset({x509.ReasonFlags.key_compromise})
-# What is wrong with a CRL, and how often.
+# Possible faults of a CRL, with their weights.
 FAULTS = {
     "": 40,
     "stale": 3,
@@ -149,7 +149,7 @@ def write(path, items):
     return path
 
 
-def ask_openssl(folder, path, anchors, crls):
+def openssl_status(folder, path, anchors, crls):
     command = ["openssl", "verify", "-crl_check_all", "-no-CApath", "-no-CAstore"]
     command += ["-CAfile", write(folder / "ca.pem", anchors)]
     command += ["-untrusted", write(folder / "chain.pem", path)]
@@ -157,9 +157,9 @@ def ask_openssl(folder, path, anchors, crls):
     # Without the root, the topmost intermediate is the trust anchor.
     is_partial = path[-1] not in anchors
     command += ["-partial_chain"] if is_partial else []
-    done = subprocess.run([*command, folder / "chain.pem"], capture_output=True, text=True)
-    errors = re.findall(r"^error (\d+) at (\d+) depth", done.stderr, re.M)
-    assert errors or done.returncode == 0, done.stderr
+    process = subprocess.run([*command, folder / "chain.pem"], capture_output=True, text=True)
+    errors = re.findall(r"^error (\d+) at (\d+) depth", process.stderr, re.M)
+    assert errors or process.returncode == 0, process.stderr
     # OpenSSL demands a CRL for the trust anchor, too. We do not.
     top = max(map(path.index, anchors))
     codes = {int(code) for code, depth in errors if int(depth) < top}
@@ -178,7 +178,7 @@ def test_closed_agrees_with_openssl_or_is_stricter(tmp_path):
         anchors = [each for each in anchors if each != path[0]]
         crls, may_differ = make_crls(rng, chain[: 1 + max(map(path.index, anchors))])
         files = read_crls(write(tmp_path / "crls.pem", crls))
-        theirs = ask_openssl(tmp_path, path, anchors, crls)
+        theirs = openssl_status(tmp_path, path, anchors, crls)
         now = datetime.datetime.now(datetime.UTC)
         validated = check_chain(path[0], path[1:-1], anchors, now)
         revocation = Revocation.load(files, anchors, intermediates=validated[1:], on_stale="closed")

@@ -31,6 +31,7 @@ from plumtree_quic.errors import quote, redact
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node, quic
 
 SECRET = "s3cr3t"
@@ -41,7 +42,7 @@ B = "spiffe://test/node/b"
 KEYS = {
     "PEM": PEM,
     "PEM in one line": PEM.replace("\n", " "),
-    "PEM with escaped line ends": PEM.replace("\n", "\\n"),
+    "PEM with escaped newlines": PEM.replace("\n", "\\n"),
     "PEM in base64": base64.b64encode(PEM.encode()).decode(),
     "body of PEM": BODY,
 }
@@ -62,8 +63,13 @@ OBJECTS = {
 }
 
 
-def each_of(values):
-    return pytest.mark.parametrize("value", values.values(), ids=values)
+def each_of(values, quick=None):
+    """Parametrize over `values`. If `quick` names some of them, the others are marked slow."""
+    cases = [
+        pytest.param(value, id=name, marks=pytest.mark.slow if quick and name not in quick else ())
+        for name, value in values.items()
+    ]
+    return pytest.mark.parametrize("value", cases)
 
 
 def assert_hidden(text):
@@ -72,7 +78,7 @@ def assert_hidden(text):
 
 
 def assert_clean(error):
-    """Check the error and all that are chained to it, even those that a traceback leaves out."""
+    """Check `error` and its whole chain, including causes that a traceback omits."""
     assert_hidden("".join(traceback.format_exception(error)))
     while error is not None:
         assert_hidden(f"{error} {error!r} {error.args} {vars(error)}")
@@ -124,11 +130,11 @@ def clean_log(caplog, tmp_path, monkeypatch):
         PEM,
     ],
 )
-def test_a_syntax_error_names_the_file_and_quotes_nothing_of_it(content):
+def test_syntax_error_names_the_file_without_quoting_it(content):
     content = re.sub(r"\bS\b", SECRET, content)
     Path("app.toml").write_bytes(content.encode("utf-8", "surrogateescape"))
-    said = rejected(PlumtreeConfig.from_toml, "app.toml")
-    assert re.match(r"app\.toml .*(line \d|zero bytes)", said)
+    message = rejected(PlumtreeConfig.from_toml, "app.toml")
+    assert re.match(r"app\.toml .*(lines? \d|NUL bytes)", message)
     rejected(Settings.read, {"PLUMTREE_CONFIG": "app.toml"})
     rejected(Policy.from_toml, content, "policy", NodeId(B))
 
@@ -147,7 +153,7 @@ def test_a_syntax_error_names_the_file_and_quotes_nothing_of_it(content):
         ("[database]\npassword = 'S'", "[database]"),
     ],
 )
-def test_a_wrong_key_is_named_without_its_value(content, named):
+def test_invalid_key_is_named_without_its_value(content, named):
     Path("app.toml").write_text(re.sub(r"\bS\b", SECRET, content))
     assert named in rejected(Settings.read, {"PLUMTREE_CONFIG": "app.toml"})
 
@@ -159,12 +165,12 @@ def test_a_wrong_key_is_named_without_its_value(content, named):
     "name",
     ["PLUMTREE_KEY_PASWORD", "\ufeffPLUMTREE_KEY_PASSWORD", f"PLUMTREE_KEY_PASSWORD {SECRET}"],
 )
-def test_a_misspelled_variable_is_named_without_its_value(name):
+def test_misspelled_variable_is_named_without_its_value(name):
     assert "PLUMTREE_KEY_PAS" in rejected(Settings.read, {name: SECRET})
 
 
-@each_of(TEXTS)
-def test_no_setting_shows_a_secret_that_was_given_in_its_place(value, capsys):
+@each_of(TEXTS, quick=("PEM", "URL"))
+def test_secret_in_any_setting_is_hidden(value, capsys):
     fields = attrs.fields(NodeSettings)
     others = ("CONFIG", "PRESET", "LINGER", "EAGER_FANOUT", "SIGN", "SYNC__ENABLED")
     for variable in (*map(variable_of, fields), *(f"PLUMTREE_{each}" for each in others)):
@@ -185,7 +191,7 @@ def test_no_setting_shows_a_secret_that_was_given_in_its_place(value, capsys):
 
 @each_of(DOCUMENTS)
 @pytest.mark.parametrize("variable", ["PLUMTREE_CONFIG", "PLUMTREE_KEY", "PLUMTREE_POLICY"])
-def test_the_content_of_a_file_is_not_shown_in_place_of_its_path(variable, value):
+def test_file_contents_given_as_a_path_are_hidden(variable, value):
     assert variable in rejected(Settings.read, {variable: value})
 
 
@@ -211,12 +217,12 @@ def test_the_content_of_a_file_is_not_shown_in_place_of_its_path(variable, value
         "describe --state-dir . S",
     ],
 )
-def test_a_wrong_command_line_does_not_show_the_secret(words, capsys):
+def test_invalid_command_line_does_not_show_the_secret(words, capsys):
     assert run(re.sub(r"\bS\b", SECRET, words).split()) == 2
     assert_hidden("".join(capsys.readouterr()))
 
 
-def test_a_password_is_hidden_whatever_its_type_or_encoding():
+def test_password_of_any_type_or_encoding_is_hidden():
     files = DevCa.create(".").issue("a")
     for password in (SECRET, f"{SECRET}\udce4", [SECRET], bytearray(SECRET.encode())):
         rejected(QuicConfig, files.cert_path, files.key_path, "ca.crt", key_password=password)
@@ -228,7 +234,7 @@ def test_a_password_is_hidden_whatever_its_type_or_encoding():
 
 
 @each_of(TEXTS | DOCUMENTS | OBJECTS)
-def test_no_constructor_shows_a_secret_that_was_given_as_another_argument(pki, value):
+def test_secret_in_a_wrong_constructor_argument_is_hidden(pki, value):
     good = {"quic": quic(pki), "listen": "127.0.0.1:0"}
     for name in ("quic", "config", "listen", "advertise", "seeds", "instance", "store", "tracer"):
         rejected(Node, **good | {name: value})
@@ -240,7 +246,7 @@ def test_no_constructor_shows_a_secret_that_was_given_as_another_argument(pki, v
 
 
 @each_of(TEXTS | DOCUMENTS | OBJECTS | {"Path": Path(PEM)})
-def test_no_path_argument_shows_a_secret_that_was_given_in_its_place(pki, value):
+def test_secret_in_a_path_argument_is_hidden(pki, value):
     for name in ("policy", "security_log", "state_dir"):
         rejected(node, pki, **{name: value})
     rejected(QuicConfig, value, value, value)
@@ -268,7 +274,7 @@ WRONG_HEADERS = [
 
 
 def wrong_calls(sender):
-    """Calls with wrong headers, a wrong payload, or either in the place of another argument."""
+    """Yield calls with invalid headers or payloads, or with either as a different argument."""
     for headers in WRONG_HEADERS:
         yield lambda x=headers: sender.broadcast(b"", headers=x)
         yield lambda x=headers: sender.broadcast_many([b""], headers=x)
@@ -284,7 +290,7 @@ def wrong_calls(sender):
         yield lambda x=value: sender.request_any(b"", handler=x)
 
 
-async def test_an_async_api_shows_no_header_value_and_no_payload(pki):
+async def test_async_api_errors_hide_header_values_and_payloads(pki):
     async with node(pki) as running:
         for call in (*wrong_calls(running), *wrong_calls(AsyncClient(".", timeout=0))):
             with pytest.raises(PlumtreeError) as caught:
@@ -292,7 +298,7 @@ async def test_an_async_api_shows_no_header_value_and_no_payload(pki):
             assert_clean(caught.value)
 
 
-def test_a_blocking_api_shows_no_header_value_and_no_payload():
+def test_blocking_api_errors_hide_header_values_and_payloads():
     client = Client(".", timeout=0)
     with cluster(1) as net:
         for call in (*wrong_calls(net[0]), *wrong_calls(client)):
@@ -300,14 +306,14 @@ def test_a_blocking_api_shows_no_header_value_and_no_payload():
     client.close()
 
 
-def test_a_message_with_wrong_headers_does_not_show_them():
+def test_message_hides_its_header_values():
     for headers in WRONG_HEADERS:
         if not isinstance(headers, bytes):
             rejected(Message, B, 1, 1, "", b"", 0, 0.0, headers=headers)
     assert_hidden(repr(Message(B, 1, 1, "", b"", 0, 0.0, headers={"authorization": SECRET})))
 
 
-def test_the_repr_of_a_request_has_no_header_value():
+def test_request_repr_hides_header_values():
     assert_hidden(repr(Request(b"", headers={"authorization": SECRET})))
 
 
@@ -326,7 +332,7 @@ def test_no_class_has_headers_or_a_secret_in_its_repr():
     assert shown == []
 
 
-# --- what is still named ------------------------------------------------------------------------
+# --- values that stay visible ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -344,12 +350,12 @@ def test_no_class_has_headers_or_a_secret_in_its_repr():
         None,
     ],
 )
-def test_paths_addresses_patterns_and_numbers_are_named(value):
+def test_paths_addresses_patterns_and_numbers_are_not_redacted(value):
     assert quote(value) == repr(value)
     assert str(ConfigError(f"x is {value!r}; y")) == f"x is {value!r}; y"
 
 
-def test_a_message_that_was_formatted_without_quote_is_redacted_too():
+def test_message_formatted_without_quote_is_also_redacted():
     for value in TEXTS.values():
         error = ConfigError(f"x is {value!r}; correct it")
         assert_hidden(f"{error} {error!r}")
@@ -357,20 +363,22 @@ def test_a_message_that_was_formatted_without_quote_is_redacted_too():
 
 
 @pytest.mark.parametrize("seed", ["s3cr3t@host:4222", "nats://user:a s3cr3t@host:4222"])
-def test_a_token_before_the_host_of_an_address_is_hidden(seed):
+def test_token_before_the_host_of_an_address_is_hidden(seed):
     with pytest.raises(ConfigError, match="host:4222") as caught:
         parse_address(seed)
     assert "s3cr3t" not in str(caught.value)
 
 
-def test_a_url_with_credentials_is_named_by_its_host():
-    said = rejected(check_addresses, Settings.read({"PLUMTREE_SEEDS": TEXTS["URL"]}))
-    assert said.startswith("PLUMTREE_SEEDS: 'amqp://***@localhost:5672/path' is not host:port")
-    assert said.endswith("write localhost:5672 alone")
+def test_url_with_credentials_still_shows_its_host():
+    message = rejected(check_addresses, Settings.read({"PLUMTREE_SEEDS": TEXTS["URL"]}))
+    assert message.startswith("PLUMTREE_SEEDS: 'amqp://***@localhost:5672/path' is not host:port")
+    assert message.endswith("use just localhost:5672")
 
 
-@pytest.mark.parametrize("filler", ["://", "a:", "?", "token", 'token="', "MI", "-----END "])
+@pytest.mark.parametrize(
+    "filler", rest_slow(["://", "a:", "?", "token", 'token="', "MI", "-----END "])
+)
 def test_redaction_does_not_backtrack(filler):
-    """With quadratic cost, none of these would end within the timeout of the test suite."""
+    """With quadratic cost, these inputs would exceed the test timeout."""
     for start in ("", "a://", "-----BEGIN "):
         assert redact(start + filler * (1_000_000 // len(filler)))

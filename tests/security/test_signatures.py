@@ -1,4 +1,4 @@
-"""Signatures: what they cover, what they refuse, and that nothing makes `verify` raise."""
+"""Signatures: what they cover, which ones are rejected, and that `verify` never raises."""
 
 import hashlib
 import random
@@ -28,6 +28,7 @@ from plumtree_quic.security.signatures import (
     update_kind,
     verify,
 )
+from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, make_key
 
 PKI = Pki("test")
@@ -117,7 +118,7 @@ def record_of(one):
     )
 
 
-def fact_of(one, state=MemberState.ALIVE):
+def update_of(one, state=MemberState.ALIVE):
     return wire.build_update(
         subject=member_key(B if state is MemberState.SUSPECT else A),
         epoch=7,
@@ -128,10 +129,10 @@ def fact_of(one, state=MemberState.ALIVE):
     )
 
 
-def is_good(one, thing, kind, *, trust_domain="test", cluster="default"):
+def is_good(one, statement, kind, *, trust_domain="test", cluster="default"):
     prefix = signing_context(kind, trust_domain, cluster)
-    header, body = thing.signed_parts
-    return verify(one.public_key, thing.algorithm, prefix, header, body, thing.signature)
+    header, body = statement.signed_parts
+    return verify(one.public_key, statement.algorithm, prefix, header, body, statement.signature)
 
 
 def sign(one, header=b"header", body=b"body", kind=SignatureKind.BUNDLE):
@@ -141,7 +142,7 @@ def sign(one, header=b"header", body=b"body", kind=SignatureKind.BUNDLE):
 # --- what is signed -----------------------------------------------------------------------------
 
 
-def test_bundles_records_and_facts_round_trip_with_every_kind_of_key(one, key_type):
+def test_bundles_records_and_updates_verify_with_every_key_type(one, key_type):
     assert one.signer.algorithm is KEY_TYPES[key_type]
     assert is_good(one, bundle_of(one), SignatureKind.BUNDLE)
     assert is_good(one, record_of(one), SignatureKind.RECORD)
@@ -151,29 +152,29 @@ def test_bundles_records_and_facts_round_trip_with_every_kind_of_key(one, key_ty
         (MemberState.SUSPECT, SignatureKind.SUSPICION),
     ):
         assert update_kind(state) is kind
-        assert is_good(one, fact_of(one, state), kind)
+        assert is_good(one, update_of(one, state), kind)
 
 
-def test_what_crossed_the_wire_verifies_as_what_was_built(one):
+def test_signature_verifies_after_a_wire_round_trip(one):
     assert is_good(one, wire.parse_bundle(bundle_of(one).raw), SignatureKind.BUNDLE)
     assert is_good(one, wire.parse_record(record_of(one).raw), SignatureKind.RECORD)
 
 
-def test_the_signed_bytes_are_those_that_the_wire_page_states():
+def test_signed_bytes_match_the_wire_specification():
     one = IDENTITIES["ed25519"]
     bundle = bundle_of(one)
     size = int.from_bytes(bundle.raw[:2], "big")
     header, body = bundle.raw[2 : 2 + size], bundle.raw[bundle.body_offset :]
-    stated = b"plumtree-quic/1 bundle\x00\x04test\x07default"
-    stated += size.to_bytes(4, "big") + header + body
-    one.public_key.verify(bundle.signature, stated)
-    fact = fact_of(one)
-    signed = msgpack.unpackb(fact.raw)[0]
-    stated = b"plumtree-quic/1 fact\x00\x04test\x07default"
-    one.public_key.verify(fact.signature, stated + len(signed).to_bytes(4, "big") + signed)
+    documented = b"plumtree-quic/1 bundle\x00\x04test\x07default"
+    documented += size.to_bytes(4, "big") + header + body
+    one.public_key.verify(bundle.signature, documented)
+    update = update_of(one)
+    signed = msgpack.unpackb(update.raw)[0]
+    documented = b"plumtree-quic/1 fact\x00\x04test\x07default"
+    one.public_key.verify(update.signature, documented + len(signed).to_bytes(4, "big") + signed)
 
 
-def test_a_bundle_packed_with_zstd_is_signed_as_it_travels(one):
+def test_compressed_bundle_is_signed_in_its_compressed_form(one):
     bundle = wire.build_bundle(
         origin=member_key(A),
         epoch=7,
@@ -186,7 +187,7 @@ def test_a_bundle_packed_with_zstd_is_signed_as_it_travels(one):
     assert is_good(one, bundle, SignatureKind.BUNDLE)
 
 
-def test_the_signature_and_the_hop_count_are_not_in_what_is_signed(one):
+def test_signature_is_not_part_of_the_signed_bytes(one):
     bundle = bundle_of(one)
     header, body = bundle.signed_parts
     assert bundle.signature not in header + body
@@ -197,7 +198,7 @@ def test_the_signature_and_the_hop_count_are_not_in_what_is_signed(one):
     assert other.has_same_content(bundle)
 
 
-def test_fields_that_a_newer_minor_version_appends_are_covered(one):
+def test_fields_appended_by_a_newer_minor_version_are_signed(one):
     header, body = bundle_of(one).signed_parts
     newer = msgpack.packb([*msgpack.unpackb(header), "a new field"])
 
@@ -211,36 +212,37 @@ def test_fields_that_a_newer_minor_version_appends_are_covered(one):
     assert not is_good(one, parse(signature, header), SignatureKind.BUNDLE)
 
 
-def test_the_key_id_is_16_bytes_of_sha_256_over_the_leaf_and_the_chain_is_leaf_first():
-    inter = PKI.authority("between")
-    one = identity(issuer=inter)
+def test_key_id_is_truncated_sha256_and_the_chain_is_leaf_first():
+    intermediate = PKI.authority("between")
+    one = identity(issuer=intermediate)
     assert one.signer.key_id == hashlib.sha256(one.cert.der).digest()[:16]
     assert one.signer.key_id == key_id_of(one.cert.der)
-    assert one.signer.chain == (one.cert.der, inter.der)
+    assert one.signer.chain == (one.cert.der, intermediate.der)
 
 
-# --- what is refused ----------------------------------------------------------------------------
+# --- rejected signatures --------------------------------------------------------------------------
 
 
-def test_every_flipped_byte_of_header_and_body_is_refused(one):
+def test_every_flipped_byte_of_header_and_body_is_rejected(one):
     header, body = b"some header", b"and a body"
     signature = sign(one, header, body)
-    for at in range(len(header)):
-        bad = header[:at] + bytes((header[at] ^ 1,)) + header[at + 1 :]
+    for index in range(len(header)):
+        bad = header[:index] + bytes((header[index] ^ 1,)) + header[index + 1 :]
         assert not verify(one.public_key, one.signer.algorithm, PREFIX, bad, body, signature)
-    for at in range(len(body)):
-        bad = body[:at] + bytes((body[at] ^ 0x80,)) + body[at + 1 :]
+    for index in range(len(body)):
+        bad = body[:index] + bytes((body[index] ^ 0x80,)) + body[index + 1 :]
         assert not verify(one.public_key, one.signer.algorithm, PREFIX, header, bad, signature)
 
 
-def test_every_flipped_byte_of_the_context_is_refused(one):
+def test_every_flipped_byte_of_the_context_is_rejected(one):
     signature = sign(one)
-    for at in range(len(PREFIX)):
-        bad = PREFIX[:at] + bytes((PREFIX[at] ^ 1,)) + PREFIX[at + 1 :]
+    for index in range(len(PREFIX)):
+        bad = PREFIX[:index] + bytes((PREFIX[index] ^ 1,)) + PREFIX[index + 1 :]
         assert not verify(one.public_key, one.signer.algorithm, bad, b"header", b"body", signature)
 
 
-def test_every_flipped_bit_of_the_signature_is_refused(one):
+@pytest.mark.parametrize("key_type", rest_slow(["p256", "ed25519", "rsa", "p384", "p521"], 3))
+def test_every_flipped_bit_of_the_signature_is_rejected(one):
     signature = sign(one)
     for bit in range(8 * len(signature)):
         bad = bytearray(signature)
@@ -250,10 +252,10 @@ def test_every_flipped_bit_of_the_signature_is_refused(one):
         )
 
 
-def test_every_flipped_byte_of_a_bundle_on_the_wire_is_refused(one):
+def test_every_flipped_byte_of_an_encoded_bundle_is_rejected(one):
     raw = bundle_of(one).raw
-    for at in range(len(raw)):
-        bad = raw[:at] + bytes((raw[at] ^ 1,)) + raw[at + 1 :]
+    for index in range(len(raw)):
+        bad = raw[:index] + bytes((raw[index] ^ 1,)) + raw[index + 1 :]
         try:
             bundle = wire.parse_bundle(bad)
         except WireError:
@@ -261,22 +263,26 @@ def test_every_flipped_byte_of_a_bundle_on_the_wire_is_refused(one):
         assert not is_good(one, bundle, SignatureKind.BUNDLE)
 
 
-@pytest.mark.parametrize("build", [record_of, fact_of])
-def test_no_flipped_byte_of_a_record_or_fact_changes_what_is_said_and_stays_good(build):
+@pytest.mark.parametrize("build", [record_of, update_of])
+def test_every_flipped_byte_of_a_record_or_update_is_rejected(build):
     one = IDENTITIES["ed25519"]
-    thing = build(one)
+    statement = build(one)
     parse = wire.parse_record
-    if build is fact_of:
-        frame = wire.encode(StateUpdates((thing,)))
-        lead = frame[: frame.index(thing.raw)]
+    if build is update_of:
+        frame = wire.encode(StateUpdates((statement,)))
+        frame_header = frame[: frame.index(statement.raw)]
 
         def parse(raw):
-            return wire.LinkDecoder().decode(Lane.CONTROL, lead + raw).updates[0]
+            return wire.LinkDecoder().decode(Lane.CONTROL, frame_header + raw).updates[0]
 
     kind = SignatureKind.RECORD if build is record_of else SignatureKind.STATE_UPDATE
-    for at in range(len(thing.raw)):
+    for index in range(len(statement.raw)):
         for flip in (1, 0x80):
-            bad = thing.raw[:at] + bytes((thing.raw[at] ^ flip,)) + thing.raw[at + 1 :]
+            bad = (
+                statement.raw[:index]
+                + bytes((statement.raw[index] ^ flip,))
+                + statement.raw[index + 1 :]
+            )
             try:
                 other = parse(bad)
             except WireError:
@@ -284,12 +290,12 @@ def test_no_flipped_byte_of_a_record_or_fact_changes_what_is_said_and_stays_good
             assert not is_good(one, other, kind)
 
 
-def test_a_byte_cannot_move_between_header_and_body(one):
+def test_byte_cannot_move_between_header_and_body(one):
     signature = sign(one, b"header", b"body")
     assert not verify(one.public_key, one.signer.algorithm, PREFIX, b"headerb", b"ody", signature)
 
 
-def test_a_byte_cannot_move_between_trust_domain_and_cluster():
+def test_byte_cannot_move_between_trust_domain_and_cluster():
     assert signing_context(SignatureKind.BUNDLE, "test", "default") != signing_context(
         SignatureKind.BUNDLE, "testd", "efault"
     )
@@ -302,7 +308,7 @@ def test_a_byte_cannot_move_between_trust_domain_and_cluster():
     assert len(contexts) == len(SignatureKind) * 9
 
 
-def test_no_kind_of_statement_passes_for_another(one):
+def test_signature_of_one_kind_is_invalid_for_another(one):
     for kind in SignatureKind:
         signature = sign(one, kind=kind)
         for other in SignatureKind:
@@ -317,12 +323,12 @@ def test_no_kind_of_statement_passes_for_another(one):
             assert good is (other is kind)
 
 
-def test_no_kind_is_the_beginning_of_another():
+def test_no_kind_tag_is_a_prefix_of_another():
     tags = [kind.value + b"\0" for kind in SignatureKind]
     assert not any(a is not b and a.startswith(b) for a in tags for b in tags)
 
 
-def test_a_signature_counts_in_its_cluster_and_trust_domain_alone(one):
+def test_signature_is_bound_to_its_cluster_and_trust_domain(one):
     bundle = bundle_of(one)
     assert not is_good(one, bundle, SignatureKind.BUNDLE, cluster="another")
     assert not is_good(one, bundle, SignatureKind.BUNDLE, trust_domain="another")
@@ -331,12 +337,12 @@ def test_a_signature_counts_in_its_cluster_and_trust_domain_alone(one):
     assert is_good(elsewhere, bundle_of(elsewhere), SignatureKind.BUNDLE, cluster="another")
 
 
-def test_another_key_of_the_same_kind_is_refused(one, key_type):
+def test_other_key_of_the_same_type_is_rejected(one, key_type):
     other = make_key(key_type, number=1).public_key()
     assert not verify(other, one.signer.algorithm, PREFIX, b"header", b"body", sign(one))
 
 
-def test_only_the_algorithm_that_fits_the_key_counts(one):
+def test_algorithm_must_match_the_key(one):
     signature = sign(one)
     for algorithm in SignatureAlgorithm:
         good = verify(one.public_key, algorithm, PREFIX, b"header", b"body", signature)
@@ -350,20 +356,20 @@ def test_only_the_algorithm_that_fits_the_key_counts(one):
 
 
 @pytest.mark.parametrize("kind", ["secp256k1", "ed448", "x25519", "dsa"])
-def test_keys_that_no_node_has_verify_nothing(kind):
+def test_unsupported_key_types_never_verify(kind):
     public_key = make_key(kind).public_key()
     assert algorithm_of(public_key) is None
     for algorithm in SignatureAlgorithm:
         assert not verify(public_key, algorithm, PREFIX, b"header", b"body", b"x" * 64)
 
 
-def test_what_is_no_key_verifies_nothing():
-    for thing in (None, ValueError("unreadable"), object(), b""):
+def test_non_key_objects_never_verify():
+    for statement in (None, ValueError("unreadable"), object(), b""):
         for algorithm in SignatureAlgorithm:
-            assert not verify(thing, algorithm, PREFIX, b"", b"", b"")
+            assert not verify(statement, algorithm, PREFIX, b"", b"", b"")
 
 
-def test_no_signature_makes_verifying_raise(one):
+def test_malformed_signature_is_rejected_without_raising(one):
     rng = random.Random(5)
     good = sign(one)
     for _ in range(300):
@@ -373,18 +379,18 @@ def test_no_signature_makes_verifying_raise(one):
         assert not verify(one.public_key, one.signer.algorithm, PREFIX, b"header", b"body", bad)
 
 
-# --- one signature, one encoding ----------------------------------------------------------------
+# --- malleability ---------------------------------------------------------------------------------
 
 
 def encode(r, s):
-    """DER of two integers, negative ones as well, which the library would not write."""
+    """DER-encode two integers, including negative ones, which cryptography rejects."""
     parts = [each.to_bytes(each.bit_length() // 8 + 1, "big", signed=True) for each in (r, s)]
     inner = b"".join(b"\x02" + bytes((len(each),)) + each for each in parts)
     return b"\x30" + bytes((len(inner),)) + inner
 
 
 def ber_variants(signature):
-    """The same r and s in encodings that DER does not allow, and as bare numbers."""
+    """Yield the same r and s in encodings that DER forbids, and as raw numbers."""
     r, s = decode_dss_signature(signature)
     first = signature[4 : 4 + signature[3]]
     second = signature[6 + len(first) :]
@@ -399,7 +405,7 @@ def ber_variants(signature):
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384"])
-def test_an_ecdsa_signature_has_one_encoding(key_type):
+def test_ecdsa_signature_must_be_strict_der(key_type):
     one = IDENTITIES[key_type]
     for name, bad in ber_variants(sign(one)):
         assert not verify(one.public_key, one.signer.algorithm, PREFIX, b"header", b"body", bad), (
@@ -408,7 +414,7 @@ def test_an_ecdsa_signature_has_one_encoding(key_type):
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384"])
-def test_zero_and_numbers_beyond_the_order_are_no_ecdsa_signature(key_type):
+def test_ecdsa_values_out_of_range_are_rejected(key_type):
     one, n = IDENTITIES[key_type], ORDERS[key_type]
     r, s = decode_dss_signature(sign(one))
     assert encode(r, s) == encode_dss_signature(r, s)
@@ -418,7 +424,7 @@ def test_zero_and_numbers_beyond_the_order_are_no_ecdsa_signature(key_type):
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384", "p521"])
-def test_the_second_valid_form_of_an_ecdsa_signature_is_the_same_bundle(key_type):
+def test_malleated_ecdsa_signature_gives_the_same_bundle(key_type):
     one = IDENTITIES[key_type]
     bundle = bundle_of(one)
     r, s = decode_dss_signature(bundle.signature)
@@ -432,13 +438,13 @@ def test_the_second_valid_form_of_an_ecdsa_signature_is_the_same_bundle(key_type
     assert bundle.has_same_content(twin)
 
 
-def test_two_signatures_of_one_origin_over_other_words_are_not_the_same_bundle(one):
+def test_bundles_with_different_messages_are_not_the_same(one):
     assert not bundle_of(one).has_same_content(
         bundle_of(one, [("orders", b"otherwise"), ("", b"x")])
     )
 
 
-def test_an_ed25519_signature_has_one_form():
+def test_noncanonical_ed25519_signature_is_rejected():
     one = IDENTITIES["ed25519"]
     signature = sign(one)
     s = int.from_bytes(signature[32:], "little") + ORDERS["ed25519"]
@@ -446,7 +452,7 @@ def test_an_ed25519_signature_has_one_form():
     assert not verify(one.public_key, one.signer.algorithm, PREFIX, b"header", b"body", bad)
 
 
-def test_an_rsa_signature_has_the_length_of_the_modulus_and_is_below_it():
+def test_rsa_signature_must_have_modulus_length_and_be_below_it():
     one = IDENTITIES["rsa"]
     signature = sign(one)
     n = one.public_key.public_numbers().n
@@ -468,7 +474,7 @@ def test_an_rsa_signature_has_the_length_of_the_modulus_and_is_below_it():
         padding.PSS(padding.MGF1(hashes.SHA1()), salt_length=32),
     ],
 )
-def test_rsa_counts_with_pss_sha_256_and_a_salt_of_32_bytes_alone(scheme):
+def test_rsa_requires_pss_with_sha256_and_a_32_byte_salt(scheme):
     one = IDENTITIES["rsa"]
     data = PREFIX + (6).to_bytes(4, "big") + b"header" + b"body"
     right = padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32)
@@ -480,23 +486,24 @@ def test_rsa_counts_with_pss_sha_256_and_a_salt_of_32_bytes_alone(scheme):
         )
 
 
-@pytest.mark.parametrize("bits", [2048, 3072, 4096])
-def test_rsa_keys_of_every_allowed_size_round_trip_within_the_wire_limit(bits):
+@pytest.mark.parametrize("bits", rest_slow([2048, 3072, 4096]))
+def test_rsa_signature_of_every_allowed_size_fits_the_wire_limit(bits):
     one = identity(f"rsa{bits}")
     bundle = bundle_of(one)
     assert len(bundle.signature) == bits // 8 <= wire.SIGNATURE_BYTES_MAX
     assert is_good(one, wire.parse_bundle(bundle.raw), SignatureKind.BUNDLE)
 
 
-# --- what it costs ------------------------------------------------------------------------------
+# --- benchmark ------------------------------------------------------------------------------------
 
 
-def test_the_benchmark_measures_every_kind_of_key_and_names_it(monkeypatch):
+@pytest.mark.slow
+def test_benchmark_reports_every_key_type(monkeypatch):
     monkeypatch.setattr(benchmark, "ROUND_S", 0.001)
     costs = [benchmark.measure(key_type, rounds=1) for key_type in benchmark.KEY_TYPES]
     text = benchmark.table(costs)
     for cost in costs:
         assert cost.key_type in text
-        # One signature for all of a bundle, however many messages are in it.
+        # A bundle has one signature, however many messages it contains.
         for count in benchmark.MESSAGES:
             assert cost.bytes[count] * count == pytest.approx(cost.bytes[1], abs=4)

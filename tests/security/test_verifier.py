@@ -1,4 +1,4 @@
-"""The gate between links and cores: what is let through, what waits, what is refused."""
+"""MessageVerifier: which frames are admitted, which wait for a certificate, which are rejected."""
 
 import attrs
 import pytest
@@ -24,7 +24,7 @@ from plumtree_quic.messages import (
     SignatureAlgorithm,
     StateUpdates,
 )
-from plumtree_quic.security import verifier as gate_module
+from plumtree_quic.security import verifier as verifier_module
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.signatures import SignatureKind, update_kind
@@ -37,49 +37,50 @@ A, B, C, ME = (NodeId.parse(f"spiffe://test/node/{name}") for name in ("a", "b",
 
 
 class Rig:
-    """A gate over simulated signatures; `seen` and `held` play the core."""
+    """A MessageVerifier with simulated signatures. `seen` and `cached` stand in for the core."""
 
     def __init__(self):
         self.authority = Authority(1)
         self.keys = {node: self.authority.issue(node) for node in (A, B, C, ME)}
-        self.ring = SimCertificateCache(self.authority, self.keys[ME], lambda: WALL_MS, 300.0)
+        self.cache = SimCertificateCache(self.authority, self.keys[ME], lambda: WALL_MS, 300.0)
         self.checked = 0
         self.seen = set()
-        self.held = {}
-        self.gate = MessageVerifier(
+        self.cached = {}
+        self.verifier = MessageVerifier(
             self,
             seen=lambda bundle: bundle.first in self.seen,
             differs=lambda bundle: (
-                bundle.first in self.held and not self.held[bundle.first].has_same_content(bundle)
+                bundle.first in self.cached
+                and not self.cached[bundle.first].has_same_content(bundle)
             ),
         )
         for peer in (A, B):
-            self.gate.link_up(peer)
+            self.verifier.link_up(peer)
 
-    # The verifier's side, counted.
+    # The checker interface, with a count of verified bundles and updates.
     def check_bundle(self, bundle, now):
         self.checked += 1
-        return self.ring.check_bundle(bundle, now)
+        return self.cache.check_bundle(bundle, now)
 
     def check_record(self, record, now):
-        return self.ring.check_record(record, now)
+        return self.cache.check_record(record, now)
 
-    def check_update(self, fact, now):
+    def check_update(self, update, now):
         self.checked += 1
-        return self.ring.check_update(fact, now)
+        return self.cache.check_update(update, now)
 
     def add_chain(self, chain, now):
-        return self.ring.add_chain(chain, now)
+        return self.cache.add_chain(chain, now)
 
     def chain(self, key_id):
-        return self.ring.chain(key_id)
+        return self.cache.chain(key_id)
 
     def identity_of(self, key_id):
-        return self.ring.identity_of(key_id)
+        return self.cache.identity_of(key_id)
 
     def knows(self, *nodes):
         for node in nodes:
-            assert self.ring.add_chain(self.keys[node].chain, 0.0)
+            assert self.cache.add_chain(self.keys[node].chain, 0.0)
         return self
 
     def signed(self, node, kind):
@@ -101,7 +102,7 @@ class Rig:
             **self.signed(by or origin, SignatureKind.BUNDLE),
         )
 
-    def fact(self, subject, state=MemberState.ALIVE, *, signer=None, by=None):
+    def update(self, subject, state=MemberState.ALIVE, *, signer=None, by=None):
         signer = signer or subject
         return wire.build_update(
             subject=member_key(subject),
@@ -136,176 +137,176 @@ def rig():
 # --- bundles ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("carrier", [Gossip, Chunk, Repair])
-def test_a_bundle_that_its_origin_signed_passes(rig, carrier):
-    message = carrier(1, rig.knows(A).bundle(A))
-    out = rig.gate.admit(B, message, 0.0)
+@pytest.mark.parametrize("frame_type", [Gossip, Chunk, Repair])
+def test_bundle_signed_by_its_origin_is_admitted(rig, frame_type):
+    message = frame_type(1, rig.knows(A).bundle(A))
+    out = rig.verifier.admit(B, message, 0.0)
     assert (out.frames, out.replies, out.rejections) == ([message], [], [])
 
 
-@pytest.mark.parametrize("carrier", [Gossip, Chunk, Repair])
-def test_a_bundle_that_a_relay_altered_is_refused_and_a_strike(rig, carrier):
-    message = carrier(1, altered(rig.knows(A).bundle(A)))
-    out = rig.gate.admit(B, message, 0.0)
+@pytest.mark.parametrize("frame_type", [Gossip, Chunk, Repair])
+def test_bundle_altered_by_a_relay_is_rejected_with_a_strike(rig, frame_type):
+    message = frame_type(1, altered(rig.knows(A).bundle(A)))
+    out = rig.verifier.admit(B, message, 0.0)
     assert out.frames == []
-    assert [refusal.verdict for refusal in out.rejections] == [SignatureVerdict.BAD_SIGNATURE]
+    assert [rejection.verdict for rejection in out.rejections] == [SignatureVerdict.BAD_SIGNATURE]
     assert out.strikes == 1
-    assert rig.gate.counters.gate_strikes == 1
-    assert rig.gate.counters.gate_refused == 1
+    assert rig.verifier.counters.gate_strikes == 1
+    assert rig.verifier.counters.gate_refused == 1
 
 
-def test_a_bundle_under_another_members_certificate_is_refused_and_no_strike(rig):
-    out = rig.gate.admit(B, Gossip(1, rig.knows(A, C).bundle(A, by=C)), 0.0)
+def test_bundle_signed_by_another_member_is_rejected_without_a_strike(rig):
+    out = rig.verifier.admit(B, Gossip(1, rig.knows(A, C).bundle(A, by=C)), 0.0)
     assert (out.frames, out.strikes) == ([], 0)
     assert out.rejections[0].verdict is SignatureVerdict.UNTRUSTED
 
 
-def test_an_unsigned_bundle_is_refused(rig):
+def test_unsigned_bundle_is_rejected(rig):
     bundle = wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")])
-    out = rig.gate.admit(B, Gossip(1, bundle), 0.0)
+    out = rig.verifier.admit(B, Gossip(1, bundle), 0.0)
     assert (out.frames, out.rejections[0].verdict) == ([], SignatureVerdict.UNSIGNED)
 
 
-def test_a_second_copy_is_not_verified_again(rig):
+def test_duplicate_is_not_verified_again(rig):
     bundle = rig.knows(A).bundle(A)
-    rig.gate.admit(B, Gossip(1, bundle), 0.0)
+    rig.verifier.admit(B, Gossip(1, bundle), 0.0)
     rig.seen.add(1)
-    rig.held[1] = bundle
-    assert rig.gate.admit(A, Gossip(2, bundle), 0.0).frames == [Gossip(2, bundle)]
+    rig.cached[1] = bundle
+    assert rig.verifier.admit(A, Gossip(2, bundle), 0.0).frames == [Gossip(2, bundle)]
     assert rig.checked == 1
 
 
-def test_a_copy_that_differs_from_what_is_held_is_verified(rig):
-    held = rig.knows(A).bundle(A)
+def test_duplicate_that_differs_from_the_cached_copy_is_verified(rig):
+    cached = rig.knows(A).bundle(A)
     rig.seen.add(1)
-    rig.held[1] = held
-    assert rig.gate.admit(B, Gossip(1, altered(held)), 0.0).strikes == 1
+    rig.cached[1] = cached
+    assert rig.verifier.admit(B, Gossip(1, altered(cached)), 0.0).strikes == 1
     other = Gossip(1, rig.bundle(A, body=b"other"))
-    # Both are signed: the core is shown the contradiction.
-    assert rig.gate.admit(B, other, 0.0).frames == [other]
+    # Both signatures are valid, so the core gets to see the equivocation.
+    assert rig.verifier.admit(B, other, 0.0).frames == [other]
 
 
 # --- unknown certificates -----------------------------------------------------------------------
 
 
-def test_a_bundle_under_an_unknown_certificate_waits_for_it(rig):
+def test_bundle_with_an_unknown_key_waits_for_the_certificate(rig):
     message = Gossip(1, rig.bundle(C))
-    out = rig.gate.admit(B, message, 0.0)
+    out = rig.verifier.admit(B, message, 0.0)
     assert out.frames == []
     assert out.replies == [CertificatesRequest((rig.keys[C].key_id,))]
-    out = rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
+    out = rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
     assert out.frames == [message]
-    assert rig.gate.next_deadline() is None
+    assert rig.verifier.next_deadline() is None
 
 
-def test_a_certificate_is_asked_of_a_link_once_while_it_is_on_its_way(rig):
-    assert rig.gate.admit(B, Gossip(1, rig.bundle(C, 1)), 0.0).replies
-    assert rig.gate.admit(B, Gossip(1, rig.bundle(C, 2)), 0.1).replies == []
-    assert rig.gate.admit(A, Gossip(1, rig.bundle(C, 2)), 0.1).replies
-    out = rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
+def test_pending_certificate_is_requested_once_per_link(rig):
+    assert rig.verifier.admit(B, Gossip(1, rig.bundle(C, 1)), 0.0).replies
+    assert rig.verifier.admit(B, Gossip(1, rig.bundle(C, 2)), 0.1).replies == []
+    assert rig.verifier.admit(A, Gossip(1, rig.bundle(C, 2)), 0.1).replies
+    out = rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
     assert [each.bundle.first for each in out.frames] == [1, 2]
 
 
-def test_what_waits_longer_than_2_s_is_given_up(rig):
-    rig.gate.admit(B, Gossip(1, rig.bundle(C)), 1.0)
-    assert rig.gate.next_deadline() == 1.0 + gate_module.PENDING_TIMEOUT_S == 3.0
-    rig.gate.advance(3.0)
-    assert rig.gate.next_deadline() is None
-    assert rig.gate.counters.gate_wait_expired == 1
-    assert rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 3.1).frames == []
+def test_pending_bundle_expires_after_2_seconds(rig):
+    rig.verifier.admit(B, Gossip(1, rig.bundle(C)), 1.0)
+    assert rig.verifier.next_deadline() == 1.0 + verifier_module.PENDING_TIMEOUT_S == 3.0
+    rig.verifier.advance(3.0)
+    assert rig.verifier.next_deadline() is None
+    assert rig.verifier.counters.gate_wait_expired == 1
+    assert rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 3.1).frames == []
 
 
-def test_at_most_64_bundles_of_a_link_wait(rig):
+def test_at_most_64_bundles_are_pending_per_link(rig):
     for first in range(1, 66):
-        rig.gate.admit(B, Gossip(1, rig.bundle(C, first)), 0.0)
-    assert rig.gate.counters.gate_wait_refused == 1
-    # Another link has room of its own.
-    rig.gate.admit(A, Gossip(1, rig.bundle(C, 99)), 0.0)
-    assert rig.gate.counters.gate_wait_refused == 1
-    out = rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 0.1)
+        rig.verifier.admit(B, Gossip(1, rig.bundle(C, first)), 0.0)
+    assert rig.verifier.counters.gate_wait_refused == 1
+    # Each link has its own limit.
+    rig.verifier.admit(A, Gossip(1, rig.bundle(C, 99)), 0.0)
+    assert rig.verifier.counters.gate_wait_refused == 1
+    out = rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.1)
     assert len(out.frames) == 64
 
 
-def test_at_most_1_mib_of_a_link_waits(rig):
+def test_at_most_1_mib_is_pending_per_link(rig):
     for first in range(1, 20):
-        rig.gate.admit(B, Gossip(1, rig.bundle(C, first, bytes(60_000))), 0.0)
-    assert rig.gate.counters.gate_wait_refused == 2
-    rig.gate.link_down(B)
-    rig.gate.link_up(B)
-    rig.gate.admit(B, Gossip(1, rig.bundle(C, 1, bytes(60_000))), 1.0)
-    assert rig.gate.counters.gate_wait_refused == 2
+        rig.verifier.admit(B, Gossip(1, rig.bundle(C, first, bytes(60_000))), 0.0)
+    assert rig.verifier.counters.gate_wait_refused == 2
+    rig.verifier.link_down(B)
+    rig.verifier.link_up(B)
+    rig.verifier.admit(B, Gossip(1, rig.bundle(C, 1, bytes(60_000))), 1.0)
+    assert rig.verifier.counters.gate_wait_refused == 2
 
 
-def test_a_certificate_that_was_not_asked_for_is_not_looked_at(rig):
-    rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 0.0)
-    assert rig.ring.chain(rig.keys[C].key_id) is None
-    rig.gate.admit(B, Gossip(1, rig.bundle(A)), 0.0)
-    rig.gate.admit(B, Certificates((rig.keys[C].chain, rig.keys[A].chain)), 0.0)
-    assert rig.ring.chain(rig.keys[C].key_id) is None
-    assert rig.ring.chain(rig.keys[A].key_id) is not None
+def test_unrequested_certificate_is_ignored(rig):
+    rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.0)
+    assert rig.cache.chain(rig.keys[C].key_id) is None
+    rig.verifier.admit(B, Gossip(1, rig.bundle(A)), 0.0)
+    rig.verifier.admit(B, Certificates((rig.keys[C].chain, rig.keys[A].chain)), 0.0)
+    assert rig.cache.chain(rig.keys[C].key_id) is None
+    assert rig.cache.chain(rig.keys[A].key_id) is not None
 
 
-def test_a_certificate_that_does_not_convince_frees_nothing(rig):
+def test_untrusted_certificate_releases_no_pending_bundle(rig):
     forged = Authority(2)
     forged.issue(A)
-    stranger = forged.issue(C)
-    rig.keys[C] = stranger
-    rig.gate.admit(B, Gossip(1, rig.bundle(C)), 0.0)
-    assert rig.gate.admit(B, Certificates((stranger.chain,)), 0.1).frames == []
-    assert rig.gate.counters.gate_certificates_refused == 1
+    untrusted = forged.issue(C)
+    rig.keys[C] = untrusted
+    rig.verifier.admit(B, Gossip(1, rig.bundle(C)), 0.0)
+    assert rig.verifier.admit(B, Certificates((untrusted.chain,)), 0.1).frames == []
+    assert rig.verifier.counters.gate_certificates_refused == 1
 
 
-def test_certificates_are_served_to_who_asks(rig):
+def test_known_certificates_are_served_on_request(rig):
     rig.knows(A)
-    wanted = CertificatesRequest((rig.keys[A].key_id, rig.keys[C].key_id, rig.keys[A].key_id))
-    assert rig.gate.admit(B, wanted, 0.0).replies == [Certificates((rig.keys[A].chain,))]
+    request = CertificatesRequest((rig.keys[A].key_id, rig.keys[C].key_id, rig.keys[A].key_id))
+    assert rig.verifier.admit(B, request, 0.0).replies == [Certificates((rig.keys[A].chain,))]
 
 
 def test_certificates_are_served_at_a_bounded_rate(rig):
     rig.knows(A)
-    wanted = CertificatesRequest((rig.keys[A].key_id,))
-    served = sum(len(rig.gate.admit(B, wanted, 0.0).replies) for _ in range(1_000))
-    assert served == gate_module.SERVED_BURST
-    served = sum(len(rig.gate.admit(B, wanted, 1.0).replies) for _ in range(1_000))
-    assert served == gate_module.SERVED_PER_S
+    request = CertificatesRequest((rig.keys[A].key_id,))
+    served = sum(len(rig.verifier.admit(B, request, 0.0).replies) for _ in range(1_000))
+    assert served == verifier_module.SERVED_BURST
+    served = sum(len(rig.verifier.admit(B, request, 1.0).replies) for _ in range(1_000))
+    assert served == verifier_module.SERVED_PER_S
 
 
-# --- records, facts, hello ----------------------------------------------------------------------
+# --- records, updates, Hello ----------------------------------------------------------------------
 
 
-def test_a_record_that_its_subject_signed_passes_and_brings_its_certificate(rig):
-    message = Records((rig.record(A),), (rig.fact(A),))
-    out = rig.gate.admit(B, message, 0.0)
+def test_record_signed_by_its_subject_is_admitted_with_its_certificate(rig):
+    message = Records((rig.record(A),), (rig.update(A),))
+    out = rig.verifier.admit(B, message, 0.0)
     assert out.frames == [message]
     assert out.rejections == []
 
 
-def test_a_record_that_somebody_else_signed_is_taken_out(rig):
+def test_record_signed_by_another_member_is_filtered_out(rig):
     good = rig.record(A)
     forged = [rig.record(C, by=B), rig.record(C, by=B, chain=rig.keys[C].chain)]
-    out = rig.gate.admit(B, Records((*forged, good)), 0.0)
+    out = rig.verifier.admit(B, Records((*forged, good)), 0.0)
     assert out.frames == [Records((good,))]
-    assert [refusal.verdict for refusal in out.rejections] == [SignatureVerdict.UNTRUSTED] * 2
+    assert [rejection.verdict for rejection in out.rejections] == [SignatureVerdict.UNTRUSTED] * 2
 
 
-def test_the_subject_speaks_for_itself_and_nobody_else_does(rig):
+def test_update_must_be_signed_by_its_subject(rig):
     rig.knows(A, B)
-    good = rig.fact(A)
-    forged = rig.fact(A, by=B)
-    out = rig.gate.admit(B, StateUpdates((forged, good)), 0.0)
+    good = rig.update(A)
+    forged = rig.update(A, by=B)
+    out = rig.verifier.admit(B, StateUpdates((forged, good)), 0.0)
     assert out.frames == [StateUpdates((good,))]
     assert len(out.rejections) == 1
 
 
-def test_an_accusation_is_its_accusers(rig):
+def test_suspicion_must_be_signed_by_its_stated_signer(rig):
     rig.knows(A, B)
-    good = rig.fact(C, MemberState.SUSPECT, signer=A)
-    forged = rig.fact(C, MemberState.SUSPECT, signer=A, by=B)
-    out = rig.gate.admit(B, StateUpdates((forged, good)), 0.0)
+    good = rig.update(C, MemberState.SUSPECT, signer=A)
+    forged = rig.update(C, MemberState.SUSPECT, signer=A, by=B)
+    out = rig.verifier.admit(B, StateUpdates((forged, good)), 0.0)
     assert out.frames == [StateUpdates((good,))]
 
 
-def test_a_signature_on_one_kind_of_statement_is_none_on_another(rig):
+def test_signature_of_one_kind_is_invalid_for_another(rig):
     rig.knows(A)
     key = rig.keys[A]
     suspect = wire.build_update(
@@ -319,85 +320,87 @@ def test_a_signature_on_one_kind_of_statement_is_none_on_another(rig):
         signed_at=WALL_MS,
         sign=key.sign(SignatureKind.STATE_UPDATE),
     )
-    assert rig.gate.admit(B, StateUpdates((suspect,)), 0.0).strikes == 1
+    assert rig.verifier.admit(B, StateUpdates((suspect,)), 0.0).strikes == 1
 
 
-def test_a_fact_is_verified_once_however_many_links_bring_it(rig):
-    fact = rig.knows(A).fact(A)
+def test_update_is_verified_once_across_links(rig):
+    update = rig.knows(A).update(A)
     for peer in (A, B):
-        assert rig.gate.admit(peer, StateUpdates((fact,)), 0.0).frames == [StateUpdates((fact,))]
+        assert rig.verifier.admit(peer, StateUpdates((update,)), 0.0).frames == [
+            StateUpdates((update,))
+        ]
     assert rig.checked == 1
-    rig.gate.clear_cache()
-    rig.gate.admit(A, StateUpdates((fact,)), 0.0)
+    rig.verifier.clear_cache()
+    rig.verifier.admit(A, StateUpdates((update,)), 0.0)
     assert rig.checked == 2
 
 
-def test_the_facts_that_are_remembered_are_bounded(rig, monkeypatch):
-    monkeypatch.setattr(gate_module, "VERIFIED_UPDATES_MAX", 1)
+def test_cache_of_verified_updates_is_bounded(rig, monkeypatch):
+    monkeypatch.setattr(verifier_module, "VERIFIED_UPDATES_MAX", 1)
     rig.knows(A, B)
-    for fact in (rig.fact(A), rig.fact(B), rig.fact(A)):
-        rig.gate.admit(B, StateUpdates((fact,)), 0.0)
+    for update in (rig.update(A), rig.update(B), rig.update(A)):
+        rig.verifier.admit(B, StateUpdates((update,)), 0.0)
     assert rig.checked == 3
 
 
-def test_a_fact_under_an_unknown_certificate_waits_for_it(rig):
-    known, unknown = rig.knows(A).fact(A), rig.fact(C)
-    out = rig.gate.admit(B, StateUpdates((known, unknown)), 0.0)
+def test_update_with_an_unknown_key_waits_for_the_certificate(rig):
+    known, unknown = rig.knows(A).update(A), rig.update(C)
+    out = rig.verifier.admit(B, StateUpdates((known, unknown)), 0.0)
     assert out.frames == [StateUpdates((known,))]
     assert out.replies == [CertificatesRequest((rig.keys[C].key_id,))]
-    out = rig.gate.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
+    out = rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.5)
     assert out.frames == [StateUpdates((unknown,))]
 
 
 @pytest.mark.parametrize("kind", [Ping, Ack])
-def test_a_probe_passes_whatever_rides_on_it(rig, kind):
+def test_probe_is_admitted_without_its_forged_piggybacked_updates(rig, kind):
     rig.knows(A, B)
-    good, forged = rig.fact(A), rig.fact(A, by=B)
-    out = rig.gate.admit(B, kind(b"12345678", (forged, good)), 0.0)
+    good, forged = rig.update(A), rig.update(A, by=B)
+    out = rig.verifier.admit(B, kind(b"12345678", (forged, good)), 0.0)
     assert out.frames == [kind(b"12345678", (good,))]
 
 
-def test_a_hello_with_a_record_of_its_own_signature_is_good(rig):
+def test_hello_with_a_validly_signed_record_is_good(rig):
     hello = rig.hello(rig.record(A), yours=rig.record(ME))
-    assert rig.gate.check_hello(ME, hello, 0.0) == (hello, SignatureVerdict.GOOD)
+    assert rig.verifier.check_hello(ME, hello, 0.0) == (hello, SignatureVerdict.GOOD)
 
 
-def test_a_hello_with_a_record_that_is_not_signed_by_its_subject_is_refused(rig):
+def test_hello_with_a_record_signed_by_another_member_is_rejected(rig):
     assert (
-        rig.gate.check_hello(ME, rig.hello(rig.record(A, by=B)), 0.0)[1]
+        rig.verifier.check_hello(ME, rig.hello(rig.record(A, by=B)), 0.0)[1]
         is SignatureVerdict.UNTRUSTED
     )
 
 
-def test_our_own_past_counts_only_when_we_signed_it(rig):
+def test_our_record_in_a_hello_is_dropped_unless_we_signed_it(rig):
     for forged in (rig.record(ME, by=A), rig.record(A)):
-        hello, verdict = rig.gate.check_hello(ME, rig.hello(rig.record(A), yours=forged), 0.0)
+        hello, verdict = rig.verifier.check_hello(ME, rig.hello(rig.record(A), yours=forged), 0.0)
         assert (hello.yours, verdict) == (None, SignatureVerdict.GOOD)
 
 
 # --- revocation ---------------------------------------------------------------------------------
 
 
-def test_nothing_under_a_revoked_key_passes_by_any_lane_whatever_date_it_carries(rig):
+def test_revoked_key_is_rejected_in_every_frame_type(rig):
     rig.knows(A)
-    bundle, fact, record = rig.bundle(A), rig.fact(A), rig.record(A)
-    rig.gate.admit(B, StateUpdates((fact,)), 0.0)
-    rig.ring.revoked.add(rig.keys[A].key_id)
-    rig.gate.clear_cache()
+    bundle, update, record = rig.bundle(A), rig.update(A), rig.record(A)
+    rig.verifier.admit(B, StateUpdates((update,)), 0.0)
+    rig.cache.revoked.add(rig.keys[A].key_id)
+    rig.verifier.clear_cache()
     for message in (Gossip(1, bundle), Repair(1, bundle)):
-        out = rig.gate.admit(B, message, 0.0)
+        out = rig.verifier.admit(B, message, 0.0)
         assert (out.frames, out.rejections[0].verdict) == ([], SignatureVerdict.REVOKED)
-    assert rig.gate.admit(B, StateUpdates((fact,)), 0.0).frames == [StateUpdates(())]
-    assert rig.gate.admit(B, Ping(b"12345678", (fact,)), 0.0).frames == [Ping(b"12345678")]
-    assert rig.gate.admit(B, Records((record,), (fact,)), 0.0).frames == [Records(())]
-    assert rig.gate.check_hello(ME, rig.hello(record), 0.0)[1] is SignatureVerdict.REVOKED
+    assert rig.verifier.admit(B, StateUpdates((update,)), 0.0).frames == [StateUpdates(())]
+    assert rig.verifier.admit(B, Ping(b"12345678", (update,)), 0.0).frames == [Ping(b"12345678")]
+    assert rig.verifier.admit(B, Records((record,), (update,)), 0.0).frames == [Records(())]
+    assert rig.verifier.check_hello(ME, rig.hello(record), 0.0)[1] is SignatureVerdict.REVOKED
 
 
 # --- policy -------------------------------------------------------------------------------------
 
 
-class Rules:
-    """A policy that keeps somebody out of something."""
+class FakePolicy:
+    """A policy that denies joining or relaying to the given nodes."""
 
     def __init__(self, *, join=(), relay=()):
         self.join, self.relay = join, relay
@@ -409,78 +412,80 @@ class Rules:
         return node_id not in self.relay
 
 
-def test_the_record_of_who_may_not_join_is_taken_out(rig):
-    rig.gate.set_policy(Rules(join=[C]))
+def test_record_of_a_node_that_may_not_join_is_filtered_out(rig):
+    rig.verifier.set_policy(FakePolicy(join=[C]))
     good = rig.record(A)
-    out = rig.gate.admit(B, Records((rig.record(C), good)), 0.0)
+    out = rig.verifier.admit(B, Records((rig.record(C), good)), 0.0)
     assert out.frames == [Records((good,))]
-    assert [refusal.verdict for refusal in out.rejections] == [SignatureVerdict.NOT_ALLOWED]
+    assert [rejection.verdict for rejection in out.rejections] == [SignatureVerdict.NOT_ALLOWED]
     assert out.strikes == 0
 
 
-def test_nothing_counts_that_a_denied_instance_signed_and_everything_of_its_siblings(rig):
+def test_denied_instance_is_rejected_and_its_siblings_are_not(rig):
     rig.knows(A)
     stolen, sibling = A.with_instance("stolen"), A.with_instance("sibling")
-    rig.gate.set_policy(attrs.evolve(Policy.default(ME), denied_identities=frozenset({stolen})))
+    rig.verifier.set_policy(attrs.evolve(Policy.default(ME), denied_identities=frozenset({stolen})))
     for name, expected in ((stolen, SignatureVerdict.NOT_ALLOWED), (sibling, None)):
-        record, said = rig.record(name, by=A), rig.fact(name, by=A)
-        verdict = rig.gate.check_hello(ME, rig.hello(record), 0.0)[1]
+        record, alive = rig.record(name, by=A), rig.update(name, by=A)
+        verdict = rig.verifier.check_hello(ME, rig.hello(record), 0.0)[1]
         assert verdict is (expected or SignatureVerdict.GOOD)
         for message in (
             Gossip(1, rig.bundle(name, by=A)),
-            StateUpdates((said,)),
-            StateUpdates((rig.fact(C, MemberState.SUSPECT, signer=name, by=A),)),
-            Records((record,), (said,)),
+            StateUpdates((alive,)),
+            StateUpdates((rig.update(C, MemberState.SUSPECT, signer=name, by=A),)),
+            Records((record,), (alive,)),
         ):
-            out = rig.gate.admit(B, message, 0.0)
-            refused = {(refusal.verdict, refusal.instance) for refusal in out.rejections}
-            assert refused == ({(expected, name.instance)} if expected else set())
+            out = rig.verifier.admit(B, message, 0.0)
+            rejected = {(rejection.verdict, rejection.instance) for rejection in out.rejections}
+            assert rejected == ({(expected, name.instance)} if expected else set())
             assert out.strikes == 0
 
 
-def test_who_may_not_relay_speaks_for_itself_alone(rig):
+def test_peer_that_may_not_relay_can_send_only_its_own_messages(rig):
     rig.knows(A, B)
-    rig.gate.set_policy(Rules(relay=[B]))
+    rig.verifier.set_policy(FakePolicy(relay=[B]))
     for kind in (Gossip, Chunk, Repair):
         own, other = kind(1, rig.bundle(B)), kind(2, rig.bundle(A))
-        assert rig.gate.admit(B, own, 0.0).frames == [own]
-        out = rig.gate.admit(B, other, 0.0)
+        assert rig.verifier.admit(B, own, 0.0).frames == [own]
+        out = rig.verifier.admit(B, other, 0.0)
         assert (out.frames, out.strikes) == ([], 0)
         assert out.rejections[0].verdict is SignatureVerdict.NOT_ALLOWED
-    mine, yours = (Announcement(member_key(node), 1, 1, 1, 0) for node in (B, A))
-    assert rig.gate.admit(B, IHave((mine, yours)), 0.0).frames == [IHave((mine,))]
-    rows = tuple(DigestEntry(member_key(node), 1, ((1, 1),)) for node in (A, B))
-    for page in (Digest(rows, round=7), Digest(rows, last=False, past=True)):
-        out = rig.gate.admit(B, page, 0.0)
-        assert out.frames == [attrs.evolve(page, entries=rows[1:])]
-    # Hashes only ask: what it is told, it may know.
+    own_announcement, yours = (Announcement(member_key(node), 1, 1, 1, 0) for node in (B, A))
+    assert rig.verifier.admit(B, IHave((own_announcement, yours)), 0.0).frames == [
+        IHave((own_announcement,))
+    ]
+    digest_entries = tuple(DigestEntry(member_key(node), 1, ((1, 1),)) for node in (A, B))
+    for page in (Digest(digest_entries, round=7), Digest(digest_entries, last=False, past=True)):
+        out = rig.verifier.admit(B, page, 0.0)
+        assert out.frames == [attrs.evolve(page, entries=digest_entries[1:])]
+    # Hashes are only a request, and the peer is allowed to read the reply.
     hashes = DigestHashes(bytes(2_048), round=1)
-    assert rig.gate.admit(B, hashes, 0.0).frames == [hashes]
-    # Membership is everybody's business.
-    facts = StateUpdates((rig.fact(A),))
-    assert rig.gate.admit(B, facts, 0.0).frames == [facts]
+    assert rig.verifier.admit(B, hashes, 0.0).frames == [hashes]
+    # Every member may gossip membership updates.
+    frame = StateUpdates((rig.update(A),))
+    assert rig.verifier.admit(B, frame, 0.0).frames == [frame]
 
 
-# --- a cluster that does not sign ---------------------------------------------------------------
+# --- unsigned clusters ----------------------------------------------------------------------------
 
 
-def test_a_cluster_that_does_not_sign_takes_what_nobody_signed_and_nothing_else(rig):
-    gate = MessageVerifier(UnsignedChecker(), seen=lambda _: False, differs=lambda _: False)
-    gate.link_up(B)
+def test_unsigned_cluster_admits_only_unsigned_bundles(rig):
+    verifier = MessageVerifier(UnsignedChecker(), seen=lambda _: False, differs=lambda _: False)
+    verifier.link_up(B)
     signed = Gossip(1, rig.bundle(A))
-    bare = Gossip(
+    unsigned = Gossip(
         1, wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")])
     )
-    assert gate.admit(B, bare, 0.0).frames == [bare]
-    assert gate.admit(B, signed, 0.0).frames == []
-    assert bare.bundle.algorithm is SignatureAlgorithm.NONE
-    assert gate.admit(B, CertificatesRequest((bytes(16),)), 0.0).replies == []
+    assert verifier.admit(B, unsigned, 0.0).frames == [unsigned]
+    assert verifier.admit(B, signed, 0.0).frames == []
+    assert unsigned.bundle.algorithm is SignatureAlgorithm.NONE
+    assert verifier.admit(B, CertificatesRequest((bytes(16),)), 0.0).replies == []
 
 
-def test_a_denied_instance_gets_no_link_in_a_cluster_that_does_not_sign():
-    gate = MessageVerifier(UnsignedChecker(), seen=lambda _: False, differs=lambda _: False)
+def test_denied_instance_is_rejected_in_an_unsigned_cluster():
+    verifier = MessageVerifier(UnsignedChecker(), seen=lambda _: False, differs=lambda _: False)
     stolen, sibling = A.with_instance("stolen"), A.with_instance("sibling")
-    gate.set_policy(attrs.evolve(Policy.default(ME), denied_identities=frozenset({stolen})))
+    verifier.set_policy(attrs.evolve(Policy.default(ME), denied_identities=frozenset({stolen})))
     for name, expected in (
         (stolen, SignatureVerdict.NOT_ALLOWED),
         (sibling, SignatureVerdict.GOOD),
@@ -489,21 +494,23 @@ def test_a_denied_instance_gets_no_link_in_a_cluster_that_does_not_sign():
             node_id=name, epoch=1, incarnation=0, addresses=(), valid_until=WALL_MS
         )
         hello = Hello(1, 0, 0, "c", record, 1_200, bytes(16), True, b"", None)
-        assert gate.check_hello(ME, hello, 0.0)[1] is expected
+        assert verifier.check_hello(ME, hello, 0.0)[1] is expected
 
 
-def test_the_hop_count_is_not_signed(rig):
+def test_hop_count_is_not_signed(rig):
     message = Gossip(1, rig.knows(A).bundle(A))
     for hop in (0, 7, 255):
-        assert rig.gate.admit(B, attrs.evolve(message, hop=hop), 0.0).frames
+        assert rig.verifier.admit(B, attrs.evolve(message, hop=hop), 0.0).frames
 
 
-def test_an_origin_is_named_by_a_certificate_of_its_own_alone():
-    class Names(UnsignedChecker):
+def test_origin_is_resolved_only_from_its_own_certificate():
+    class FakeChecker(UnsignedChecker):
         def identity_of(self, key_id):
             return NodeId("spiffe://test/node/a") if key_id == b"a" * 16 else None
 
-    gate = MessageVerifier(Names(), seen=lambda bundle: False, differs=lambda bundle: False)
+    verifier = MessageVerifier(
+        FakeChecker(), seen=lambda bundle: False, differs=lambda bundle: False
+    )
 
     def signed(origin, key_id):
         return wire.build_bundle(
@@ -514,6 +521,6 @@ def test_an_origin_is_named_by_a_certificate_of_its_own_alone():
             key_id=key_id,
         )
 
-    assert gate.origin_of(signed("a", b"a" * 16)) == NodeId("spiffe://test/node/a")
-    assert gate.origin_of(signed("b", b"a" * 16)) is None
-    assert gate.origin_of(signed("a", b"b" * 16)) is None
+    assert verifier.origin_of(signed("a", b"a" * 16)) == NodeId("spiffe://test/node/a")
+    assert verifier.origin_of(signed("b", b"a" * 16)) is None
+    assert verifier.origin_of(signed("a", b"b" * 16)) is None

@@ -166,7 +166,7 @@ async def service(quic: QuicConfig) -> None:
         await running.shutdown()
 
 
-async def by_hand(quic: QuicConfig, policy: Policy) -> None:
+async def explicit_lifecycle(quic: QuicConfig, policy: Policy) -> None:
     node = Node(
         quic,
         listen="0.0.0.0:7946",
@@ -230,10 +230,10 @@ class Prices:
 
 def listen(node: Node, cache: dict[bytes, int]) -> None:
     @node.subscriber("prices.*", own=True, on_gap=cache.clear)
-    async def forget(message: Message) -> None:
+    async def invalidate(message: Message) -> None:
         cache.pop(message.payload, None)
 
-    same: Callable[[Message], Coroutine[Any, Any, None]] = forget
+    same: Callable[[Message], Coroutine[Any, Any, None]] = invalidate
     node.subscriber("stock", same)
     node.subscriber(None, lambda message: cache.update({message.payload: 1}), order="fifo")
     manager: AbstractAsyncContextManager[None] = node.lifespan(object())
@@ -241,7 +241,7 @@ def listen(node: Node, cache: dict[bytes, int]) -> None:
     node.run()
 
 
-async def ask(node: Node) -> None:
+async def rpc(node: Node) -> None:
     @node.handler("price")
     async def price(request: Request) -> bytes:
         return b"4.20"
@@ -289,20 +289,20 @@ def through_a_running_node(cache: dict[str, str]) -> None:
         assert_type(client.health(), Health)
 
     @client.subscriber("prices.*", own=True, on_gap=cache.clear)
-    def forget(message: Message) -> None:
+    def invalidate(message: Message) -> None:
         cache.pop(message.topic, None)
 
-    same: Callable[[Message], None] = forget
+    same: Callable[[Message], None] = invalidate
     client.subscriber(["stock", "orders"], same, name="till", ack="manual")
     client.close()
 
 
 async def through_a_running_node_with_asyncio(client: AsyncClient, cache: dict[str, str]) -> None:
     @client.subscriber("prices.*", on_gap=cache.clear)
-    async def forget(message: Message) -> None:
+    async def invalidate(message: Message) -> None:
         cache.pop(message.topic, None)
 
-    same: Callable[[Message], Coroutine[Any, Any, None]] = forget
+    same: Callable[[Message], Coroutine[Any, Any, None]] = invalidate
     client.subscriber("stock", same)
     async with AsyncClient() as waiting, waiting.subscribe(["a", "b.*"]) as messages:
         assert_type(await waiting.health(), Health)
@@ -338,7 +338,7 @@ def without_asyncio(quic: QuicConfig) -> None:
     assert_type(BlockingNode.from_env(join=True), BlockingNode)
 
 
-async def test_of_a_service() -> int:
+async def service_test() -> int:
     async with cluster(3, config=PlumtreeConfig.lan()) as net:
         assert_type(net, Net)
         a, _, c = net
@@ -358,9 +358,9 @@ def tests_without_asyncio() -> None:
         assert_type(net, BlockingNet)
         assert_type(net[0], BlockingNode)
         net.converged(timeout=5)
-    assert_type(run_in_virtual_time(test_of_a_service(), seed=1, timeout=None), int)
+    assert_type(run_in_virtual_time(service_test(), seed=1, timeout=None), int)
 
 
-async def test_of_one_message() -> None:
+async def single_message_test() -> None:
     shop, _ = fake_nodes(2)
     assert_type(shop, Node)

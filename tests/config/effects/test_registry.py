@@ -1,4 +1,4 @@
-"""No setting without a test that shows what changing it changes."""
+"""Every setting has a test that shows its effect."""
 
 import importlib
 from pathlib import Path
@@ -19,9 +19,9 @@ def settings():
     return [*PROTOCOL_PATHS, *(f"node.{field.name}" for field in attrs.fields(NodeSettings))]
 
 
-def test_every_setting_has_a_test_that_shows_its_effect():
+def test_every_setting_has_an_effect_test():
     assert set(settings()) - set(SHOWN) == set()
 
 
-def test_every_effect_shown_is_that_of_a_setting():
+def test_every_effect_test_names_an_existing_setting():
     assert set(SHOWN) - set(settings()) == set()

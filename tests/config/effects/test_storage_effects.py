@@ -1,4 +1,4 @@
-"""What changing a setting of the storage changes: whether, how much, how long, and how safely."""
+"""Effects of the storage settings: location, size limits, retention and durability."""
 
 import pytest
 
@@ -15,9 +15,7 @@ def node(pki, state_dir=None, **settings):
 
 @shows_effect_of("storage.enabled")
 @pytest.mark.parametrize("on_disk", [True, False])
-async def test_storage_is_on_the_disk_with_a_state_dir_and_in_memory_without(
-    pki, tmp_path, on_disk
-):
+async def test_storage_is_on_disk_with_a_state_dir_and_in_memory_without(pki, tmp_path, on_disk):
     state_dir = tmp_path / "state" if on_disk else None
     async with node(pki, state_dir, enabled=True) as a:
         await a.broadcast(b"x")
@@ -31,26 +29,26 @@ async def test_storage_is_on_the_disk_with_a_state_dir_and_in_memory_without(
 
 @shows_effect_of("storage.max_messages", "storage.max_bytes")
 @pytest.mark.parametrize(
-    ("settings", "kept"),
+    ("settings", "limit"),
     [({}, 2_000), ({"max_messages": 1_500}, 1_500), ({"max_bytes": 1 << 20}, 1_024)],
 )
-async def test_what_is_above_a_bound_goes_the_oldest_first(pki, settings, kept):
+async def test_oldest_messages_are_evicted_above_a_size_limit(pki, settings, limit):
     async with node(pki, enabled=True, **settings) as a:
         for number in range(2_000):
             await a.broadcast(b"%01000d" % number)
         await a.drain()
         stored = a.stats()["store_messages"]
         assert a.stats()["store_evicted"] == 2_000 - stored
-        # Of whole bundles, which hold 1,024 messages at most.
-        assert 0 < stored <= kept
+        # Eviction removes whole bundles of up to 1,024 messages.
+        assert 0 < stored <= limit
         if not settings:
-            assert stored == kept
+            assert stored == limit
         async with a.subscribe(own=True, since=0) as messages:
             assert int((await anext(aiter(messages))).payload) == 2_000 - stored
 
 
 @shows_effect_of("storage.retention")
-async def test_what_was_broadcast_longer_ago_than_retention_goes(pki):
+async def test_messages_expire_after_retention(pki):
     async with node(pki, enabled=True, retention=1.0) as a:
         await a.broadcast(b"x")
         await until(lambda: a.stats()["store_messages"] == 1)
@@ -60,7 +58,7 @@ async def test_what_was_broadcast_longer_ago_than_retention_goes(pki):
 
 @shows_effect_of("storage.synchronous")
 @pytest.mark.parametrize("synchronous", ["full", "normal"])
-async def test_synchronous_is_what_the_store_is_told(pki, tmp_path, synchronous):
-    # What it tells SQLite then is shown in tests/store/test_sqlite.py.
+async def test_synchronous_is_passed_to_the_store(pki, tmp_path, synchronous):
+    # tests/store/test_sqlite.py checks that the store passes it on to SQLite.
     async with node(pki, tmp_path, enabled=True, synchronous=synchronous) as a:
         assert inside.store(a)._synchronous == synchronous
