@@ -38,13 +38,13 @@ def test_peer_that_withholds_acks_is_disconnected_with_bounded_memory(live, ackn
     net, a, b = live
     evil = EvilNode(net, a).up()
     link = evil.link()
-    heard = 0
+    delivered = 0
     original = evil.deliver
 
     def deliver(data, source):
-        nonlocal heard
-        heard += 1
-        if acknowledged and heard % acknowledged == 0:
+        nonlocal delivered
+        delivered += 1
+        if acknowledged and delivered % acknowledged == 0:
             original(data, source)
 
     evil.deliver = deliver

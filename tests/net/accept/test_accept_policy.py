@@ -33,7 +33,7 @@ class UnauthenticatedPeer:
         return self.keys.packet(
             frames or crypto_frame(b"\x01"),
             to=self.cid,
-            source=b"stranger",
+            source=b"attacker",
             number=number,
             token=self.token if token is None else token,
             size=1200,

@@ -39,7 +39,7 @@ SCALE = int(os.environ.get("PLUMTREE_FLOOD_SCALE", "1"))
 STRANGER = ("198.51.100.9", 4433)
 RATE_LIMITED = NetSettings()
 SPOOFED = Initials(b"spoofed!", from_dialler=True).packet(
-    crypto_frame(b"\x01"), to=b"spoofed!", source=b"stranger", number=0
+    crypto_frame(b"\x01"), to=b"spoofed!", source=b"attacker", number=0
 )
 
 
@@ -65,7 +65,6 @@ class EvilNode:
     def __init__(self, net, target, *, host="203.0.113.1", port=5000, name="evil", **options):
         self.net, self.target = net, target
         self.address = (host, port)
-        self.heard = []
         self.muted = False
         net.nodes[self.address] = self
         cert = options.pop("cert", None) or PKI.node(name)
@@ -74,7 +73,6 @@ class EvilNode:
         self.pump()
 
     def deliver(self, data, source):
-        self.heard.append(data)
         if not self.muted:
             self.evil.receive_datagram(data, source, self.net.now)
             self.pump()
@@ -136,7 +134,7 @@ def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, ci
     data = keys.packet(
         frames or crypto_frame(b"\x01"),
         to=cid,
-        source=b"stranger",
+        source=b"attacker",
         number=0,
         token=token,
         size=size,
@@ -256,7 +254,7 @@ def test_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
     net, _, b = live
     cid, token = proved(net, b, STRANGER)
     data = Initials(cid, from_dialler=True).packet(
-        crypto_frame(b"\x01"), to=cid, source=b"stranger", number=0, token=os.urandom(len(token))
+        crypto_frame(b"\x01"), to=cid, source=b"attacker", number=0, token=os.urandom(len(token))
     )
     bad = b.endpoint.counters.bad_tokens
     cost = cpu_s(lambda: b.endpoint.receive(data, STRANGER, net.now))
@@ -295,7 +293,7 @@ def test_slowloris_handshake_is_closed_after_five_seconds(live):
     link = next(each for each in b.endpoint._links if each.initial_host == STRANGER[0])
     for number in range(1, 140):
         packet = keys.packet(
-            crypto_frame(b"\0", number), to=cid, source=b"stranger", number=number, token=token
+            crypto_frame(b"\0", number), to=cid, source=b"attacker", number=number, token=token
         )
         b.deliver(packet, STRANGER)
         net.run(0.05)
@@ -371,7 +369,7 @@ def test_random_unauthenticated_frames_leave_no_state(live, caplog):
         keys = Initials(cid, from_dialler=True)
         for each in range(10):
             frames = random_frames(rng)
-            packet = keys.packet(frames, to=cid, source=b"stranger", number=each, token=token)
+            packet = keys.packet(frames, to=cid, source=b"attacker", number=each, token=token)
             b.deliver(packet, source)
     assert len(caplog.records) <= 10
     live_and_well(net, a, b)

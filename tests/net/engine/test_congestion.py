@@ -15,7 +15,7 @@ WINDOW = 262_144
 FULL = WINDOW / 0.1
 
 
-@pytest.mark.parametrize("loss", rest_slow([0.01, 0.05]))
+@pytest.mark.parametrize("loss", rest_slow([0.01, 0.001, 0.03, 0.05]))
 def test_random_loss_keeps_most_throughput_on_an_uncongested_path(loss):
     line = Line(loss=loss)
     assert rates(line, [Flow(line, OURS, window_bytes=WINDOW)], 5, after_s=5)[0] > 0.7 * FULL
@@ -38,7 +38,7 @@ def test_random_loss_keeps_half_of_a_saturated_bottleneck(loss):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("queue", [50_000, 250_000])
+@pytest.mark.parametrize("queue", [50_000, 125_000, 250_000])
 def test_competing_reno_flow_keeps_its_share(queue):
     """Measured over a minute, because a window takes over ten seconds to recover."""
     line = Line(rate=MBIT_20, queue=queue)

@@ -609,7 +609,7 @@ def test_package_does_not_use_the_aioquic_asyncio_adapter():
     package = Path(plumtree_quic.__file__).parent
     texts = [path.read_text() for path in package.rglob("*.py")]
     assert len(texts) > 40
-    assert not any("aioquic.asyncio" in text.replace("plain aioquic.asyncio", "") for text in texts)
+    assert not any("aioquic.asyncio" in text for text in texts)
 
 
 def test_send_buffer_is_limited_to_4_mib():

@@ -264,7 +264,7 @@ def test_self_test_finds_a_check_that_a_hello_retry_request_skips(is_client, mon
 
     def skip_after_retry(self, leaf):
         if self.hello_retry_requested and self._is_client == is_client:
-            self.peer_id = "anybody"
+            self.peer_id = "unverified"
         else:
             verify(self, leaf)
 
