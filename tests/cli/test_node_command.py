@@ -140,7 +140,6 @@ def test_piped_input_is_sent_completely_except_oversized_lines(files):
         b.process.stdout.close()
 
 
-@pytest.mark.slow
 def test_draining_node_logs_rejected_input_once(files):
     state = ("--state-dir", str(files / "s"))
     with started(files, "a", "--stdin", *state) as a:

@@ -1,6 +1,7 @@
 """The `--http` and `--http-probes` options of `plumtree-quic node`."""
 
 import json
+import socket
 import subprocess
 import urllib.error
 import urllib.request
@@ -34,16 +35,20 @@ def test_page_and_probes_are_served_at_separate_addresses(files):
         with pytest.raises(urllib.error.HTTPError, match="404"):
             get(f"{probes}/status")
         assert "WARNING" not in node.text
-        taken = page.removeprefix("http://").rstrip("/")
-        # Exit code 1, as for a UDP port: systemd restarts after 1, but not after 2.
-        with silent_address() as seed:
-            error = failed_start(files, "--http", taken, "--seed", seed, status=1)
-        # No join failure is logged after the error.
-        assert error.splitlines()[-1].endswith(
-            f" ERROR node.failed: cannot serve HTTP at {taken}: Address already in use; "
-            "choose a local address and a free port"
-        )
         assert node.end() == 0
+
+
+@pytest.mark.slow
+def test_http_port_in_use_is_a_transient_failure(files):
+    with socket.create_server(("127.0.0.1", 0)) as listener, silent_address() as seed:
+        taken = "{}:{}".format(*listener.getsockname())
+        # Exit code 1, as for a UDP port: systemd restarts after 1, but not after 2.
+        error = failed_start(files, "--http", taken, "--seed", seed, status=1)
+    # No join failure is logged after the error.
+    assert error.splitlines()[-1].endswith(
+        f" ERROR node.failed: cannot serve HTTP at {taken}: Address already in use; "
+        "choose a local address and a free port"
+    )
 
 
 @pytest.mark.slow

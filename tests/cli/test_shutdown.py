@@ -60,13 +60,13 @@ def test_older_process_with_the_same_certificate_exits_with_3(files, options):
     with (
         started(files, "a", *options) as first,
         local_peer(files, "b", address_of(first)) as b,
-        started(files, "a", "--seed", b.address) as second,
+        local_peer(files, "a", b.address) as second,
     ):
         assert first.process.wait(WAIT_S) == 3
         first.until("ERROR identity.conflict: another process is running as spiffe://test/")
-        first.until(f"node/a at {address_of(second)}")
+        first.until(f"node/a at {second.address}")
         assert first.text.count(" ERROR ") == 1
-        assert second.process.poll() is None
+        second.broadcast(b"still running")
 
 
 @pytest.mark.slow

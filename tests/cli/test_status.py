@@ -118,6 +118,7 @@ def test_wait_waits_for_a_node_that_has_not_started(files, capsys):
     assert "no node is listening" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_drain_and_leave_report_their_outcome(files, capsys):
     with node_pair(files) as (a, b):
         assert json.loads(output_of(capsys, "drain", "--state-dir", b, "--json")) == {
