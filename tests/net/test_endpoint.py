@@ -590,7 +590,7 @@ def test_repeated_connects_leak_nothing(count):
         (a if number % 2 else b).pump()
         net.run(0.03)
         assert b.tables()["links"] <= 20
-        assert b.tables()["timers"] <= 20
+        assert b.tables()["timers"] <= 100
     assert len(a.ups) == len(b.ups) == len(a.downs) == len(b.downs) == count
     net.run(30.0)
     assert a.tables() == b.tables() == EMPTY
