@@ -81,7 +81,7 @@ async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path
 
 
 @pytest.mark.parametrize("on_stale", rest_slow(["open", "closed"]))
-@pytest.mark.parametrize("damage", ["truncated", "missing"])
+@pytest.mark.parametrize("damage", rest_slow(["truncated", "missing"]))
 async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
     tmp_path, monkeypatch, on_stale, damage
 ):

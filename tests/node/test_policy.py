@@ -1,12 +1,14 @@
 """Policy and revocation on running nodes: joining, publishing and relaying."""
 
 import asyncio
+import functools
 
 import pytest
 from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import ConfigError, JoinError, Node, NotAllowed, PlumtreeConfig, Policy, wire
 from plumtree_quic.messages import Gossip, Graft, GraftEntry
+from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
@@ -241,7 +243,9 @@ async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_
 
 
 @pytest.mark.parametrize("how", rest_slow(["crl", "certificate", "identity"], quick=2))
-async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, how):
+async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, monkeypatch, how):
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
+    monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         subscription = a.subscribe()
@@ -264,6 +268,7 @@ async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path
         await until(lambda: site.watches["a"].of("handshake.rejected"))
         rejected = site.watches["a"].of("handshake.rejected")
         assert {(each["step"], each["alert"]) for each in rejected} == {(11, 44)}
+        await asyncio.gather(*(each.shutdown() for each in (a, b, c)))  # `leave` would wait for c
 
 
 async def test_message_signed_with_a_revoked_key_is_rejected_from_any_relay(tmp_path):

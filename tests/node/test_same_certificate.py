@@ -130,7 +130,7 @@ async def test_wait_closed_can_be_cancelled_and_normally_returns_none(pki):
         await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
-        await a.broadcast(b"goes on")
+        await a.broadcast(b"still running")
         waiting = asyncio.create_task(a.wait_closed())
     assert await waiting is None
     never_started = node(pki, "b")

@@ -120,15 +120,14 @@ def test_leave_command_stops_run_through_a_custom_admin_server(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last_line", "printed", "code"),
-    rest_slow(
-        [
-            ("return", "returned\n", 0),
-            ("sys.exit(7)", "", 7),
-            ("await node.shutdown(); await asyncio.sleep(0.1); print('on')", "on\nreturned\n", 0),
-        ]
-    ),
+    [
+        ("return", "returned\n", 0),
+        ("sys.exit(7)", "", 7),
+        ("await node.shutdown(); await asyncio.sleep(0.1); print('on')", "on\nreturned\n", 0),
+    ],
 )
 def test_node_stops_gracefully_when_main_ends(environ, last_line, printed, code):
     with program(environ, f"await node.broadcast(b'once')\n{last_line}", "main()") as process:

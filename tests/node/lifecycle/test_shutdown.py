@@ -20,11 +20,12 @@ from plumtree_quic.messages import Lane
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.lifecycle import TIMEOUT_S, events, in_virtual_time, pair, start, state_of
+from tests.rigs.marks import rest_slow
 from tests.rigs.waiting import until
 
 
 @pytest.mark.parametrize("kind", ["async", "def"])
-@pytest.mark.parametrize("order", ["unordered", "fifo"])
+@pytest.mark.parametrize("order", rest_slow(["unordered", "fifo"]))
 @in_virtual_time
 async def test_subscriber_can_publish_request_and_ack_during_shutdown(kind, order):
     billed, receipts, store = [], [], MemoryStore()
@@ -104,7 +105,7 @@ async def test_steady_stream_does_not_prolong_the_shutdown():
         publishing.cancel()
 
 
-@pytest.mark.parametrize("order", ["unordered", "fifo"])
+@pytest.mark.parametrize("order", rest_slow(["fifo", "unordered"]))
 @in_virtual_time
 async def test_subscriber_without_acks_resumes_from_the_store(order):
     received, store, sent = [], MemoryStore(), 0

@@ -23,7 +23,6 @@ from hypothesis.stateful import (
 from plumtree_quic import LinkError, MemberState, MemoryStore, NodeClosed, PlumtreeError
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.lifecycle import TIMEOUT_S, state_of
-from tests.rigs.marks import rest_slow
 
 CALLS = st.sampled_from([("drain",), ("leave",), ("shutdown",), ("leave", "shutdown")])
 SECONDS = st.sampled_from([0.0, 0.01, 0.3])
@@ -182,13 +181,13 @@ class Lifecycle(RuleBasedStateMachine):
         for payload in [self.payload(seconds) for _ in range(count)]:
             self.run.requests[payload] = self.ask(payload, "work")
 
-    @rule(names=CALLS, place=st.sampled_from(["task", "subscriber", "handler"]))
+    @rule(names=CALLS, caller=st.sampled_from(["task", "subscriber", "handler"]))
     @on_loop
-    async def stop(self, names, place):
+    async def stop(self, names, caller):
         run, payload = self.run, " ".join(names).encode()
-        if place == "subscriber":
+        if caller == "subscriber":
             await self.office.broadcast(payload, run.stop_topic)
-        elif place == "handler":
+        elif caller == "handler":
             run.callers.append(self.ask(payload, "stop"))
         else:
             run.callers.append(asyncio.create_task(self.call(run, names)))
@@ -253,7 +252,7 @@ class Lifecycle(RuleBasedStateMachine):
         assert not self.violations
 
 
-@pytest.mark.parametrize("examples", rest_slow([4, 40]))
-def test_lifecycle_contract_holds_for_any_order_of_calls(examples):
-    options = settings(max_examples=examples, stateful_step_count=15, derandomize=True)
+@pytest.mark.slow
+def test_lifecycle_contract_holds_for_any_order_of_calls():
+    options = settings(max_examples=40, stateful_step_count=15, derandomize=True)
     run_state_machine_as_test(Lifecycle, settings=options)
