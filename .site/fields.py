@@ -1,5 +1,6 @@
 """Generates the table of fields in docs/configuration.md from the config docstrings."""
 
+import inspect
 import re
 from pathlib import Path
 
@@ -23,17 +24,17 @@ DEFAULT = re.compile(r" Default: .*")
 
 def render() -> str:
     """Return the page with a regenerated table."""
-    source = griffe.load("plumtree_quic.config.protocol", search_paths=[str(ROOT)])
+    config = _parse_class(PlumtreeConfig)
     rows = []
     for field in attrs.fields(PlumtreeConfig):
         values = [getattr(preset, field.name) for preset in PRESETS]
         if attrs.has(type(values[0])):
-            group = source[type(values[0]).__name__]
+            group = _parse_class(type(values[0]))
             for inner in attrs.fields(type(values[0])):
                 name = f"{field.name}.{inner.name}"
                 rows.append(_row(name, [getattr(v, inner.name) for v in values], group[inner.name]))
         else:
-            rows.append(_row(field.name, values, source["PlumtreeConfig"][field.name]))
+            rows.append(_row(field.name, values, config[field.name]))
     page = PAGE.read_text()
     start = page.index(HEADER)
     end = page.index("\n\n", start)
@@ -44,6 +45,12 @@ def render() -> str:
         + "\n".join(rows)
         + page[end:]
     )
+
+
+def _parse_class(cls: type) -> griffe.Class:
+    """Parse only the module that defines `cls`; griffe.load() would parse the whole package."""
+    path = Path(inspect.getfile(cls))
+    return griffe.visit(path.stem, path, path.read_text())[cls.__name__]
 
 
 def _row(name: str, values: list[object], obj: griffe.Object) -> str:

@@ -24,7 +24,7 @@ def run_with_retries(runner, block):
         except AssertionError:
             if time.monotonic() > deadline:
                 raise
-            time.sleep(0.5)
+            time.sleep(1)
 
 
 def first_digest(*arguments):
@@ -39,16 +39,20 @@ def test_service_reloads_its_certificate_and_its_alert_fires_and_clears(tmp_path
         pytest.skip("Prometheus is not installed (Debian's package prometheus has it)")
     monkeypatch.chdir(tmp_path)
     start, check_alert = [each for each in PAGE if each.mark == PROMETHEUS_MARK]
+    query = check_alert.text.splitlines()[0].removeprefix("$ ")
+    alert_fires = Block("bash", f"{query} | grep firing\n", "", 0)
+    alert_clears = Block("bash", f'found=$({query})\ntest -z "$found"\n', "", 0)
     with PageRunner(tmp_path) as runner:
         for block in PAGE:
             if block is start:
                 runner.run(attrs.evolve(block, mark="background prometheus"))
             elif block is check_alert:
+                # Polling the query alone is much cheaper than retrying the whole block.
+                run_with_retries(runner, alert_fires)
                 run_with_retries(runner, attrs.evolve(block, mark=""))
             else:
                 runner.run(block)
 
-        query = check_alert.text.splitlines()[0].removeprefix("$ ")
-        run_with_retries(runner, Block("bash", f'found=$({query})\ntest -z "$found"\n', "", 0))
+        run_with_retries(runner, alert_clears)
         in_use = first_digest("reload", "--state-dir", "state/north")
         assert first_digest("certs", "inspect", "certs/dev/north.crt").startswith(in_use)

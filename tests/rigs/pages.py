@@ -85,7 +85,8 @@ def blocks(path):
     def parse(document):
         for lexer in _LEXERS:
             for region in lexer(document):
-                mark = MARK.search(document.text[: region.start])
+                previous_line = document.text.rfind("\n", 0, max(region.start - 1, 0)) + 1
+                mark = MARK.search(document.text, previous_line, region.start)
                 region.parsed = (
                     region.lexemes["language"].strip(),
                     str(region.lexemes["source"]),
