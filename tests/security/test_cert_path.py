@@ -214,7 +214,7 @@ def accepting_validators(pki, leaf, folder):
     accepted = set()
     if meet(leaf, evil_is="acceptor", ours=ours).ours.peer_id is not None:
         accepted.add("dialer")
-    if meet(leaf, evil_is="dialler", ours=ours).ours.peer_id is not None:
+    if meet(leaf, evil_is="dialer", ours=ours).ours.peer_id is not None:
         accepted.add("acceptor")
     chain = (leaf.der, *leaf.chain_der)
     for validator in ("cache", "next cache"):

@@ -256,9 +256,9 @@ async def rpc(node: Node) -> None:
         assert_type(reply.payload, bytes)
     try:
         await node.request_any(b"", handler="price", headers=headers)
-    except (NoHandler, HandlerBusy) as refused:
-        again: LinkError = refused
-        print(again)
+    except (NoHandler, HandlerBusy) as not_started:
+        retryable: LinkError = not_started
+        print(retryable)
     except ReplyLost as lost:
         unknown: TimedOut = lost
         print(unknown)

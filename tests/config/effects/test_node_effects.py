@@ -161,8 +161,9 @@ async def test_leave_waits_shutdown_timeout_for_an_unresponsive_peer(pki):
         leaving = asyncio.create_task(a.leave())
         _, pending = await asyncio.wait([leaving], timeout=1)
         assert pending
-        await a.shutdown()
-        await leaving
+        # `leave` defers cancellation, and would only return once b is declared failed.
+        a._lifecycle.abort()
+        await asyncio.wait([leaving])
 
 
 @shows_effect_of("sign")
