@@ -37,6 +37,7 @@ from plumtree_quic.net.udp import UdpSocket
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.wire import build_bundle, build_record
+from tests.rigs.delegates import endpoint_delegate
 
 WINDOW_BYTES = 1 << 20
 BULK_BYTES = 16_384
@@ -79,10 +80,8 @@ class End:
         self.endpoint = Endpoint(
             lambda: credentials,
             NetSettings(lane_window=WINDOW_BYTES, loopback=True, datagram_bytes_max=packet_bytes),
+            endpoint_delegate(lambda: record, is_wanted=lambda peer: True),
             rng=random.Random(seed),
-            record=lambda: record,
-            peer_record=lambda peer: None,
-            is_wanted=lambda peer: True,
         )
         self.link = None
         self.lanes = lanes

@@ -147,7 +147,7 @@ class Causes:
 
 def _due(driver: Driver) -> str:
     """Return the reason why the driver's timer fired."""
-    now, core, tree = driver._loop.time(), driver.core, driver.core.broadcasts
+    now, core, tree = driver.loop.time(), driver.core, driver.core.broadcasts
 
     def due(when: float | None) -> bool:
         return when is not None and when <= now

@@ -8,6 +8,7 @@ from typing import Literal, cast, get_args
 
 import attrs
 
+from plumtree_quic.api.message import Message
 from plumtree_quic.concurrency.user_code import check_function
 from plumtree_quic.config.arguments import (
     check_choice,
@@ -34,6 +35,7 @@ WhenFull = Literal["wait", "disconnect", "drop_oldest", "drop_newest"]
 Topics = str | Collection[str]
 """A topic, a pattern, or a collection of these; see `Node.subscribe`."""
 
+SubscriberFunction = Callable[[Message], object]
 OnGap = Callable[[], object]
 """Called when messages may have been missed; see `Node.subscribe` and `Node.subscriber`."""
 

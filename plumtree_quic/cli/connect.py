@@ -22,7 +22,7 @@ from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, Record
+from plumtree_quic.messages import Feature, Frame, Hello, Record
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.interface import DialFailed, LinkUp
@@ -258,10 +258,8 @@ def _dial(
             inspect_only=True,
             loopback=ipaddress.ip_address(address[0].partition("%")[0]).is_loopback,
         ),
+        _Probe(credentials.node_id),
         rng=Random(),
-        record=lambda: _placeholder_record(credentials),
-        peer_record=_no_state,
-        is_wanted=_never_desired,
         features=features,
         allow_own_identity=meets_self,
     )
@@ -345,19 +343,35 @@ def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
                 raise
 
 
-def _placeholder_record(credentials: Credentials) -> Record:
-    """Return an unsigned placeholder record. It is never sent."""
-    return build_record(
-        node_id=credentials.node_id, epoch=1, incarnation=0, addresses=(), valid_until=1
-    )
+@attrs.frozen
+class _Probe:
+    """The endpoint delegate of a handshake that carries no frames. It admits any verified peer."""
 
+    node_id: NodeId
 
-def _no_state(_peer: NodeId) -> None:
-    return None
+    def local_record(self) -> Record:
+        # A placeholder, which is never sent.
+        return build_record(
+            node_id=self.node_id, epoch=1, incarnation=0, addresses=(), valid_until=1
+        )
 
+    def peer_record(self, _peer: NodeId) -> None:
+        return None
 
-def _never_desired(_peer: NodeId) -> bool:
-    return False
+    def is_wanted(self, _peer: NodeId) -> bool:
+        return False
+
+    def admit(self, _peer: NodeId, _key_id: bytes) -> bool:
+        return True
+
+    def is_revoked(self, _path: object, _peer: NodeId) -> bool:
+        return False
+
+    def validate_hello(self, hello: Hello, _now: float) -> tuple[Hello, str]:
+        return hello, ""
+
+    def filter_for_legacy(self, frame: Frame) -> Frame:
+        return frame
 
 
 # --- output ---------------------------------------------------------------------------------------

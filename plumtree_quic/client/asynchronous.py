@@ -113,8 +113,8 @@ class AsyncClient:
         try:
             if pending:
                 for task in (await asyncio.wait(pending, timeout=hosts.JOIN_TIMEOUT_S))[1]:
-                    text = "%s did not finish in time; canceling it"
-                    logger.info(text, pending[task].name, extra={"event": "subscriber.unfinished"})
+                    text = "subscriber %s did not finish in time; canceling it"
+                    logger.info(text, pending[task].label, extra={"event": "subscriber.unfinished"})
             await connection.close()
         finally:
             connection.abort()

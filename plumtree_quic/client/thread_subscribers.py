@@ -6,13 +6,15 @@ import sys
 import time
 from collections.abc import Awaitable
 from functools import partial
+from typing import cast
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.client import hosts
 from plumtree_quic.client.hosts import Worker
-from plumtree_quic.client.subscribers import Subscriber, capture_error
+from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.client.thread_driver import Interrupted
+from plumtree_quic.concurrency.user_code import is_awaitable, log_subscriber_error
 from plumtree_quic.errors import PlumtreeError
 
 
@@ -24,7 +26,9 @@ class SubscriberThread:
         self._subscriber = subscriber
         self._retry_at = -math.inf
         self._feed = subscriber.new_feed()
-        self._worker = Worker(subscriber.name, self._step, connection.driver.wake_all)
+        self._worker = Worker(
+            f"subscriber {subscriber.label}", self._step, connection.driver.wake_all
+        )
         self._context = subscriber.context.copy()
         self._context.run(hosts.current_worker.set, self._worker)
 
@@ -70,8 +74,19 @@ class SubscriberThread:
         return await self._connection.next(self._feed, math.inf)
 
     def _call(self, message: Message | None) -> None:
-        if (awaitable := self._subscriber.call(message)) is not None:
-            self._subscriber.log_error(message, _run_async(awaitable))
+        """Call the function, or `on_gap` if `message` is None, and log any error."""
+        subscriber, error = self._subscriber, None
+        try:
+            if message is not None:
+                result = subscriber.function(message)
+            else:
+                result = subscriber.on_gap() if subscriber.on_gap is not None else None
+            if is_awaitable(result):
+                error = _run_async(cast("Awaitable[object]", result))
+        except BaseException as raised:
+            error = raised
+        if error is not None:
+            log_subscriber_error(subscriber.label, message.topic if message else None, error)
 
 
 def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
@@ -80,13 +95,17 @@ def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
 
     context = contextvars.copy_context()
 
-    def run() -> BaseException | None:
-        return context.run(asyncio.run, capture_error(awaitable))
+    async def capture_error() -> BaseException | None:
+        try:
+            await awaitable
+        except BaseException as error:  # returned, so that SystemExit cannot stop the loop
+            return error
+        return None
 
-    try:
-        if hosts.has_greenlets() and "gevent" in sys.modules:
-            # In a greenlet, the loop would appear to be running in all other greenlets too.
-            return sys.modules["gevent"].get_hub().threadpool.apply(run)  # type: ignore[no-any-return]
-        return run()
-    except BaseException as error:  # the subscriber canceled its task or stopped the loop
-        return error
+    def run() -> BaseException | None:
+        return context.run(asyncio.run, capture_error())
+
+    if hosts.has_greenlets() and "gevent" in sys.modules:
+        # In a greenlet, the loop would appear to be running in all other greenlets too.
+        return sys.modules["gevent"].get_hub().threadpool.apply(run)  # type: ignore[no-any-return]
+    return run()

@@ -54,13 +54,13 @@ def wait_for(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, _T]) -> 
         future = asyncio.run_coroutine_threadsafe(coro, loop)
     except RuntimeError:
         coro.close()
-        raise NodeClosed("the node's event loop is closed")
+        raise NodeClosed("the event loop is closed")
     finally:
         blocked_call.reset(token)
     try:
         return future.result()
     except CancelledError:
-        raise NodeClosed("the node's event loop stopped during this call")
+        raise NodeClosed("the event loop stopped during this call")
     finally:
         future.cancel()  # a no-op except after Ctrl-C
         # Break the cycle future -> exception -> traceback -> this frame, which would keep the

@@ -5,10 +5,13 @@ returns an awaitable, as a decorated `async def` does, that is awaited on the lo
 """
 
 import inspect
+import logging
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 
 from plumtree_quic.errors import ConfigError, quote
+
+logger = logging.getLogger("plumtree_quic")
 
 CallOutcome = tuple[object, BaseException | None]
 """A function's (result, exception) pair."""
@@ -77,6 +80,25 @@ def check_function(label: str, function: object, *arguments: str) -> bool:
     except ValueError:
         pass  # a C function without a signature
     return any(inspect.iscoroutinefunction(candidate) for candidate in candidates)
+
+
+def check_subscriber(function: object, on_gap: object) -> bool:
+    """Validate a subscriber's functions, and return whether `function` is an `async def`."""
+    is_async = check_function("subscriber", function, "message")
+    if on_gap is not None:
+        check_function("on_gap", on_gap)
+    return is_async
+
+
+def log_subscriber_error(label: str, topic: str | None, error: BaseException) -> None:
+    """Log what a subscriber raised on a message, or on a gap if `topic` is None."""
+    logger.error(
+        "subscriber %s raised on %s; continuing",
+        label,
+        "a gap" if topic is None else f"a message with topic {topic!r}",
+        exc_info=error,
+        extra={"event": "subscriber.error"},
+    )
 
 
 def check_decorated(owner: str, topic: object) -> None:

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
 
@@ -19,12 +19,9 @@ from plumtree_quic.config.raw import ENV_PREFIX, Written, is_kubernetes_variable
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.errors import ConfigError, quote
 
-if TYPE_CHECKING:
-    from plumtree_quic.config.protocol import PlumtreeConfig
-
 PRESETS = ("default", "lan", "wan", "large_cluster")
 
-_Config = TypeVar("_Config", bound="PlumtreeConfig")
+_Config = TypeVar("_Config")
 
 RawSettings = dict[str, Written]
 """Raw values by path, such as "sync.enabled", "node.listen" or "config" (the file name)."""
@@ -202,7 +199,7 @@ def build_config(cls: type[_Config], raw: RawSettings) -> _Config:
     preset = raw.get("preset", Written("default", "default"))
     if preset.value not in PRESETS:
         raise invalid_setting(preset.subject, preset.value, ", ".join(PRESETS))
-    base = make_preset(cls, str(preset.value))
+    base: Any = make_preset(cls, str(preset.value))
     changes: dict[str, Any] = {}
     sections: dict[str, dict[str, Any]] = {}
     for path in setting_paths(cls):
@@ -216,7 +213,7 @@ def build_config(cls: type[_Config], raw: RawSettings) -> _Config:
         with prefix_errors_with_source(sources):
             changes[section] = attrs.evolve(getattr(base, section), **inner)
     with prefix_errors_with_source({key: raw[key].place for key in changes if key in raw}):
-        return attrs.evolve(base, **changes)
+        return cast(_Config, attrs.evolve(base, **changes))
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ from typing import Any
 _RELEASED = {
     "Counters": "driver.counters.Counters",
     "Driver": "driver.driver.Driver",
-    "Sink": "driver.driver.DriverListener",
+    "Sink": "driver.context.DriverListener",
     "advertised_address": "config.addresses.advertised_address",
 }
 

@@ -5,8 +5,6 @@ contains uppercase letters or exceeds 128 bytes. Links below wire version 1.2 th
 nothing that is signed by such a member or refers to one.
 """
 
-from collections.abc import Callable
-
 import attrs
 
 from plumtree_quic.ids import MemberKey
@@ -32,61 +30,48 @@ from plumtree_quic.messages import (
 from plumtree_quic.proto.core import Core
 
 
-@attrs.frozen
-class LegacyFilter:
-    """Filters frames for 0.1.0 peers. `core` returns the node's current core."""
+def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
+    """Return the part of `message` that a 0.1.0 node can parse, or None if nothing is left."""
 
-    _core: Callable[[], Core]
-
-    def _is_compatible(self, key: MemberKey) -> bool:
-        core = self._core()
+    def is_compatible(key: MemberKey) -> bool:
         name = core.node_id_of(key)
         return name is None or (name.is_plain and name not in core.legacy.incompatible)
 
-    def apply(self, message: Frame) -> Frame | None:
-        """Return the part of `message` that a 0.1.0 node can parse, or None if nothing is left."""
-        is_compatible = self._is_compatible
-        match message:
-            case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-                return (
-                    message
-                    if is_compatible(bundle.origin) and _has_compatible_signature(bundle)
-                    else None
-                )
-            case IHave(announcements):
-                announced = tuple(item for item in announcements if is_compatible(item.origin))
-                return IHave(announced) if announced else None
-            case Graft(entries):
-                grafted = tuple(entry for entry in entries if is_compatible(entry.origin))
-                return attrs.evolve(message, entries=grafted) if grafted else None
-            case Prune(origins):
-                pruned = tuple(key for key in origins if is_compatible(key))
-                return Prune(pruned) if pruned else None
-            case CoverageQuery(origin=origin):
-                return message if is_compatible(origin) else None
-            case Digest(entries=rows):
-                return attrs.evolve(
-                    message, entries=tuple(x for x in rows if is_compatible(x.origin))
-                )
-            case MemberEntries(entries=members):
-                return attrs.evolve(
-                    message, entries=tuple(x for x in members if is_compatible(x.key))
-                )
-            case StateUpdates() | Ping() | Ack() | Records():
-                updates = tuple(
-                    update
-                    for update in message.updates
-                    if is_compatible(update.subject)
-                    and is_compatible(update.signer)
-                    and _has_compatible_signature(update)
-                )
-                if isinstance(message, Records):
-                    records = tuple(
-                        record for record in message.records if record.is_legacy_compatible
-                    )
-                    return attrs.evolve(message, records=records, updates=updates)
-                return attrs.evolve(message, updates=updates)
-        return message
+    match message:
+        case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
+            return (
+                message
+                if is_compatible(bundle.origin) and _has_compatible_signature(bundle)
+                else None
+            )
+        case IHave(announcements):
+            announced = tuple(item for item in announcements if is_compatible(item.origin))
+            return IHave(announced) if announced else None
+        case Graft(entries):
+            grafted = tuple(entry for entry in entries if is_compatible(entry.origin))
+            return attrs.evolve(message, entries=grafted) if grafted else None
+        case Prune(origins):
+            pruned = tuple(key for key in origins if is_compatible(key))
+            return Prune(pruned) if pruned else None
+        case CoverageQuery(origin=origin):
+            return message if is_compatible(origin) else None
+        case Digest(entries=rows):
+            return attrs.evolve(message, entries=tuple(x for x in rows if is_compatible(x.origin)))
+        case MemberEntries(entries=members):
+            return attrs.evolve(message, entries=tuple(x for x in members if is_compatible(x.key)))
+        case StateUpdates() | Ping() | Ack() | Records():
+            updates = tuple(
+                update
+                for update in message.updates
+                if is_compatible(update.subject)
+                and is_compatible(update.signer)
+                and _has_compatible_signature(update)
+            )
+            if isinstance(message, Records):
+                records = tuple(record for record in message.records if record.is_legacy_compatible)
+                return attrs.evolve(message, records=records, updates=updates)
+            return attrs.evolve(message, updates=updates)
+    return message
 
 
 def _has_compatible_signature(signed: Bundle | StateUpdate) -> bool:

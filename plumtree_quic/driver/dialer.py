@@ -5,21 +5,19 @@ dials them and keeps the links up.
 """
 
 import logging
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 
 import attrs
 
 from plumtree_quic.config.addresses import Address, join_address, numeric_address
-from plumtree_quic.driver.clocks import Loop, Timer
-from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.clocks import Timer
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.resolver import Resolver
 from plumtree_quic.errors import IdentityError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState
-from plumtree_quic.net.interface import DialFailed, EndpointProtocol, LinkProtocol
-from plumtree_quic.proto.core import Core
-from plumtree_quic.proto.effects import Effect
+from plumtree_quic.net.interface import DialFailed, LinkProtocol
 from plumtree_quic.proto.membership.seeds import DEAD_TTL_S
 
 logger = logging.getLogger("plumtree_quic")
@@ -42,10 +40,7 @@ class Dialer:
     """Manages a node's outgoing dials.
 
     Args:
-        core: decides which peers to dial, and is notified of the results.
         make_resolver: creates the DNS resolver, given a callback for slow lookups.
-        on_seed_result: wakes a pending `join` when a seed responds or turns out to be this node.
-        schedule_turn: schedules a driver turn, which sends queued frames.
 
     Attributes:
         own_seeds: seeds that turned out to be this node.
@@ -54,16 +49,9 @@ class Dialer:
         dials: seed dials in progress, which `poll` checks.
     """
 
-    _core: Core
-    _endpoint: EndpointProtocol
-    _loop: Loop
+    _driver: DriverContext
     _own_addresses: Sequence[Address | None]
     _make_resolver: Callable[[Callable[[str, LinkError], None]], Resolver]
-    _perform: Callable[[Iterable[Effect], float], None]
-    _on_seed_result: Callable[[], None]
-    _schedule_turn: Callable[[], None]
-    _report_error: Callable[[str], None]
-    _counters: Counters
     _resolver: Resolver = attrs.field(init=False)
     _seeds: dict[str, None] = attrs.field(factory=dict)
     own_seeds: set[str] = attrs.field(factory=set)
@@ -102,29 +90,29 @@ class Dialer:
         for address in addresses:
             self._seeds.pop(address, None)
             self._seeds[address] = None
-        now = self._loop.time()
-        self._perform(self._core.dial_seeds(addresses, now), now)
-        self._schedule_turn()
+        now = self._driver.loop.time()
+        self._driver.perform(self._driver.core.dial_seeds(addresses, now), now)
+        self._driver.schedule_turn()
 
     def drop_seed(self, seed: str) -> None:
         """Stop dialing a seed."""
         for table in (self._seeds, self._queue, self.seed_addresses, self.seed_errors):
             table.pop(seed, None)
         self._clear_dials(seed)
-        self._core.seeds.remove(seed)
+        self._driver.core.seeds.remove(seed)
 
     def remember(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Dial the members that this node knew before it restarted, until it reaches them."""
         self._remembered += peers
-        now = self._remembered_at = self._loop.time()
-        self._perform(self._core.dial_known_peers(peers, now), now)
-        self._schedule_turn()
+        now = self._remembered_at = self._driver.loop.time()
+        self._driver.perform(self._driver.core.dial_known_peers(peers, now), now)
+        self._driver.schedule_turn()
 
-    def restart(self, core: Core, now: float) -> None:
-        """Redial seeds and remembered members without backoff. `core` may be a new one."""
-        self._core = core
-        self._perform(core.dial_seeds(self.seeds, now), now)
-        self._perform(core.dial_known_peers(self._remembered, now), now)
+    def restart(self, now: float) -> None:
+        """Redial seeds and remembered members without backoff."""
+        core = self._driver.core
+        self._driver.perform(core.dial_seeds(self.seeds, now), now)
+        self._driver.perform(core.dial_known_peers(self._remembered, now), now)
 
     def is_dialing(self, seed: str) -> bool:
         """Whether a handshake with this seed is in progress."""
@@ -135,15 +123,15 @@ class Dialer:
 
         Empty once any link has come up, because the member table then shows which are missing.
         """
-        is_over = self._loop.time() - self._remembered_at >= DEAD_TTL_S
-        if self._counters.links_up or is_over:
+        is_over = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
+        if self._driver.counters.links_up or is_over:
             return []
-        return [node_id for node_id, _ in self._remembered if node_id != self._core.me]
+        return [node_id for node_id, _ in self._remembered if node_id != self._driver.core.me]
 
     @property
     def has_rejoined(self) -> bool:
         """Whether the node has remembered members and is back in a cluster."""
-        return bool(self._remembered) and self._core.table.alive_count() > 1
+        return bool(self._remembered) and self._driver.core.table.alive_count() > 1
 
     # --- dialing ----------------------------------------------------------------------------------
 
@@ -151,13 +139,13 @@ class Dialer:
         """Have the endpoint connect to `peer` and keep the link up."""
         numeric = [resolved for resolved in map(numeric_address, addresses) if resolved is not None]
         if numeric:
-            self._endpoint.maintain_link(peer, numeric, now)
+            self._driver.endpoint.maintain_link(peer, numeric, now)
 
         def on_resolved(results: list[Address]) -> None:
             numeric.extend(results)
             # The core may have dropped the peer during the lookup.
-            if self._core.overlay.wants(peer):
-                self._endpoint.maintain_link(peer, numeric, self._loop.time())
+            if self._driver.core.overlay.wants(peer):
+                self._driver.endpoint.maintain_link(peer, numeric, self._driver.loop.time())
 
         for address in addresses:
             if numeric_address(address) is None:
@@ -167,28 +155,28 @@ class Dialer:
     def _on_lookup_failed(self, address: str, peer: NodeId, error: LinkError) -> None:
         self._record_failure(address, DialFailed((address, 0), peer, error))
         if peer not in self._retries:
-            retry_at = self._loop.time() + LOOKUP_RETRY_S
-            self._retries[peer] = self._loop.call_at(retry_at, self._retry_lookup, peer)
+            retry_at = self._driver.loop.time() + LOOKUP_RETRY_S
+            self._retries[peer] = self._driver.loop.call_at(retry_at, self._retry_lookup, peer)
 
     def _retry_lookup(self, peer: NodeId) -> None:
         del self._retries[peer]
-        record = self._core.record_of(peer)
-        if record is not None and self._core.overlay.wants(peer):
-            self.connect(peer, record.addresses, self._loop.time())
+        record = self._driver.core.record_of(peer)
+        if record is not None and self._driver.core.overlay.wants(peer):
+            self.connect(peer, record.addresses, self._driver.loop.time())
 
     def dial_member(self, peer: NodeId) -> bool:
         """Dial a member once, even if it is not a neighbor. Return False if it is unknown."""
-        record = self._core.record_of(peer)
+        record = self._driver.core.record_of(peer)
         if record is None:
             return False
 
         def dial(resolved: list[Address]) -> None:
             for numeric in resolved:
-                self._endpoint.dial(numeric, peer, self._loop.time())
+                self._driver.endpoint.dial(numeric, peer, self._driver.loop.time())
 
         for address in record.addresses:
             self._resolve(address, ("member", peer), dial)
-        self._schedule_turn()
+        self._driver.schedule_turn()
         return True
 
     def dial_seed(self, address: str) -> None:
@@ -202,8 +190,8 @@ class Dialer:
             # The name no longer resolves, so earlier failures at its addresses are obsolete.
             for resolved in self.seed_addresses.get(address, ()):
                 self._failures.pop(resolved, None)
-            now = self._loop.time()
-            self._core.seeds.on_failed(address, now)
+            now = self._driver.loop.time()
+            self._driver.core.seeds.on_failed(address, now)
 
         self._resolve(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
 
@@ -214,7 +202,7 @@ class Dialer:
 
     def _dial_queued(self) -> None:
         """Dial queued seeds until the burst is used up, and schedule the next burst."""
-        if self._loop.time() >= self._paused_until:
+        if self._driver.loop.time() >= self._paused_until:
             self._burst = 0
         while self._queue and self._burst < DIAL_BURST:
             address = next(iter(self._queue))
@@ -223,15 +211,15 @@ class Dialer:
             try:
                 self._dial_resolved(address, resolved)
             except Exception:
-                self._report_error("failed to dial an address; continuing")
-            self._paused_until = self._loop.time() + DIAL_PAUSE_S
+                self._driver.report_error("failed to dial an address; continuing")
+            self._paused_until = self._driver.loop.time() + DIAL_PAUSE_S
         if self._queue:
-            self._queue_timer = self._loop.call_at(self._paused_until, self._next_burst)
+            self._queue_timer = self._driver.loop.call_at(self._paused_until, self._next_burst)
 
     def _next_burst(self) -> None:
         self._queue_timer, self._burst = None, 0
         self._dial_queued()
-        self._schedule_turn()
+        self._driver.schedule_turn()
 
     def _dial_resolved(self, address: str, resolved: list[Address]) -> None:
         # Track configured seeds only: peers could supply any number of other addresses.
@@ -247,20 +235,20 @@ class Dialer:
                 self.own_seeds.add(address)
                 if numeric_address(address) is None:
                     # Retry: the name may later resolve to other nodes as well.
-                    self._core.seeds.on_failed(address, self._loop.time())
-            self._on_seed_result()
+                    self._driver.core.seeds.on_failed(address, self._driver.loop.time())
+            self._driver.listener.on_join_progress()
         # For a host name, skip the addresses of members that are already known.
         is_name = numeric_address(address) is None
         unknown = [
             candidate
             for candidate in others
-            if not (is_name and self._core.seeds.has_member_at(join_address(*candidate[:2])))
+            if not (is_name and self._driver.core.seeds.has_member_at(join_address(*candidate[:2])))
         ]
-        now = self._loop.time()
+        now = self._driver.loop.time()
         if others and not unknown:
-            self._core.seeds.on_connected(address, now)
+            self._driver.core.seeds.on_connected(address, now)
         for numeric in unknown:
-            link = self._endpoint.dial(numeric, None, now)
+            link = self._driver.endpoint.dial(numeric, None, now)
             self.dials[link] = address
             self._dials_to.setdefault(address, set()).add(link)
 
@@ -289,8 +277,8 @@ class Dialer:
                 elif on_error is not None:
                     on_error(result)
             except Exception:
-                self._report_error("failed to dial an address; continuing")
-            self._schedule_turn()
+                self._driver.report_error("failed to dial an address; continuing")
+            self._driver.schedule_turn()
 
         self._resolver.lookup(address, caller, on_result, urgent=urgent)
 
@@ -309,12 +297,12 @@ class Dialer:
     def poll(self, now: float) -> None:
         """Complete the seed dials that reached an already connected peer, and so had no LinkUp."""
         for link, seed in tuple(self.dials.items()):
-            if link.was_established and link.peer == self._core.me:
+            if link.was_established and link.peer == self._driver.core.me:
                 self.on_own_identity(link, now, is_self=self._was_self)
             elif link.was_established and link in self.dials:
                 self._clear_dials(seed)
-                self._core.seeds.on_connected(seed, now)
-                self._on_seed_result()
+                self._driver.core.seeds.on_connected(seed, now)
+                self._driver.listener.on_join_progress()
 
     def on_own_identity(self, link: LinkProtocol, now: float, *, is_self: bool = False) -> None:
         """Handle a link whose peer has this node's ID, if it was dialed as a seed.
@@ -328,7 +316,7 @@ class Dialer:
         seed = self._end_dial(link)
         if is_self:
             self.own_seeds.add(seed)
-            self._on_seed_result()
+            self._driver.listener.on_join_progress()
         else:
             address = join_address(*link.address[:2])
             error = IdentityError(
@@ -337,7 +325,7 @@ class Dialer:
             )
             self._record_seed_error(seed, error)
         if seed not in self._dials_to:
-            self._core.seeds.on_failed(seed, now)
+            self._driver.core.seeds.on_failed(seed, now)
 
     def link_up(self, link: LinkProtocol) -> str | None:
         """Clear the peer's dial failures. Return the seed that `link` was dialed for, if any."""
@@ -370,9 +358,9 @@ class Dialer:
         address, peer, error = event.address, event.peer, event.error
         host_port = join_address(*address[:2])
         if event.cert_rejected:
-            self._counters.dials_refused += 1
+            self._driver.counters.dials_refused += 1
         else:
-            self._counters.dials_failed += 1
+            self._driver.counters.dials_failed += 1
         self._record_failure(host_port, event)
         dial = next((link for link in self.dials if link.ended and link.address == address), None)
         if dial is not None:
@@ -380,12 +368,12 @@ class Dialer:
             self.own_seeds.discard(seed)
             self._record_seed_error(seed, error)
             if event.incompatible:
-                self._core.seeds.on_rejected(seed)
+                self._driver.core.seeds.on_rejected(seed)
             if seed not in self._dials_to:
                 backoff_s_min = REJECTED_BACKOFF_S_MIN if event.cert_rejected else 0.0
-                self._core.seeds.on_failed(seed, now, backoff_s_min)
+                self._driver.core.seeds.on_failed(seed, now, backoff_s_min)
         if peer is not None:
-            self._perform(self._core.unreachable(peer, now), now)
+            self._driver.perform(self._driver.core.unreachable(peer, now), now)
 
     def _record_failure(self, address: str, event: DialFailed) -> None:
         previous = self._failures.pop(address, None)
@@ -416,7 +404,7 @@ class Dialer:
 
     def dial_error(self) -> PlumtreeError | None:
         """Return the latest dial error for a live member, unless a link has come up since."""
-        table = self._core.table
+        table = self._driver.core.table
         for failure in reversed(self._failures.values()):
             state = table.state_of(member_key(failure.peer)) if failure.peer is not None else None
             if state in (MemberState.ALIVE, MemberState.SUSPECT):

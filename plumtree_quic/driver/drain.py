@@ -4,19 +4,20 @@ Also runs coverage queries, which ask the cluster which members have a range of 
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
 
 import attrs
 
 from plumtree_quic.concurrency.waiters import Waiters
-from plumtree_quic.driver.clocks import Loop
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Lane, MemberState
-from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
-from plumtree_quic.proto.core import Core
-from plumtree_quic.proto.effects import Covered, Effect
+from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.proto.effects import Covered
 
 # Timeout of one coverage query while draining, and the delay before the next attempt.
 QUERY_TIMEOUT_S = 0.5
@@ -35,22 +36,16 @@ class Drain:
     """Drains one node and runs its coverage queries.
 
     Args:
-        core: returns the current core, which a new epoch replaces.
         publisher: holds the unsent messages.
         persistence: holds the uncommitted messages.
-        schedule_turn: schedules a driver turn, which sends queued frames.
 
     Attributes:
         turn_waiters: woken after each driver turn.
     """
 
-    _core: Callable[[], Core]
-    _endpoint: EndpointProtocol
+    _driver: DriverContext
     _publisher: Publisher
     _persistence: Persistence
-    _loop: Loop
-    _perform: Callable[[Iterable[Effect], float], None]
-    _schedule_turn: Callable[[], None]
     turn_waiters: Waiters = attrs.field(factory=Waiters)
     # Pending coverage queries, by query number.
     _queries: dict[int, asyncio.Future[tuple[bytes, ...]]] = attrs.field(factory=dict)
@@ -63,15 +58,15 @@ class Drain:
 
         Returns the key prefixes of the members that confirmed within `timeout_s`.
         """
-        now = self._loop.time()
-        number, effects = self._core().tracker.query_message(
+        now = self._driver.loop.time()
+        number, effects = self._driver.core.tracker.query_message(
             epoch, first, last, timeout_s, now, wide=wide
         )
-        future: asyncio.Future[tuple[bytes, ...]] = self._loop.create_future()
+        future: asyncio.Future[tuple[bytes, ...]] = self._driver.loop.create_future()
         self._queries[number] = future
         try:
-            self._perform(effects, now)
-            self._schedule_turn()
+            self._driver.perform(effects, now)
+            self._driver.schedule_turn()
             async with asyncio.timeout(timeout_s + QUERY_GRACE_S):
                 return await future
         except TimeoutError:
@@ -95,22 +90,24 @@ class Drain:
 
         Messages relayed after the call are ignored, since a busy node is always relaying some.
         """
-        deadline = self._loop.time() + timeout_s
+        deadline = self._driver.loop.time() + timeout_s
         if not (
             await self.wait_until_stored(timeout_s)
             and await self._wait_acknowledged(deadline)
             and await self._wait_any_coverage(deadline)
         ):
             return False
-        await self._wait_full_coverage(min(deadline, self._loop.time() + FULL_COVERAGE_TIMEOUT_S))
+        await self._wait_full_coverage(
+            min(deadline, self._driver.loop.time() + FULL_COVERAGE_TIMEOUT_S)
+        )
         # Flush the queries as well.
         return await self._wait_acknowledged(deadline)
 
     async def wait_until_stored(self, timeout_s: float) -> bool:
         """Wait until everything accepted so far is stored and delivered to local subscriptions."""
         self._publisher.flush()
-        self._schedule_turn()
-        deadline = self._loop.time() + timeout_s
+        self._driver.schedule_turn()
+        deadline = self._driver.loop.time() + timeout_s
         if not await self._wait_until(lambda: not self._publisher.is_sending_large, deadline):
             return False
         ticket = self._persistence.last_pending_ticket
@@ -119,7 +116,7 @@ class Drain:
     async def _wait_acknowledged(self, deadline: float) -> bool:
         in_flight = [
             (link, lane, written)
-            for link in self._endpoint.links()
+            for link in self._driver.endpoint.links()
             for lane in Lane
             if (written := link.written(lane))
         ]
@@ -132,9 +129,9 @@ class Drain:
 
     async def _wait_any_coverage(self, deadline: float) -> bool:
         """Wait until at least one member has each message that may have been dropped."""
-        core = self._core()
+        core = self._driver.core
         while (seqs := core.tracker.unreplicated()) is not None:
-            remaining = deadline - self._loop.time()
+            remaining = deadline - self._driver.loop.time()
             if remaining <= 0 or self._closed:
                 return False
             epoch = core.record.epoch
@@ -145,12 +142,14 @@ class Drain:
         return True
 
     async def _wait_full_coverage(self, deadline: float) -> None:
-        while not self._closed and (remaining := deadline - self._loop.time()) > 0:
-            now = self._loop.time()
-            poll, effects = self._core().tracker.query_all(min(remaining, QUERY_TIMEOUT_S), now)
-            self._perform(effects, now)
-            self._schedule_turn()
-            await self._wait_until(lambda poll=poll: poll.is_done, deadline)  # type: ignore[misc]
+        while not self._closed and (remaining := deadline - self._driver.loop.time()) > 0:
+            now = self._driver.loop.time()
+            poll, effects = self._driver.core.tracker.query_all(
+                min(remaining, QUERY_TIMEOUT_S), now
+            )
+            self._driver.perform(effects, now)
+            self._driver.schedule_turn()
+            await self._wait_until(partial(attrgetter("is_done"), poll), deadline)
             if poll.is_complete:
                 return
             await asyncio.sleep(QUERY_RETRY_S)
@@ -158,7 +157,7 @@ class Drain:
     async def _wait_until(self, is_done: Callable[[], bool], deadline: float) -> bool:
         """Check `is_done` after each turn. Return False on timeout or close."""
         while not is_done():
-            remaining = deadline - self._loop.time()
+            remaining = deadline - self._driver.loop.time()
             if remaining <= 0 or self._closed:
                 return False
             await self.turn_waiters.wait(min(remaining, POLL_INTERVAL_S))
@@ -169,8 +168,8 @@ class Drain:
         # A dead peer will never acknowledge.
         return (
             link.acknowledged(lane) < written
-            and link in self._endpoint.links()
-            and self._core().table.state_of(member_key(link.peer))
+            and link in self._driver.endpoint.links()
+            and self._driver.core.table.state_of(member_key(link.peer))
             not in (MemberState.DEAD, MemberState.LEFT)
         )
 
@@ -178,7 +177,7 @@ class Drain:
         """Return the number of bytes accepted but not yet sent."""
         return self._publisher.unsent_bytes() + sum(
             link.backlog(lane)
-            for link in self._endpoint.links()
+            for link in self._driver.endpoint.links()
             for lane in (Lane.GOSSIP, Lane.DIRECT, Lane.BULK)
         )
 
@@ -186,7 +185,7 @@ class Drain:
         """Return the live peers that have not acknowledged everything written to them."""
         return [
             link.peer
-            for link in self._endpoint.links()
+            for link in self._driver.endpoint.links()
             if any(self._is_in_flight(link, lane, link.written(lane)) for lane in Lane)
         ]
 

@@ -32,7 +32,7 @@ from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.clocks import Clocks, Loop, Timer, wall_ms
-from plumtree_quic.driver.compat import LegacyFilter
+from plumtree_quic.driver.context import DriverListener
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.dialer import Dialer
 from plumtree_quic.driver.direct.channel import DirectChannel, LinkLeases
@@ -49,7 +49,7 @@ from plumtree_quic.driver.reachability import Reachability
 from plumtree_quic.driver.resolver import Resolver
 from plumtree_quic.driver.timer import DriverTimer
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import (
     LANE_OF,
     MIN_VERSION,
@@ -77,6 +77,7 @@ from plumtree_quic.net.interface import (
     DatagramReceived,
     DialFailed,
     EndpointFactory,
+    EndpointProtocol,
     Event,
     FrameReceived,
     LinkDown,
@@ -112,7 +113,7 @@ from plumtree_quic.proto.effects import (
     Superseded,
 )
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.store.contract import Committed, Kept, MessageStore, Recovered
+from plumtree_quic.store.contract import Committed, MessageStore, Recovered
 from plumtree_quic.store.factory import max_message_age_s
 
 logger = logging.getLogger("plumtree_quic")
@@ -121,35 +122,6 @@ logger = logging.getLogger("plumtree_quic")
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLES = (Gossip, Chunk, Repair)
-
-
-@attrs.frozen(kw_only=True)
-class DriverListener:
-    """Callbacks from the driver to the node. None may block, and only `deliver` may raise.
-
-    Attributes:
-        deliver: passes a received or locally published bundle to the application. Raises WireError
-            if the bundle is malformed.
-        core_event: the core reported a membership or broadcast tree event.
-        direct: a point-to-point message arrived.
-        link_up: a link came up, the initial member sync ended, or a seed turned out to be this
-            node.
-        security_event: writes to the security log.
-        epoch_changed: the node replaced its epoch. The new one may be lower.
-        superseded: another process is running with this node's ID, so this one must stop.
-        paused: the process or machine was paused, or all links were silent, for the given number of
-            seconds.
-    """
-
-    deliver: Callable[[Kept], None]
-    core_event: Callable[[Effect], None]
-    direct: Callable[[NodeId, Direct], None]
-    link_up: Callable[[], None]
-    link_down: Callable[[NodeId], None]
-    security_event: Callable[[str, dict[str, object]], None]
-    epoch_changed: Callable[[int], None]
-    superseded: Callable[[Superseded], None]
-    paused: Callable[[float], None] = lambda _seconds: None
 
 
 @attrs.frozen(kw_only=True)
@@ -171,14 +143,14 @@ class Machine:
 
 
 class Driver:
-    """Runs one node, real or simulated.
+    """Runs one node, real or simulated. Its components see it as a `DriverContext`.
 
     Args:
         keys: the node's identity, signer and signature verifier.
         make_endpoint: creates the endpoint, which owns the links.
         listen: the ``(host, port)`` to bind. Port 0 picks a free port.
         advertise: the ``host:port`` that peers should dial. Defaults to the bound address.
-        listener: the node's callbacks.
+        listener: receives the driver's events.
         epoch: the node's start time in milliseconds; see MessageId.
         validate: called before a bundle from a known origin is forwarded. Returns False to reject
             the bundle.
@@ -193,6 +165,10 @@ class Driver:
     `keys`, `signer`, `admission`, `penalties`, `counters`, `measures` and `member_sync` are
     available at once. The other components, such as `core` and `endpoint`, are created by `start`.
     """
+
+    core: Core
+    endpoint: EndpointProtocol
+    loop: Loop
 
     def __init__(
         self,
@@ -218,7 +194,7 @@ class Driver:
         self._config = config
         self._listen = listen
         self._advertise = advertise
-        self._listener = listener
+        self.listener = listener
         self._recovered = recovered or Recovered()
         self.signer = MessageSigner(keys, config, epoch, self._recovered, self._machine.wall_ms)
         self._epochs = EpochCorrector(self._machine.wall_ms)
@@ -226,18 +202,9 @@ class Driver:
         # When data last arrived on any link.
         self._last_received_at = inf
         self.counters = Counters()
-        self.penalties = Penalties(keys, self.counters, listener.security_event, self._name_of)
-        self.admission = Admission(
-            keys,
-            policy if policy is not None else Policy.default(keys.node_id),
-            validate,
-            # Looked up on each use, because a new epoch replaces the core.
-            lambda: self.core,
-            self.penalties,
-            self.counters,
-            self._perform,
-            lambda peer, lane, until: self._backpressure.pause(peer, lane, until),  # noqa: PLW0108
-        )
+        self.penalties = Penalties(self, keys)
+        policy = policy if policy is not None else Policy.default(keys.node_id)
+        self.admission = Admission(self, keys, policy, validate, self.penalties)
         self.measures = Measures()
         self.member_sync = MemberSync()
         self.closed = True
@@ -261,7 +228,7 @@ class Driver:
 
     def bind(self) -> None:
         """Bind the socket. Raises LinkError if the address is in use."""
-        self._loop: Loop = self._machine.loop or asyncio.get_running_loop()
+        self.loop = self._machine.loop or asyncio.get_running_loop()
         self._socket = self._machine.open_socket(*self._listen, self._on_datagrams)
         try:
             self.signer.address = _address_to_advertise(self._advertise, self._socket.address)
@@ -283,8 +250,8 @@ class Driver:
             self.unbind()
             raise
         self.closed = False
-        now = self._loop.time()
-        self._perform(self.core.start(now), now)
+        now = self.loop.time()
+        self.perform(self.core.start(now), now)
         self._turn()
 
     def _init_transport(self) -> None:
@@ -296,45 +263,21 @@ class Driver:
             datagram_bytes_max=loopback_bytes(self._socket.address) if is_loopback else None,
             engine="aioquic" if self.engine.name == "aioquic" else self._config.engine,
         )
+        features = Feature.PIECES | Feature.AUTHORIZATION | Feature.GOAWAY
+        if self.keys.signer is None:
+            features |= Feature.UNSIGNED
         self.endpoint = self._make_endpoint(
-            settings,
-            me=self.keys.node_id,
-            legacy_filter=LegacyFilter(lambda: self.core).apply,
-            rng=self._machine.rng,
-            record=lambda: self.core.record,
-            # Not bound methods, because a new epoch replaces the core.
-            peer_record=lambda peer: self.core.record_of(peer),  # noqa: PLW0108
-            is_wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
-            features=Feature.PIECES
-            | Feature.AUTHORIZATION
-            | Feature.GOAWAY
-            | (0 if self.keys.signer is not None else Feature.UNSIGNED),
-            validate_hello=self.admission.check_hello,
-            admit=lambda peer, key: self.admission.may_connect(peer, key, self._loop.time()),
-            is_revoked=self.keys.is_revoked,
+            settings, self.admission, me=self.keys.node_id, rng=self.rng, features=features
         )
-        self.direct = DirectChannel(self.endpoint, self._schedule_turn)
-        self.piece_sender = PieceSender(self.endpoint, self._schedule_turn, self.counters)
+        self.direct = DirectChannel(self)
+        self.piece_sender = PieceSender(self)
         self.piece_receiver = PieceReceiver(
             self._config.max_message_size, self._request_pieces, self.counters
         )
-        self.leases = LinkLeases(lambda: self.core, self.endpoint, self._schedule_turn)
-        self.reachability = Reachability(
-            self.signer.address, self.endpoint, lambda *args: self._send(Send(*args))
-        )
+        self.leases = LinkLeases(self)
+        self.reachability = Reachability(self, self.signer.address)
         self._backpressure = Backpressure(self.endpoint, self.counters)
-        self._timer = DriverTimer(
-            self._loop,
-            self._machine.clocks,
-            lambda: self.core,
-            self.endpoint,
-            settings.idle_s,
-            self.measures,
-            next_deadline=self._next_deadline,
-            on_fire=self._on_timer,
-            on_pause=self._listener.paused,
-            on_clock_step=self._on_clock_step,
-        )
+        self._timer = DriverTimer(self, self._machine.clocks, settings.idle_s)
 
     def _request_pieces(self, transfer: IncomingTransfer) -> None:
         flag = bytes((transfer.is_reply,))
@@ -342,52 +285,26 @@ class Driver:
 
     def _init_protocol(self) -> None:
         self.persistence = Persistence(
-            self._store,
-            self.keys,
-            lambda: self.core.broadcasts,
-            self.endpoint,
-            loop=self._loop,
-            wall_ms=self._machine.wall_ms,
-            deliver=self._listener.deliver,
-            penalties=self.penalties,
+            self, self._store, self.keys, self._machine.wall_ms, self.penalties
         )
         self.core = self._make_core()
         self.publisher = Publisher(
+            self,
             self._config,
             self.signer,
-            self.core.tracker.flow,
+            self.persistence,
             self._backpressure,
-            self.endpoint,
-            self._loop,
-            publish=self._publish,
-            schedule_turn=self._schedule_turn,
-            counters=self.counters,
-            measures=self.measures,
+            self.core.tracker.flow,
         )
         # "localhost" may resolve to ::1 first, which an IPv4 socket cannot reach.
         is_ipv6 = ":" in self._socket.address[0]
         family = socket.AF_UNSPEC if is_ipv6 else socket.AF_INET
         self.dialer = Dialer(
-            self.core,
-            self.endpoint,
-            self._loop,
+            self,
             own_addresses=(self._socket.address, numeric_address(self.signer.address)),
-            make_resolver=partial(self._machine.make_resolver, self._loop, family),
-            perform=self._perform,
-            on_seed_result=self._listener.link_up,
-            schedule_turn=self._schedule_turn,
-            report_error=self._report_error,
-            counters=self.counters,
+            make_resolver=partial(self._machine.make_resolver, self.loop, family),
         )
-        self.drain = Drain(
-            lambda: self.core,
-            self.endpoint,
-            self.publisher,
-            self.persistence,
-            self._loop,
-            perform=self._perform,
-            schedule_turn=self._schedule_turn,
-        )
+        self.drain = Drain(self, self.publisher, self.persistence)
         self.persistence.attach(self._recovered, self._on_commit)
 
     def _make_core(self) -> Core:
@@ -408,14 +325,11 @@ class Driver:
         core.broadcasts.set_relaying(self.admission.policy.may_relay(self.keys.node_id))
         return core
 
-    def _name_of(self, key: MemberKey) -> NodeId | None:
-        return self.core.node_id_of(key)
-
     def set_policy(self, policy: Policy) -> None:
         """Replace the authorization policy and apply it to existing links."""
         self.admission.set_policy(policy)
         relays = policy.may_relay(self.keys.node_id)
-        self._perform(self.core.broadcasts.set_relaying(relays), self._loop.time())
+        self.perform(self.core.broadcasts.set_relaying(relays), self.loop.time())
         self.revalidate()
 
     def set_policy_digest(self, digest: bytes) -> None:
@@ -427,12 +341,12 @@ class Driver:
     def revalidate(self) -> None:
         """Close links that the policy, a CRL or certificate expiry no longer allows."""
         self.admission.revalidate()
-        self.endpoint.revalidate_links(self._loop.time())
-        self._schedule_turn()
+        self.endpoint.revalidate_links(self.loop.time())
+        self.schedule_turn()
 
     def reload_credentials(self) -> None:
         """Switch to the reloaded certificate, key and CA."""
-        now = self._loop.time()
+        now = self.loop.time()
         # Sign pending messages with the key that was current when they were accepted.
         self.publisher.flush()
         has_new_key = self.keys.reload_credentials()
@@ -440,32 +354,32 @@ class Driver:
         if has_new_key:
             self.core.swim.renew(now)
         self.endpoint.on_credentials_changed(now)
-        self._schedule_turn()
+        self.schedule_turn()
 
     def renew_record(self) -> None:
         """Sign a new record for this node and gossip it."""
-        self.core.swim.renew(self._loop.time())
-        self._schedule_turn()
+        self.core.swim.renew(self.loop.time())
+        self.schedule_turn()
 
     def leave(self) -> None:
         """Announce to the cluster that this node is leaving."""
-        now = self._loop.time()
+        now = self.loop.time()
         self.publisher.flush()
-        self._perform(self.core.leave(now), now)
-        self._schedule_turn()
+        self.perform(self.core.leave(now), now)
+        self.schedule_turn()
 
     async def close(self, timeout_s: float) -> None:
         """Close all links with GOING_AWAY, wait up to `timeout_s`, and close the socket."""
         if self.closed:
             return
-        now = self._loop.time()
+        now = self.loop.time()
         self._closing = True
         self.dialer.close()
         self.endpoint.close(now, CloseCode.GOING_AWAY, "shutdown")
         try:
             self._turn()
             deadline = now + timeout_s
-            while not self.endpoint.closed and self._loop.time() < deadline:
+            while not self.endpoint.closed and self.loop.time() < deadline:
                 await asyncio.sleep(0.01)
                 self._turn()
         finally:
@@ -483,35 +397,32 @@ class Driver:
 
     # --- publishing and delivery ------------------------------------------------------------------
 
-    def _publish(self, bundle: Bundle, on_durable: Callable[[], None], now: float) -> None:
-        self._perform(self.core.broadcast(bundle, now), now)
-        self.persistence.store_published(bundle, on_durable)
-
     def fetch_history(self) -> None:
         """Fetch messages that were published before this node joined."""
-        now = self._loop.time()
-        self._perform(self.core.broadcasts.baseline.request_history(now), now)
-        self._schedule_turn()
+        now = self.loop.time()
+        self.perform(self.core.broadcasts.baseline.request_history(now), now)
+        self.schedule_turn()
 
     def _on_commit(self, commit: Committed) -> None:
         try:
             self.persistence.on_committed(commit)
         except Exception:
-            self._report_error("failed to deliver committed messages; continuing")
+            self.report_error("failed to deliver committed messages; continuing")
             if self.persistence.has_ready_callbacks:
-                self._loop.call_soon(self._on_commit, commit)
-        self._schedule_turn()
+                self.loop.call_soon(self._on_commit, commit)
+        self.schedule_turn()
 
     # --- turns ------------------------------------------------------------------------------------
 
-    def _schedule_turn(self) -> None:
+    def schedule_turn(self) -> None:
+        """Schedule a turn, unless one is already scheduled."""
         if self._scheduled is None and not self.closed:
-            self._scheduled = self._loop.call_soon(self._turn)
+            self._scheduled = self.loop.call_soon(self._turn)
 
     def _on_datagrams(self, datagrams: list[tuple[Any, tuple[str, int]]]) -> None:
         if self.closed:
             return
-        now = self._loop.time()
+        now = self.loop.time()
         self.endpoint.receive_all(datagrams, now)
         self._has_repaired = self._has_direct = self._has_other = False
         self._is_reading = True
@@ -519,10 +430,11 @@ class Driver:
         self._is_reading = False
         if self._has_repaired:
             # The elapsed time includes packet processing and time lost to other processes.
-            self.core.broadcasts.puller.pacer.record_work(self._loop.time() - now)
+            self.core.broadcasts.puller.pacer.record_work(self.loop.time() - now)
 
-    def _on_timer(self) -> None:
-        self._run_step(self._handle_timer, self._loop.time())
+    def on_timer(self) -> None:
+        """Run a turn if anything is due."""
+        self._run_step(self._handle_timer, self.loop.time())
 
     def _handle_timer(self, now: float) -> None:
         if not self._closing:
@@ -536,7 +448,7 @@ class Driver:
     def _turn(self) -> None:
         if self.closed:
             return
-        now = self._loop.time()
+        now = self.loop.time()
         self.counters.turns += 1
         # This turn makes any scheduled turn redundant.
         scheduled, self._scheduled = self._scheduled, None
@@ -545,7 +457,7 @@ class Driver:
             # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
             # piggybacked on the replies.
             if self._scheduled is None:
-                self._scheduled = scheduled or self._loop.call_soon(self._defer_turn)
+                self._scheduled = scheduled or self.loop.call_soon(self._defer_turn)
                 return
         else:
             self._run_step(self._transmit, now)
@@ -558,7 +470,7 @@ class Driver:
 
     def _defer_turn(self) -> None:
         """Defer the turn by one more loop iteration, so that handler results are collected."""
-        self._scheduled = self._loop.call_soon(self._turn)
+        self._scheduled = self.loop.call_soon(self._turn)
 
     def _run_step(self, step: Callable[[float], None], now: float) -> None:
         try:
@@ -566,9 +478,10 @@ class Driver:
         except Exception:
             # Peer input must never crash the node. An exception here is a bug.
             self._timer.back_off(now)
-            self._report_error("unexpected error in the driver; continuing")
+            self.report_error("unexpected error in the driver; continuing")
 
-    def _report_error(self, message: str) -> None:
+    def report_error(self, message: str) -> None:
+        """Count and log the exception that is being handled."""
         self.counters.errors += 1
         logger.exception(message, extra={"event": "driver.error"})
 
@@ -587,16 +500,16 @@ class Driver:
             try:
                 self._on_event(event, now)
             except Exception:
-                self._report_error("failed to handle an endpoint event; continuing")
+                self.report_error("failed to handle an endpoint event; continuing")
         if self.dialer.dials:
             self.dialer.poll(now)
         if self.reachability.dials:
-            self.reachability.poll()
+            self.reachability.poll(now)
         self.admission.advance(now)
         core = self.core
         deadline = core.next_deadline()
         if deadline is not None and deadline <= now:
-            self._perform(core.advance(now), now)
+            self.perform(core.advance(now), now)
         if self.member_sync.is_pending:
             self._sync_members(now)
         if self._backpressure.due <= now:
@@ -614,7 +527,7 @@ class Driver:
     def _sync_members(self, now: float) -> None:
         self.member_sync.advance(self.core, now, is_dialing=bool(self.dialer.dials))
         if not self.member_sync.is_pending:
-            self._listener.link_up()
+            self.listener.on_join_progress()
 
     def _transmit(self, now: float) -> None:
         datagrams = self.endpoint.transmit(now)
@@ -622,12 +535,13 @@ class Driver:
             self._socket.send(datagrams)
         if self.endpoint.has_events:
             # For example, a link closed while it was being flushed.
-            self._schedule_turn()
+            self.schedule_turn()
         self.publisher.wake()
         if self.drain.turn_waiters.futures:
             self.drain.turn_waiters.wake()
 
-    def _next_deadline(self, now: float) -> float:
+    def next_deadline(self, now: float) -> float:
+        """Return when the next turn is due."""
         deadline = min(
             self._backpressure.due, self.publisher.next_deadline(now), self.piece_receiver.due
         )
@@ -674,7 +588,7 @@ class Driver:
                     self.revalidate()
                     # Peers may have rejected the previous record because of its timestamp.
                     self.renew_record()
-                self._listener.security_event(kind, fields)
+                self.listener.on_security_event(kind, fields)
 
     def _on_link_down(self, event: LinkDown, now: float) -> None:
         link, peer, code, reason = event.link, event.peer, event.code, event.reason
@@ -690,13 +604,13 @@ class Driver:
         self._backpressure.link_down(peer)
         self.piece_sender.link_down(peer)
         self.direct.wake(peer)
-        self._listener.link_down(peer)
+        self.listener.on_link_down(peer)
         has_unacked, complete_until = False, None
         if isinstance(link.context, LinkStats):
             has_unacked, complete_until = link.context.final_state(
                 link, code, reason, now, by_peer=event.by_peer
             )
-        self._perform(
+        self.perform(
             self.core.link_down(
                 peer, now, had_in_flight=has_unacked, caught_up_until=complete_until
             ),
@@ -707,24 +621,24 @@ class Driver:
         stats = link.context
         if type(stats) is LinkStats:
             stats.on_frame(link, now)
-        for frame in self.admission.admit(link, peer, message, now):
+        for frame in self.admission.admit_frame(link, peer, message, now):
             if isinstance(frame, _BUNDLES):
                 self._on_bundle(peer, frame, now)
             elif isinstance(frame, Direct):
                 if frame.kind is not DirectKind.PIECES_WANTED:
                     self._has_direct = True
-                    self._listener.direct(peer, frame)
+                    self.listener.on_direct(peer, frame)
                     continue
                 self.piece_sender.on_requested(peer, frame.payload == b"\x01", frame.seq)
             elif isinstance(frame, Piece):
                 if not self.piece_receiver.receive(peer, frame, now):
-                    self._perform(
+                    self.perform(
                         [Strike(peer, "piece length does not match the announced size")], now
                     )
             elif isinstance(frame, Undialable):
                 self.reachability.on_undialable(peer, frame)
             else:
-                self._perform(self.core.receive(peer, frame, now), now)
+                self.perform(self.core.receive(peer, frame, now), now)
             self._has_other = True
         self._on_peer_active(link, peer, now)
 
@@ -737,7 +651,7 @@ class Driver:
             self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
         duplicates = tree.tree_duplicates + tree.tree_repairs_late
         try:
-            self._perform(self.core.receive(peer, message, now), now)
+            self.perform(self.core.receive(peer, message, now), now)
         finally:
             self._source = None
             if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
@@ -748,7 +662,7 @@ class Driver:
         if type(stats) is LinkStats and now >= stats.report_at:
             silent_s, self._last_received_at = now - self._last_received_at, now
             if silent_s > 3 * self._config.probe_interval:
-                self._listener.paused(silent_s)
+                self.listener.on_pause(silent_s)
             self.core.on_activity(peer, now, *stats.report(link, now))
 
     def _on_link_up(self, event: LinkUp, now: float) -> None:
@@ -769,10 +683,10 @@ class Driver:
         )
         if self.core.is_joining and not self.core.peers():
             self.member_sync.start(now)
-        self._perform(self.core.link_up(peer, hello, now, self.dialer.link_up(link)), now)
+        self.perform(self.core.link_up(peer, hello, now, self.dialer.link_up(link)), now)
         if event.dialed_address is None:
             self.reachability.on_accepted(peer, address, hello.record, now)
-        self._listener.link_up()
+        self.listener.on_join_progress()
 
     def _on_own_identity(
         self, link: LinkProtocol, record: Record, is_dialer: bool, now: float
@@ -792,26 +706,26 @@ class Driver:
             return
         address = next(iter(record.addresses), "")
         if theirs > ours:
-            self._listener.superseded(Superseded(record.epoch, address))
+            self.listener.on_superseded(Superseded(record.epoch, address))
             return
         # The other process receives this node's Hello, stops, and closes the link.
-        self._listener.security_event(
+        self.listener.on_security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
 
     # --- epochs -----------------------------------------------------------------------------------
 
-    def _on_clock_step(self, stepped_s: float) -> None:
+    def on_clock_step(self, stepped_s: float) -> None:
         """Redial after a wall clock step, since peers may have rejected the old timestamps."""
         self._epochs.stepped_s += stepped_s
         if abs(stepped_s) <= CLOCK_STEP_S_MIN:
             return
         self.renew_record()
-        now = self._loop.time()
+        now = self.loop.time()
         if self.core.table.alive_count() == 1:
             # Without signatures, a link comes up even if both ends reject each other's records.
             self._close_links("clock stepped", now)
-        self.dialer.restart(self.core, now)
+        self.dialer.restart(now)
 
     def _check_epoch(self, hello: Hello, now: float) -> bool:
         """Return whether a new link is usable. If not, restart the core or stop the node."""
@@ -836,11 +750,11 @@ class Driver:
         ):
             # Delete other origins' messages only if this node has seen its own clock corrected.
             streams, own_only = self.core.broadcasts.streams, self._epochs.abandoned is None
-            self._perform(streams.drop_future_epochs(latest, local_only=own_only), now)
+            self.perform(streams.drop_future_epochs(latest, local_only=own_only), now)
             return True
         if self.publisher.has_published:
             # Messages were already published in this epoch, so yield to the newer process.
-            self._listener.superseded(
+            self.listener.on_superseded(
                 Superseded(previous.epoch, next(iter(previous.addresses), ""))
             )
         else:
@@ -856,14 +770,14 @@ class Driver:
             if self.core.overlay.wants(entry.node_id):
                 self.endpoint.release_link(entry.node_id, now)
         previous, self.signer.epoch, self._has_connected = self.core.broadcasts, epoch, False
-        self._listener.epoch_changed(epoch)
+        self.listener.on_epoch_changed(epoch)
         self.core = self._make_core()
         self.publisher.restart(self.core.tracker.flow)
-        self._perform(self.core.broadcasts.streams.inherit(previous.streams), now)
+        self.perform(self.core.broadcasts.streams.inherit(previous.streams), now)
         if self._recovered.joined:
             self.core.broadcasts.baseline.mark_rejoined()
-        self._perform(self.core.start(now), now)
-        self.dialer.restart(self.core, now)
+        self.perform(self.core.start(now), now)
+        self.dialer.restart(now)
 
     def _close_links(self, reason: str, now: float) -> None:
         for link in tuple(self.endpoint.links()):
@@ -871,58 +785,65 @@ class Driver:
 
     # --- core effects -----------------------------------------------------------------------------
 
-    def _perform(self, effects: Iterable[Effect], now: float) -> None:
+    def perform(self, effects: Iterable[Effect], now: float) -> None:
+        """Carry out the effects that the core has returned."""
         for effect in effects:
             try:
                 self._perform_one(effect, now)
             except Exception:
                 # Keep going: the remaining effects concern other peers.
-                self._report_error("failed to perform an effect; continuing")
+                self.report_error("failed to perform an effect; continuing")
 
     def _perform_one(self, effect: Effect, now: float) -> None:
-        kind = type(effect)
-        if kind is Push:
-            self._push(effect, now)  # type: ignore[arg-type]
-        elif kind is Deliver:
-            self._deliver(effect)  # type: ignore[arg-type]
-        elif kind is Send:
-            self._send(effect)  # type: ignore[arg-type]
-        elif kind is SendDatagram:
-            link = self.endpoint.link(effect.peer)  # type: ignore[union-attr]
-            if link is None:
-                pass
-            elif type(effect.message) is Ack and not effect.message.updates:  # type: ignore[union-attr]
-                # A QUIC ACK proves liveness just as well as an empty SWIM ack.
-                link.engine.acknowledge_now()
-            else:
-                link.send_datagram(effect.message, now + self._config.probe_timeout)  # type: ignore[union-attr,arg-type]
-        elif kind is Connect:
-            self.dialer.connect(effect.peer, effect.addresses, now)  # type: ignore[union-attr]
-        elif kind is Disconnect:
-            self.leases.disconnect_if_idle(effect.peer, now)  # type: ignore[union-attr]
-        elif kind is Reconnect:
-            self.endpoint.replace(effect.peer, now)  # type: ignore[union-attr]
-        elif kind is Shed:
-            link = self.endpoint.link(effect.peer)  # type: ignore[union-attr]
-            if link is not None:
-                reason = TOO_MANY_INSTANCES if effect.too_many_instances else "too many links"  # type: ignore[union-attr]
-                link.close(CloseCode.OVERLOADED, reason, now)
-        elif kind is DialSeed:
-            self.dialer.dial_seed(effect.address)  # type: ignore[union-attr]
-        elif kind is Strike:
-            self.penalties.strike(effect, self.endpoint.link(effect.peer), now)  # type: ignore[union-attr,arg-type]
-        elif kind is Equivocated:
-            self.admission.on_equivocation(effect, now)  # type: ignore[arg-type]
-        elif kind is Covered:
-            self.drain.on_covered(effect)  # type: ignore[arg-type]
-        elif kind in PERSISTENCE_EFFECTS:
-            self.persistence.apply(effect)  # type: ignore[arg-type]
-            if kind is BaselineSet:
-                self._listener.core_event(effect)
-        elif kind is Superseded:
-            self._listener.superseded(effect)  # type: ignore[arg-type]
+        match effect:
+            case Push():
+                self._push(effect, now)
+            case Deliver():
+                self._deliver(effect)
+            case Send():
+                self._send(effect)
+            case SendDatagram():
+                self._send_datagram(effect, now)
+            case Connect(peer, addresses):
+                self.dialer.connect(peer, addresses, now)
+            case Disconnect(peer):
+                self.leases.disconnect_if_idle(peer, now)
+            case Reconnect(peer):
+                self.endpoint.replace(peer, now)
+            case Shed(peer):
+                if (link := self.endpoint.link(peer)) is not None:
+                    reason = TOO_MANY_INSTANCES if effect.too_many_instances else "too many links"
+                    link.close(CloseCode.OVERLOADED, reason, now)
+            case DialSeed(address):
+                self.dialer.dial_seed(address)
+            case Strike(peer):
+                self.penalties.strike(effect, self.endpoint.link(peer), now)
+            case Equivocated():
+                self.admission.on_equivocation(effect, now)
+            case Covered():
+                self.drain.on_covered(effect)
+            case Superseded():
+                self.listener.on_superseded(effect)
+            case _ if isinstance(effect, PERSISTENCE_EFFECTS):
+                self.persistence.apply(effect)
+                if isinstance(effect, BaselineSet):
+                    self.listener.on_core_event(effect)
+            case _:
+                self.listener.on_core_event(effect)
+
+    def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
+        """See `DriverContext`."""
+        self._backpressure.pause(peer, lane, until)
+
+    def _send_datagram(self, effect: SendDatagram, now: float) -> None:
+        link, probe = self.endpoint.link(effect.peer), effect.message
+        if link is None:
+            return
+        if type(probe) is Ack and not probe.updates:
+            # A QUIC ACK proves liveness just as well as an empty SWIM ack.
+            link.engine.acknowledge_now()
         else:
-            self._listener.core_event(effect)
+            link.send_datagram(probe, now + self._config.probe_timeout)
 
     def _deliver(self, effect: Deliver) -> None:
         self.counters.bundles_delivered += 1
@@ -948,7 +869,7 @@ class Driver:
         if type(message) is IHave:
             self.measures.ihave_batch_size.observe(len(message.announcements))
         elif type(message) is Graft:
-            self.measures.grafts.on_graft(message, self._loop.time())
+            self.measures.grafts.on_graft(message, self.loop.time())
 
     def _push(self, effect: Push, now: float) -> None:
         lane = LANE_OF[type(effect.message)]

@@ -15,13 +15,11 @@ import attrs
 
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.penalties import Penalties
-from plumtree_quic.driver.clocks import Loop
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.errors import NodeClosed, WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import Bundle, GraftRefused, GraftRefusedReason, Lane, Range, Repair
-from plumtree_quic.net.interface import EndpointProtocol
-from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import (
     BaselineSet,
     Deliver,
@@ -72,19 +70,13 @@ class Persistence:
 
     Args:
         keys: provides the node's ID and the certificate chains that are stored with bundles.
-        broadcasts: returns the core's current Plumtree instance, which a new epoch replaces.
-        endpoint: owns the links on which repairs are sent.
-        deliver: passes a bundle to the application. Raises WireError if it is malformed.
         penalties: notified of malformed bundles.
     """
 
+    _driver: DriverContext
     _store: MessageStore | None
     _keys: Keys
-    _broadcasts: Callable[[], Plumtree]
-    _endpoint: EndpointProtocol
-    _loop: Loop
     _wall_ms: Callable[[], int]
-    _deliver: Callable[[Kept], None]
     _penalties: Penalties
     counters: PersistenceCounters = attrs.field(factory=PersistenceCounters)
     _expire_at: float = 0.0
@@ -106,21 +98,22 @@ class Persistence:
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
         """Attach to the store and load its state. `on_commit` must call `on_committed`."""
         for key_id, chain in recovered.chains.items():
-            if not self._keys.verifier.add_chain(chain, self._loop.time()):
+            if not self._keys.verifier.add_chain(chain, self._driver.loop.time()):
                 self._keys.retired_chains[key_id] = chain
         if self._store is not None:
-            self._store.attach(self._loop.call_soon_threadsafe, on_commit)
+            self._store.attach(self._driver.loop.call_soon_threadsafe, on_commit)
         self.recover(recovered)
 
     def recover(self, recovered: Recovered) -> None:
         """Load the state that a previous run left in the store into a new core."""
-        broadcasts = self._broadcasts()
+        broadcasts = self._driver.core.broadcasts
         # Oldest epoch first, which is also the order in which they expire.
         for stream in sorted(recovered.streams, key=lambda stream_state: stream_state.key[1]):
             for effect in broadcasts.streams.recover(
                 stream.key, stream.seen, stream.floor, stream.held
             ):
-                self.apply(effect)  # type: ignore[arg-type]
+                assert isinstance(effect, PERSISTENCE_EFFECTS)
+                self.apply(effect)
         if recovered.joined:
             broadcasts.baseline.mark_rejoined()
 
@@ -171,7 +164,7 @@ class Persistence:
         pending.remove(bundle.first, bundle.last)
         if not pending:
             del self._pending[key]
-        self._broadcasts().streams.on_stored(key, bundle.first, bundle.last)
+        self._driver.core.broadcasts.streams.on_stored(key, bundle.first, bundle.last)
         self.deliver_now(stored)
 
     def apply(
@@ -196,9 +189,9 @@ class Persistence:
     def deliver_now(self, stored: Kept) -> None:
         """Pass a bundle to the application now, and report it if it is malformed."""
         try:
-            self._deliver(stored)
+            self._driver.listener.deliver(stored)
         except WireError as error:
-            self._penalties.on_malformed(stored.bundle.origin, str(error), self._loop.time())
+            self._penalties.on_malformed(stored.bundle.origin, str(error), self._driver.loop.time())
 
     # --- durability -------------------------------------------------------------------------------
 
@@ -211,7 +204,7 @@ class Persistence:
 
     def when_durable(self, ticket: int) -> asyncio.Future[None]:
         """Return a future that resolves when everything up to `ticket` is committed."""
-        future: asyncio.Future[None] = self._loop.create_future()
+        future: asyncio.Future[None] = self._driver.loop.create_future()
 
         def done() -> None:
             self._futures.pop(future, None)
@@ -238,7 +231,7 @@ class Persistence:
         self._committed_through = max(self._committed_through, commit.through)
         while self.has_ready_callbacks:
             self._callbacks.popleft()[1]()
-        broadcasts = self._broadcasts()
+        broadcasts = self._driver.core.broadcasts
         for key, (first, last) in commit.evicted:
             broadcasts.streams.on_evicted(key, first, last)
 
@@ -272,7 +265,7 @@ class Persistence:
         """Return the end of the contiguous range from `seq` that has been seen and delivered."""
         if self.is_pending((origin, epoch)):
             return seq - 1
-        return self._broadcasts().streams.seen_through(origin, epoch, seq)
+        return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
 
     # --- repairs ----------------------------------------------------------------------------------
 
@@ -294,7 +287,7 @@ class Persistence:
         self._reply(peer, GraftRefused(*key, (seqs,), reason))
 
     def _reply(self, peer: NodeId, message: Repair | GraftRefused) -> None:
-        link = self._endpoint.link(peer)
+        link = self._driver.endpoint.link(peer)
         if link is not None:
             link.send(message)
 
@@ -320,7 +313,7 @@ class Persistence:
     def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
         assert self._store is not None
         while queue.ranges and not queue.reading:
-            link = self._endpoint.link(peer)
+            link = self._driver.endpoint.link(peer)
             # Querying the capacity of a full link also subscribes to its Writable event.
             if (
                 link is None

@@ -6,14 +6,15 @@ address and notifies the peer if that fails.
 """
 
 import logging
-from collections.abc import Callable
 
 import attrs
 
 from plumtree_quic.config.addresses import numeric_address
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MIN_VERSION, Record, Undialable
-from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
+from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.proto.effects import Send
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -24,7 +25,6 @@ class Reachability:
 
     Args:
         address: the address that this node advertises.
-        send: sends a frame to a peer.
 
     Attributes:
         undialable: the advertised address of each peer that this node could not dial.
@@ -32,9 +32,8 @@ class Reachability:
         dials: dial-backs in progress, which `poll` checks.
     """
 
+    _driver: DriverContext
     _address: str
-    _endpoint: EndpointProtocol
-    _send: Callable[[NodeId, Undialable], None]
     undialable: dict[NodeId, str] = attrs.field(factory=dict)
     checks: int = 0
     dials: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
@@ -45,15 +44,15 @@ class Reachability:
         advertised = next(iter(record.addresses), "")
         numeric = numeric_address(advertised)
         if numeric is not None and source not in record.addresses:
-            self.dials[self._endpoint.dial(numeric, peer, now)] = (peer, advertised)
+            self.dials[self._driver.endpoint.dial(numeric, peer, now)] = (peer, advertised)
 
-    def poll(self) -> None:
+    def poll(self, now: float) -> None:
         """Process the dial-backs that have finished."""
         for dial, (peer, address) in tuple(self.dials.items()):
             if not (dial.was_established or dial.ended):
                 continue
             del self.dials[dial]
-            if self._endpoint.link(peer) is None:
+            if self._driver.endpoint.link(peer) is None:
                 continue
             self.checks += 1
             if dial.was_established:
@@ -66,7 +65,7 @@ class Reachability:
                 address,
                 extra={"event": "member.undialable", "peer": peer, "address": address},
             )
-            self._send(peer, Undialable(address))
+            self._driver.perform([Send(peer, Undialable(address))], now)
 
     def on_undialable(self, peer: NodeId, message: Undialable) -> None:
         """Record that `peer` could not dial this node."""
@@ -89,5 +88,5 @@ class Reachability:
     def is_undialable(self) -> bool:
         """Whether every connected peer that supports dial-back failed to dial this node."""
         since = MIN_VERSION[Undialable]
-        peers = [link.peer for link in self._endpoint.links() if link.version >= since]
+        peers = [link.peer for link in self._driver.endpoint.links() if link.version >= since]
         return bool(peers) and self._reported_by.issuperset(peers)

@@ -5,15 +5,13 @@ during that time, so the core must not blame its peers for the silence.
 """
 
 import logging
-from collections.abc import Callable
 from math import inf
+from typing import Protocol
 
 import attrs
 
-from plumtree_quic.driver.clocks import ClockJump, Clocks, Loop, Timer
-from plumtree_quic.net.interface import EndpointProtocol
-from plumtree_quic.observe.measures import Measures
-from plumtree_quic.proto.core import Core
+from plumtree_quic.driver.clocks import ClockJump, Clocks, Timer
+from plumtree_quic.driver.context import DriverContext
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -26,29 +24,26 @@ ERROR_BACKOFF_S = 0.1
 BUSY_S, SOON_S = 0.03, 0.012
 
 
+class TimerOwner(DriverContext, Protocol):
+    """The driver as its timer sees it."""
+
+    def next_deadline(self, now: float) -> float:
+        """Return when the next turn is due."""
+
+    def on_timer(self) -> None:
+        """Handle the timer, and call its `mark_fired`."""
+
+    def on_clock_step(self, stepped_s: float) -> None:
+        """Handle a step of the wall clock, negative if backward."""
+
+
 @attrs.define(eq=False)
 class DriverTimer:
-    """Schedules a driver's next turn.
+    """Schedules a driver's next turn. `idle_s` is the idle timeout of a link."""
 
-    Args:
-        core: returns the current core, which a new epoch replaces.
-        idle_s: the idle timeout of a link.
-        next_deadline: returns when the next turn is due.
-        on_fire: called when the timer fires. It must call `mark_fired`.
-        on_pause: called with the seconds for which the process or machine was paused.
-        on_clock_step: called with the size of a wall clock step in seconds, negative if backward.
-    """
-
-    _loop: Loop
+    _driver: TimerOwner
     _clocks: Clocks
-    _core: Callable[[], Core]
-    _endpoint: EndpointProtocol
     _idle_s: float
-    _measures: Measures
-    _next_deadline: Callable[[float], float]
-    _on_fire: Callable[[], None]
-    _on_pause: Callable[[float], None]
-    _on_clock_step: Callable[[float], None]
     fires_at: float = inf
     _handle: Timer | None = None
     # The heartbeat deadlines set by the last turn and by the one before it.
@@ -58,18 +53,18 @@ class DriverTimer:
 
     def set(self) -> None:
         """Arm the timer for the next deadline."""
-        now = self._loop.time()
+        now = self._driver.loop.time()
         previous, self._previous_heartbeat_at, self._heartbeat_at = (
             self._previous_heartbeat_at,
             self._heartbeat_at,
             now + HEARTBEAT_S,
         )
         if now - (previous - HEARTBEAT_S) > BUSY_S or (
-            (self._endpoint.next_deadline() or 0.0) < now + SOON_S
+            (self._driver.endpoint.next_deadline() or 0.0) < now + SOON_S
         ):
             # Recompute exact deadlines. Skipped under load, since another turn follows soon.
-            self._endpoint.reschedule_timers()
-            self._core().swim.refresh_timer(now)
+            self._driver.endpoint.reschedule_timers()
+            self._driver.core.swim.refresh_timer(now)
         deadline = self._next_fire_time(now)
         if self._handle is not None:
             if self.fires_at == deadline:
@@ -77,22 +72,22 @@ class DriverTimer:
             # A spurious wakeup costs far more than a new timer.
             self._handle.cancel()
         self.fires_at = max(deadline, now)
-        self._handle = self._loop.call_at(self.fires_at, self._on_fire)
+        self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
 
     def _next_fire_time(self, now: float) -> float:
-        return max(min(self._heartbeat_at, self._next_deadline(now)), self._resume_at)
+        return max(min(self._heartbeat_at, self._driver.next_deadline(now)), self._resume_at)
 
     def mark_fired(self, now: float) -> bool:
         """Record that the timer fired, and return whether anything is still due."""
         self._handle, self.fires_at = None, inf
-        self._endpoint.reschedule_timers()
+        self._driver.endpoint.reschedule_timers()
         return self._next_fire_time(now) <= now
 
     def back_off(self, now: float) -> None:
         """Delay the next firing by ERROR_BACKOFF_S, after an error aborted a turn."""
         self.close()
         self.fires_at = self._resume_at = now + ERROR_BACKOFF_S
-        self._handle = self._loop.call_at(self.fires_at, self._on_fire)
+        self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
 
     def close(self) -> None:
         """Cancel the timer."""
@@ -111,11 +106,11 @@ class DriverTimer:
         """
         late_s = now - self.fires_at
         if late_s >= 0.0:
-            self._measures.loop_lag.observe(late_s)
+            self._driver.measures.loop_lag.observe(late_s)
         if late_s > STALL_THRESHOLD_S:
-            self._measures.pauses.observe(late_s, now)
-            self._core().on_stall(late_s, now)
-            self._on_pause(late_s)
+            self._driver.measures.pauses.observe(late_s, now)
+            self._driver.core.on_stall(late_s, now)
+            self._driver.listener.on_pause(late_s)
         jump = self._clocks.check()
         if jump is not None:
             self._on_jump(jump, now)
@@ -129,10 +124,10 @@ class DriverTimer:
             jump.stepped_s,
             extra={"event": "clock.jumped", "slept_s": jump.slept_s, "stepped_s": jump.stepped_s},
         )
-        self._core().swim.on_suspend(slept_s, now)
-        self._on_pause(jump.slept_s)
-        self._on_clock_step(jump.stepped_s)
+        self._driver.core.swim.on_suspend(slept_s, now)
+        self._driver.listener.on_pause(jump.slept_s)
+        self._driver.on_clock_step(jump.stepped_s)
         if jump.slept_s >= self._idle_s:
             # The peers have timed out these links, but the local idle timers were frozen.
-            for link in self._endpoint.links():
-                self._endpoint.replace(link.peer, now)
+            for link in self._driver.endpoint.links():
+                self._driver.endpoint.replace(link.peer, now)

@@ -6,10 +6,10 @@ import attrs
 
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Record
 from plumtree_quic.net.engine import EngineSettings, HandshakePolicy, PathSettings, SelectEngine
 from plumtree_quic.net.engine import aioquic as engines
 from plumtree_quic.net.engine.selection import EngineSelector
+from plumtree_quic.net.interface import EndpointDelegate
 from plumtree_quic.net.link import Link
 from plumtree_quic.net.settings import NetSettings
 
@@ -20,14 +20,11 @@ class Connector:
 
     Args:
         policy: returns the handshake policy for an expected identity (None for any).
-        record: returns this node's own record.
-        peer_record: returns the latest known record of a peer.
     """
 
     _settings: NetSettings
     _policy: Callable[[NodeId | None], HandshakePolicy]
-    _record: Callable[[], Record]
-    _peer_record: Callable[[NodeId], Record | None]
+    _delegate: EndpointDelegate
     _engine_settings: EngineSettings = attrs.field(init=False)
     _selector: EngineSelector | None = None
 
@@ -109,8 +106,8 @@ class Connector:
         ) -> PathSettings:
             # The handshake only proves an identity, which several processes may share.
             peer = expected or peer
-            record = self._peer_record(peer)
-            same_zone = record is None or record.zone == self._record().zone
+            record = self._delegate.peer_record(peer)
+            same_zone = record is None or record.zone == self._delegate.local_record().zone
             return selector.choose(
                 peer,
                 rtt_s=max(handshake_rtt_s, rtt_s),

@@ -17,16 +17,17 @@ import attrs
 
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Frame, Hello, Lane, Record
+from plumtree_quic.messages import Lane
 from plumtree_quic.net.accept.acceptor import Acceptor
 from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classify
 from plumtree_quic.net.black_hole import BlackHoleDetector
 from plumtree_quic.net.connector import Connector
-from plumtree_quic.net.engine import IsRevoked, utc_now
+from plumtree_quic.net.engine import utc_now
 from plumtree_quic.net.hello import HelloExchange
 from plumtree_quic.net.interface import (
     Counters,
     DatagramReceived,
+    EndpointDelegate,
     Event,
     FrameReceived,
     SecurityEvent,
@@ -57,15 +58,7 @@ class Endpoint:
     Args:
         credentials: returns this node's current credentials; called for every handshake.
         me: this node's ID. Defaults to the identity in its certificate.
-        legacy_filter: converts a frame for a 0.1.0 peer, or returns None to drop it.
-        record: returns this node's own record, for the Hello.
-        peer_record: returns the latest known record of a peer, for the Hello.
-        is_wanted: whether this node wants a link to a peer not passed to `maintain_link`.
         features: this node's feature flags, for the Hello.
-        validate_hello: returns the Hello with unverified parts removed, and the reason for
-            rejecting the peer's record (empty if it is accepted).
-        admit: the admission policy.
-        is_revoked: whether a certificate path or an identity is revoked.
         wall_clock: returns the current time; used only for certificate validity.
         allow_own_identity: whether to accept another process with this node's identity, so that the
             driver can compare the two records.
@@ -75,17 +68,11 @@ class Endpoint:
         self,
         credentials: Callable[[], Credentials],
         settings: NetSettings,
+        delegate: EndpointDelegate,
         *,
         me: NodeId | None = None,
-        legacy_filter: Callable[[Frame], Frame | None] = lambda message: message,
         rng: Random,
-        record: Callable[[], Record],
-        peer_record: Callable[[NodeId], Record | None],
-        is_wanted: Callable[[NodeId], bool],
         features: int = 0,
-        validate_hello: Callable[[Hello, float], tuple[Hello, str]] | None = None,
-        admit: Callable[[NodeId, bytes], bool] | None = None,
-        is_revoked: IsRevoked | None = None,
         wall_clock: Callable[[], datetime.datetime] = utc_now,
         allow_own_identity: bool = False,
     ) -> None:
@@ -103,24 +90,22 @@ class Endpoint:
         self.counters = Counters()
         me = me or credentials().node_id
         self._has_legacy_id = me.is_plain
-        self._legacy_filter = legacy_filter
+        self._delegate = delegate
         self._revalidator = Revalidator(
-            me, credentials, rng, wall_clock, admit, is_revoked, allow_own_identity
+            me, credentials, rng, wall_clock, delegate, allow_own_identity
         )
-        self._connector = Connector(settings, self._revalidator.policy, record, peer_record)
+        self._connector = Connector(settings, self._revalidator.policy, delegate)
         emit = self._events.append
         self._rejections = Rejections(me, credentials, settings.handshake_s, self.counters, emit)
         self._acceptor = Acceptor(settings, self.counters, self._rejections.log_limit)
-        self._reconnector = Reconnector(me, settings, rng, is_wanted)
+        self._reconnector = Reconnector(me, settings, rng, delegate.is_wanted)
         wants_link, on_link_up = self._reconnector.wants_link, self._revalidator.on_link_up
         self._peer_links = PeerLinks(me, self.counters, wants_link, emit, self._dirty, on_link_up)
         # Cached here because every packet needs them.
         self._by_peer = self._peer_links.by_peer
         self._receive_bytes_max = settings.receive_bytes_max
         self._black_holes = BlackHoleDetector(self._dirty, self._connector.avoid_large_packets)
-        self._hello = HelloExchange(
-            credentials, settings, features, record, peer_record, wants_link, validate_hello
-        )
+        self._hello = HelloExchange(credentials, settings, features, delegate, wants_link)
         # Bytes (sent, received) per lane by links that no longer exist.
         self._traffic = dict.fromkeys(Lane, (0, 0))
 
@@ -529,7 +514,7 @@ class Endpoint:
             if not self._has_legacy_id:
                 link.close(CloseCode.VERSION, "instances need wire 1.2", now)
                 return
-            link.legacy_filter = self._legacy_filter
+            link.legacy_filter = self._delegate.filter_for_legacy
         elif link in self._black_holes and not self._black_holes.may_take_over(
             link, self._close_link, now
         ):

@@ -6,7 +6,8 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, Hello, Record
+from plumtree_quic.messages import Feature, Hello
+from plumtree_quic.net.interface import EndpointDelegate
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.net.rejections import SIGNING_MISMATCH
 from plumtree_quic.net.settings import NetSettings
@@ -20,20 +21,14 @@ class HelloExchange:
     Args:
         credentials: returns this node's credentials. Both sides must have the same cluster name.
         features: this node's feature flags. Both sides must agree on message signing.
-        record: returns this node's own record.
-        peer_record: returns the latest known record of a peer.
         is_wanted: whether this node wants a link to a peer.
-        validate: returns the Hello with unverified parts removed, and the reason for rejecting the
-            peer's record (empty if it is accepted).
     """
 
     _credentials: Callable[[], Credentials]
     _settings: NetSettings
     _features: int
-    _record: Callable[[], Record]
-    _peer_record: Callable[[NodeId], Record | None]
+    _delegate: EndpointDelegate
     _is_wanted: Callable[[NodeId], bool]
-    _validate: Callable[[Hello, float], tuple[Hello, str]] | None
 
     def build(self, link: Link) -> Hello:
         """Return this node's Hello for `link`."""
@@ -43,12 +38,12 @@ class HelloExchange:
             minor=versions.minors[0],
             features=self._features,
             cluster=self._credentials().cluster,
-            record=self._record(),
+            record=self._delegate.local_record(),
             datagram_bytes_max=self._settings.packet_bytes,
             link_id=os.urandom(16),
             wanted=self._is_wanted(peer),
             replaces=link.replaces,
-            yours=self._peer_record(peer),
+            yours=self._delegate.peer_record(peer),
             minors=bytes(versions.minors[1:]),
         )
 
@@ -81,10 +76,9 @@ class HelloExchange:
         if (hello.features ^ self._features) & Feature.UNSIGNED:
             link.close(CloseCode.VERSION, SIGNING_MISMATCH, now)
             return False
-        if self._validate is not None:
-            hello, rejection = self._validate(hello, now)
-            if rejection:
-                link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection}", now)
-                return False
-            link.hello = hello
+        hello, rejection = self._delegate.validate_hello(hello, now)
+        if rejection:
+            link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection}", now)
+            return False
+        link.hello = hello
         return True

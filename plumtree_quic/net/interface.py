@@ -102,23 +102,42 @@ class EndpointProtocol(Protocol):
     def close(self, now: float, code: int, reason: str) -> None: ...
 
 
+class EndpointDelegate(Protocol):
+    """Supplies the endpoint with member records, and decides which peers may connect."""
+
+    def local_record(self) -> Record:
+        """Return this node's own record, for the Hello."""
+
+    def peer_record(self, peer: NodeId) -> Record | None:
+        """Return the latest known record of a peer, for the Hello."""
+
+    def is_wanted(self, peer: NodeId) -> bool:
+        """Return whether this node wants a link to a peer not passed to `maintain_link`."""
+
+    def admit(self, peer: NodeId, key_id: bytes) -> bool:
+        """Return whether this identity and certificate may connect."""
+
+    def is_revoked(self, path: Sequence[x509.Certificate], peer: NodeId) -> bool:
+        """Return whether a certificate path (leaf first) or its identity is revoked."""
+
+    def validate_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
+        """Return the verified part of `hello`, and the reason to reject the link ("" to accept)."""
+
+    def filter_for_legacy(self, frame: Frame) -> Frame | None:
+        """Convert a frame for a 0.1.0 peer, or return None to drop it."""
+
+
 class EndpointFactory(Protocol):
     """Creates a node's endpoint; see `Endpoint` for the arguments."""
 
     def __call__(
         self,
         settings: NetSettings,
+        delegate: EndpointDelegate,
         *,
         me: NodeId,
-        legacy_filter: Callable[[Frame], Frame | None],
         rng: Random,
-        record: Callable[[], Record],
-        peer_record: Callable[[NodeId], Record | None],
-        is_wanted: Callable[[NodeId], bool],
         features: int,
-        validate_hello: Callable[[Hello, float], tuple[Hello, str]],
-        admit: Callable[[NodeId, bytes], bool],
-        is_revoked: Callable[[Sequence[x509.Certificate], NodeId], bool],
     ) -> EndpointProtocol: ...
 
 

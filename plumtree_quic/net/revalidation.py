@@ -13,8 +13,8 @@ import attrs
 from cryptography import x509
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.net.engine import HandshakePolicy, IsRevoked
-from plumtree_quic.net.interface import SecurityEvent
+from plumtree_quic.net.engine import HandshakePolicy
+from plumtree_quic.net.interface import EndpointDelegate, SecurityEvent
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
@@ -56,8 +56,7 @@ class Revalidator:
     _credentials: Callable[[], Credentials]
     _rng: Random
     _wall_clock: Callable[[], datetime.datetime]
-    _admit: Callable[[NodeId, bytes], bool] | None
-    _is_revoked: IsRevoked | None
+    _delegate: EndpointDelegate
     _allow_own_identity: bool
     _outdated: dict[NodeId, _Replacement] = attrs.field(factory=dict)
     # The monotonic and wall clock readings at the last check.
@@ -68,8 +67,8 @@ class Revalidator:
         return HandshakePolicy(
             self._credentials(),
             expected,
-            self._admit,
-            self._is_revoked,
+            self._delegate.admit,
+            self._delegate.is_revoked,
             self._wall_clock,
             self._allow_own_identity,
         )
@@ -99,9 +98,9 @@ class Revalidator:
         """Return (event kind, close code, reason) if `link` must be closed, otherwise None."""
         peer = link.authenticated_id
         assert peer is not None
-        if self._is_revoked is not None and self._is_revoked(self._cert_path(link), peer):
+        if self._delegate.is_revoked(self._cert_path(link), peer):
             return "revoked.closed", CloseCode.CERT_REVOKED, "certificate revoked"
-        if self._admit is not None and not self._admit(peer, link.key_id):
+        if not self._delegate.admit(peer, link.key_id):
             return "link.not_admitted", CloseCode.GOING_AWAY, "not admitted"
         return None
 

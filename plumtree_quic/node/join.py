@@ -8,10 +8,9 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.node import SEEDS_MAX
-from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import JoinError, PlumtreeError
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.status import NodeStatus
 
 logger = logging.getLogger("plumtree_quic")
@@ -40,18 +39,15 @@ class Joiner:
     """Joins a running node to its cluster.
 
     Args:
-        driver: returns the driver, or raises if the node has stopped.
         status: updated with the progress of the join.
-        changed: woken when a link comes up or a member joins.
         seeds: the configured seeds, as "host:port".
         is_automatic: whether the node joins them on startup, or the application calls `join`.
     """
 
-    _driver: Callable[[], Driver]
+    _state: NodeState
     _status: NodeStatus
-    _changed: Waiters
     _seeds: Sequence[str]
-    _is_automatic: bool
+    is_automatic: bool
     _started_at: float = attrs.field(factory=time.monotonic)
     _has_warned: bool = False
 
@@ -67,13 +63,13 @@ class Joiner:
             async with asyncio.timeout(timeout_s):
                 while not self._has_response(others):
                     # Dialing may reveal that a seed's name resolves to this node.
-                    may_be_first = not self._driver().dialer.own_seeds.isdisjoint(seeds)
+                    may_be_first = not self._state.driver().dialer.own_seeds.isdisjoint(seeds)
                     if may_be_first and time.monotonic() >= give_up_at:
                         return 0
-                    await self._changed.wait(FIRST_NODE_WAIT_S / 5)
+                    await self._state.peer_waiters.wait(FIRST_NODE_WAIT_S / 5)
         except TimeoutError:
             hint = ": check that a node is listening there and that UDP is not blocked"
-            error = self._driver().dialer.last_seed_error
+            error = self._state.driver().dialer.last_seed_error
             if error:
                 hint = f" (last error: {error})"
             raise JoinError(
@@ -87,22 +83,22 @@ class Joiner:
         deadline = inf if timeout_s is None else started_at + timeout_s
         # The node must be ready when this returns, so also wait for the member list.
         while (now := time.monotonic()) < deadline and (
-            self._driver().member_sync.is_pending
+            self._state.driver().member_sync.is_pending
             or (now < retry_until and self._is_retrying(others))
         ):
-            await self._changed.wait(OTHER_SEEDS_WAIT_S)
-        return self._driver().core.seeds.count_accepted(others)
+            await self._state.peer_waiters.wait(OTHER_SEEDS_WAIT_S)
+        return self._state.driver().core.seeds.count_accepted(others)
 
     def _is_retrying(self, others: Sequence[str]) -> bool:
         """Return whether a live member is being redialed after a rejected handshake."""
-        driver = self._driver()
+        driver = self._state.driver()
         seeds = driver.core.seeds
         dialing = [seed for seed in others if driver.dialer.is_dialing(seed)]
         return seeds.count_reached(dialing) > seeds.count_accepted(dialing)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's own address."""
-        driver = self._driver()
+        driver = self._state.driver()
         others = [address for address in dict.fromkeys(seeds) if address != driver.signer.address]
         driver.dialer.own_seeds.update(set(seeds).difference(others))
         if others:
@@ -116,7 +112,7 @@ class Joiner:
 
     def _has_response(self, others: Sequence[str]) -> bool:
         """Return whether a seed or a former neighbor responded, or this node is the only seed."""
-        driver = self._driver()
+        driver = self._state.driver()
         dialer = driver.dialer
         return (
             driver.core.seeds.count_reached(others) > 0
@@ -131,7 +127,7 @@ class Joiner:
 
         Returns whether the caller needs to await `wait_for_seeds`.
         """
-        if not self._is_automatic or not self._dial(self._seeds):
+        if not self.is_automatic or not self._dial(self._seeds):
             return False
         self._status.is_joining = True
         return True
@@ -145,37 +141,37 @@ class Joiner:
         deadline = time.monotonic() + SEED_TIMEOUT_S
         try:
             while not (self._has_response(others) and self._can_send(others)):
-                dialer, now = self._driver().dialer, time.monotonic()
+                dialer, now = self._state.driver().dialer, time.monotonic()
                 if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(others):
                     deadline = now + SEED_TIMEOUT_S
                 if now >= deadline:
                     return
-                await self._changed.wait(min(deadline - now, POLL_INTERVAL_S))
+                await self._state.peer_waiters.wait(min(deadline - now, POLL_INTERVAL_S))
             await asyncio.sleep(OTHER_SEEDS_WAIT_S)
         finally:
             self._status.has_joined = True
-            self._changed.wake()
+            self._state.peer_waiters.wake()
 
     async def wait_for_members(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` holds, but only while the node is joining or fetching members."""
         deadline = time.monotonic() + MEMBER_LIST_TIMEOUT_S
-        auto_join = self._is_automatic and bool(self._seeds)
+        auto_join = self.is_automatic and bool(self._seeds)
         while time.monotonic() < deadline:
-            core, status = self._driver().core, self._status
+            core, status = self._state.driver().core, self._status
             is_joining = auto_join and status.is_joining and not status.has_joined
             if condition() or not (is_joining or (core.peers() and not core.is_synced)):
                 return
-            await self._changed.wait(POLL_INTERVAL_S)
+            await self._state.peer_waiters.wait(POLL_INTERVAL_S)
 
     @property
     def never_connected(self) -> bool:
         """Whether this node has dialed other seeds but has never had a link."""
-        driver = self._driver()
+        driver = self._state.driver()
         own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
         return not driver.counters.links_up and not own_addresses.issuperset(driver.dialer.seeds)
 
     def _other_seeds(self) -> list[str]:
-        driver = self._driver()
+        driver = self._state.driver()
         own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
         return [seed for seed in dict.fromkeys(self._seeds) if seed not in own_addresses]
 
@@ -185,7 +181,7 @@ class Joiner:
         A response is not enough: after a restart with the clock set back, the first link closes
         immediately.
         """
-        driver = self._driver()
+        driver = self._state.driver()
         return bool(driver.core.peers()) or driver.dialer.own_seeds.issuperset(others)
 
     # --- logging ----------------------------------------------------------------------------------
@@ -200,9 +196,9 @@ class Joiner:
         if self._has_warned:
             return
         self._has_warned = True
-        driver = self._driver()
+        driver = self._state.driver()
         others = self._other_seeds()
-        if self._is_automatic:
+        if self.is_automatic:
             silent = [seed for seed in others if not driver.core.seeds.count_reached([seed])]
             if silent:
                 errors = driver.dialer.seed_errors

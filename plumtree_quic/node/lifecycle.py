@@ -16,19 +16,17 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, check_store
+from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction, check_store
 from plumtree_quic.concurrency.fork import OpenResource, disown, watch
-from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.concurrency.user_code import current_call
-from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.driver.auth.keys import CertificateKeys
-from plumtree_quic.driver.driver import Driver, DriverListener, Machine, make_driver
+from plumtree_quic.driver.driver import Driver, Machine, make_driver
 from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
 from plumtree_quic.ids import NodeId, instance_of, member_key
-from plumtree_quic.messages import Bundle, Direct, DirectKind, MemberState, Record
+from plumtree_quic.messages import Bundle, Direct
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.callbacks import Callbacks
@@ -40,17 +38,12 @@ from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S, AbsenceDetect
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
-from plumtree_quic.node.pubsub.subscribers import SubscriberFunction, Subscribers
+from plumtree_quic.node.pubsub.subscribers import Subscribers
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.node.reload import Reloader, SecurityEvent
-from plumtree_quic.node.rpc import goaway, handlers
-from plumtree_quic.node.rpc.authorization import Authorization
-from plumtree_quic.node.rpc.direct import DirectMessages
-from plumtree_quic.node.rpc.handlers import Handlers
-from plumtree_quic.node.rpc.requests import Requests
-from plumtree_quic.node.rpc.routing import Router
-from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.node.rpc.service import RpcService
 from plumtree_quic.node.shutdown import Shutdown
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.state_dir import StateDir
 from plumtree_quic.node.status import NodeStatus
 from plumtree_quic.node.supervisor import SupervisedTask
@@ -102,7 +95,7 @@ class Parts:
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
 class Lifecycle:
-    """One run of a node, from construction to shutdown.
+    """One run of a node, from construction to shutdown. It is the `DriverListener` of its driver.
 
     Args:
         advertise: the address that peers dial, or None for the bound address.
@@ -111,24 +104,13 @@ class Lifecycle:
         store: an unopened store, or None to follow `config.storage`.
 
     Attributes:
+        state: the state that the components share.
         instance: the instance name, "auto" to use the advertised address, or None.
         seeds: the configured seeds, as "host:port".
         auto_join: whether the node joins the seeds on startup, or the application calls `join`.
-        state: "new", "starting", "running", "draining" or "closed".
         parts: None until the node has started.
-        loop: the node's event loop, or None before startup and after shutdown.
-        conflict: the error that stopped the node, if another process took over its ID.
-        links_closed: set in step 5 of the shutdown.
-        closed: set when the shutdown is complete.
         can_restart: whether the node was started by `lifespan`, which can restart it.
-        accepts_broadcasts: cleared in step 3 of the shutdown.
         context: the context captured by `start`. Each call into user code runs in a copy.
-        tasks: background tasks that run until the node closes.
-        drain_clients: polled in step 2 of the shutdown; True while clients are still sending acks.
-        peers_writer: saves the known peers periodically, and once more after `links_closed`.
-        slot: this instance's port and state directory.
-        peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
-        node_id: with instance="auto", it lacks the instance name until the node has started.
         before_request: a test hook that replaces waiting for the join before a member lookup.
     """
 
@@ -141,51 +123,33 @@ class Lifecycle:
     _reloader: Reloader
     _state_dir: StateDir | None
     _spans: "Spans | None"
-    store: MessageStore | None
+    _store: MessageStore | None
     instance: str | None = None
     seeds: Sequence[str] = ()
     auto_join: bool = False
-    state: str = "new"
     parts: Parts | None = None
-    loop: asyncio.AbstractEventLoop | None = None
-    conflict: IdentityConflict | None = None
-    closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     before_request: Callable[[], Awaitable[None]] | None = None
-    slot: InstanceSlot = attrs.field(init=False)
-    peer_waiters: Waiters = attrs.field(factory=Waiters)
-    links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     can_restart: bool = False
-    accepts_broadcasts: bool = True
     context: Context = attrs.field(factory=Context)
-    tasks: list[SupervisedTask] = attrs.field(factory=list)
-    drain_clients: Callable[[], bool] = lambda: False
-    peers_writer: SupervisedTask | None = None
     _reading_crls: asyncio.Future[None] | None = None
     # Registrations made before startup and after shutdown. `successor` replays them.
     _registered: list[Registration] = attrs.field(factory=list)
     _registered_next: list[Registration] = attrs.field(factory=list)
 
     def __attrs_post_init__(self) -> None:
-        me, bytes_max = self._quic.node_id, self._config.max_message_size
-        self.node_id, self._given_store = me, self.store
-        self.slot = InstanceSlot(self._advertise, self._state_dir)
-        self.broadcaster = Broadcaster(
-            me, bytes_max, self._spans, self._driver_for_broadcast, self.driver
-        )
-        frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
-        self._transport = RpcTransport(
-            me, self.driver, self.peer_waiters, self._wait_for_join, self._on_direct
-        )
-        authorization = Authorization(self._reloader, self._transport, self._on_security_event)
-        self.direct = DirectMessages(
-            frame_bytes_max, self._callbacks, self._transport, authorization
-        )
-        self.metadata = Metadata(self.driver)
-        self.handlers = Handlers(
+        slot = InstanceSlot(self._advertise, self._state_dir)
+        state = self.state = NodeState(self._quic.node_id, slot, self._store)
+        bytes_max = self._config.max_message_size
+        self.broadcaster = Broadcaster(state, bytes_max, self._spans)
+        self.metadata = Metadata(state)
+        self.rpc = RpcService(
+            state,
             bytes_max,
-            self._transport,
-            authorization,
-            lambda names: self.metadata.update(handlers=names),
+            self._callbacks,
+            self._reloader,
+            self.metadata,
+            self.on_security_event,
+            self._wait_for_join,
         )
         self.subscribers = Subscribers(
             self.subscribe,
@@ -193,23 +157,13 @@ class Lifecycle:
             self._signal_gap,
             AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2)),
         )
-        self.goaway = goaway.GoAway(self.driver)
-        self.requests = Requests(bytes_max, self._transport, authorization, self.goaway)
-        self.router = Router(
-            self.requests,
-            self._transport,
-            authorization,
-            self._members,
-            lambda: self.handlers.names,
-            self._wait_for_join,
-        )
         watch(self, self._after_fork)
 
     def set_instance(self, instance: str | None) -> None:
         """Set the instance name. Must be called before `start`."""
         self.instance = instance
         if instance is not None and instance != AUTO:
-            self.node_id = self.node_id.with_instance(instance)
+            self.state.node_id = self.state.node_id.with_instance(instance)
 
     def successor(self) -> "Lifecycle":
         """Return a new lifecycle for a restart, with the registrations made while not running."""
@@ -224,7 +178,7 @@ class Lifecycle:
             self._reloader,
             self._state_dir,
             self._spans,
-            self._given_store,
+            self._store,
             seeds=self.seeds,
             auto_join=self.auto_join,
         )
@@ -241,18 +195,15 @@ class Lifecycle:
 
         Raises NodeClosed or IdentityConflict if the node is closed and cannot restart.
         """
-        self.check_loop()
-        if self.can_restart and self.closed.is_set():
+        self.state.check_loop()
+        if self.can_restart and self.state.closed.is_set():
             self._registered_next.append((key, add))
             return
-        if self.state == "closed" or self.conflict is not None:
+        if self.state.phase == "closed" or self.state.conflict is not None:
             self.running()
         add(self)
-        if self.state == "new":
+        if self.state.phase == "new":
             self._registered.append((key, add))
-
-    def _members(self) -> list[tuple[Record, MemberState]]:
-        return self.driver().core.table.members()
 
     def _wait_for_join(self, condition: Callable[[], bool]) -> Awaitable[None]:
         return (
@@ -265,52 +216,54 @@ class Lifecycle:
 
     async def start(self) -> None:
         """See `Node.start`."""
-        if self.state != "new":
+        if self.state.phase != "new":
             raise LocalProtocolError(
-                f"this node is {self.state}; to restart, create a new Node or use node.lifespan"
+                f"this node is {self.state.phase}; "
+                "to restart, create a new Node or use node.lifespan"
             )
         self_test()
-        self.state, self.loop = "starting", asyncio.get_running_loop()
-        self.context = self._callbacks.context = self.handlers.context = copy_context()
+        self.state.phase, self.state.loop = "starting", asyncio.get_running_loop()
+        self.context = self._callbacks.context = self.rpc.handlers.context = copy_context()
         self.context.run(current_call.set, None)
         try:
             if self.instance is not None:
-                self.slot = InstanceSlot.acquire(self._listen, self._advertise, self._state_dir)
+                self.state.slot = InstanceSlot.acquire(
+                    self._listen, self._advertise, self._state_dir
+                )
             recovered = await self._open_store()
             try:
                 self._bind_and_start(recovered)
             except BaseException:
                 if self.parts is not None:
                     await self.shutdown()
-                elif self.store is not None:
-                    await close_store(self.store, self._config.shutdown_timeout)
+                elif self.state.store is not None:
+                    await close_store(self.state.store, self._config.shutdown_timeout)
                 raise
         except BaseException:
-            self.slot.release()
+            self.state.slot.release()
             # A retry may get a different slot, and therefore a different store file.
-            self.store = self._given_store
+            self.state.store = self._store
             raise
         finally:
-            if self.state == "starting":
-                self.state, self.loop = "new", None
-            elif self.state == "closed":
+            if self.state.phase == "starting":
+                self.state.phase, self.state.loop = "new", None
+            elif self.state.phase == "closed":
                 # `shutdown` was called during startup and is waiting for `closed`.
-                self.loop = None
-                self.closed.set()
+                self.state.loop = None
+                self.state.closed.set()
 
     async def _open_store(self) -> Recovered:
-        if self.store is None and self._config.storage.enabled:
-            state_dir = self.slot.state_dir
+        if self.state.store is None and self._config.storage.enabled:
+            state_dir = self.state.slot.state_dir
             directory = state_dir.path if state_dir is not None else None
-            self.store = make_store(self._config.storage, directory)
-        self.broadcaster.store = self.store
-        if self.store is None:
+            self.state.store = make_store(self._config.storage, directory)
+        if self.state.store is None:
             return Recovered()
         now_ms = time.time_ns() // 1_000_000
-        return await open_store(self.store, wire.parse_bundle, now_ms)
+        return await open_store(self.state.store, wire.parse_bundle, now_ms)
 
     def _bind_and_start(self, recovered: Recovered) -> None:
-        if self.state == "closed":
+        if self.state.phase == "closed":
             raise NodeClosed("the node was shut down during startup")
         driver = self._make_driver(recovered)
         driver.bind()
@@ -326,7 +279,7 @@ class Lifecycle:
         if self.instance is not None:
             name = self.instance
             driver.keys.set_instance(name if name != AUTO else instance_of(driver.signer.address))
-        me = self.node_id = self.broadcaster.me = self._transport.me = driver.keys.node_id
+        me = self.state.node_id = driver.keys.node_id
         if self._spans is not None:
             self._spans.me = me
         driver.signer.epoch = self._new_epoch(recovered)
@@ -336,9 +289,7 @@ class Lifecycle:
 
     def _start(self, driver: Driver, recovered: Recovered) -> None:
         me = self._assign_identity(driver, recovered)
-        delivery = Delivery(
-            me, self._config, self._callbacks, driver, self.store, recovered, self.running
-        )
+        delivery = Delivery(self.state, self._config, self._callbacks, driver, recovered)
         status = NodeStatus(
             self._quic,
             self._config,
@@ -346,29 +297,41 @@ class Lifecycle:
             delivery,
             self.events,
             self._reloader,
-            self.store,
+            self.state.store,
             self._health_issues,
         )
-        joiner = Joiner(self.driver, status, self.peer_waiters, self.seeds, self.auto_join)
-        self.router.rng.seed(driver.rng.getrandbits(64))
+        joiner = Joiner(self.state, status, self.seeds, self.auto_join)
+        self.rpc.router.rng.seed(driver.rng.getrandbits(64))
         driver.start()
-        shutdown = Shutdown(self, driver, delivery, joiner, self._config.shutdown_timeout)
+        shutdown = Shutdown(
+            self.state,
+            self.rpc,
+            self.subscribers,
+            self.broadcaster,
+            self.events,
+            driver,
+            delivery,
+            joiner,
+            self._config.shutdown_timeout,
+        )
         self.parts = Parts(driver, delivery, status, joiner, shutdown)
-        self.state = "running"
-        state_dir = self.slot.state_dir
+        self.state.started_driver, self.state.phase = driver, "running"
+        state_dir = self.state.slot.state_dir
         if state_dir is not None:
             driver.dialer.remember(state_dir.read_peers())
             save_peers = partial(
-                state_dir.save_peers_periodically, status.members, me, self.links_closed
+                state_dir.save_peers_periodically, status.members, me, self.state.links_closed
             )
-            self.peers_writer = SupervisedTask("known peers", save_peers)
-        self.tasks.append(
+            self.state.peers_writer = SupervisedTask("known peers", save_peers)
+        self.state.tasks.append(
             SupervisedTask("periodic checks", partial(self._run_periodic_checks, self.parts))
         )
         if joiner.start():
-            join_buffer = JoinBuffer(me, self._config.message_cache_max_size, self.driver)
+            join_buffer = JoinBuffer(self.state, self._config.message_cache_max_size)
             self.broadcaster.join_buffer = join_buffer
-            self.tasks.append(SupervisedTask("join", partial(self._join, joiner, join_buffer)))
+            self.state.tasks.append(
+                SupervisedTask("join", partial(self._join, joiner, join_buffer))
+            )
         self._emit_security_events(self._reloader.start(driver))
         self._update_certificate_error()
         self.subscribers.start(delivery.resume)
@@ -384,7 +347,7 @@ class Lifecycle:
         )
 
     def _make_driver(self, recovered: Recovered) -> Driver:
-        config, store = self._config, self.store
+        config, store = self._config, self.state.store
         keys = CertificateKeys(
             self._quic,
             signs=config.sign == "all",
@@ -397,77 +360,33 @@ class Lifecycle:
                 Endpoint, lambda: self._quic.credentials, allow_own_identity=True
             ),
             listen=self._listen,
-            advertise=self.slot.advertise,
-            listener=DriverListener(
-                deliver=self._on_deliver,
-                core_event=self._on_event,
-                paused=self.subscribers.on_stall,
-                direct=self._on_direct,
-                link_up=self.peer_waiters.wake,
-                link_down=self._on_link_down,
-                security_event=self._on_security_event,
-                epoch_changed=self._on_epoch_raised,
-                superseded=self._on_superseded,
-            ),
+            advertise=self.state.slot.advertise,
+            listener=self,
             epoch=0,
             validate=self._may_forward if self._callbacks.has_validate else None,
             policy=self._reloader.policy,
             store=store,
             recovered=recovered,
-            machine=Machine(open_socket=self.slot.open_socket),
+            machine=Machine(open_socket=self.state.slot.open_socket),
         )
 
     def _new_epoch(self, recovered: Recovered) -> int:
-        own_key, epoch = member_key(self.node_id), time.time_ns() // 1_000_000
+        own_key, epoch = member_key(self.state.node_id), time.time_ns() // 1_000_000
         # Peers reject epochs beyond this, so ignore any that were stored under a wrong clock.
         max_epoch = epoch + EPOCH_SKEW_MAX_MS
         for key, previous in [stream.key for stream in recovered.streams]:
             if key == own_key and epoch <= previous <= max_epoch:
                 epoch = previous + 1
-        state_dir = self.slot.state_dir
+        state_dir = self.state.slot.state_dir
         return epoch if state_dir is None else state_dir.begin_epoch(epoch)
 
     # --- runtime ----------------------------------------------------------------------------------
 
-    def check_loop(self) -> None:
-        """Raise LocalProtocolError unless called on the node's event loop."""
-        loop = self.loop
-        if loop is not None and running_loop() is not loop:
-            raise LocalProtocolError(
-                "this node runs on a different event loop or thread: use `node.blocking` here, "
-                "as in node.blocking.broadcast(...)"
-            )
-
     def running(self) -> Parts:
         """Return the running node's components. Raises NodeClosed or IdentityConflict."""
-        if self.conflict is not None:
-            raise self.conflict.with_traceback(None)
-        if self.parts is None or self.state == "closed":
-            raise NodeClosed(
-                "the node is not running: use `async with Node(...)` or call start() first"
-                if self.state in ("new", "starting")
-                else "the node was shut down"
-            )
+        self.state.driver()
+        assert self.parts is not None
         return self.parts
-
-    def driver(self) -> Driver:
-        """Return the driver. Raises the same errors as `running`."""
-        return self.running().driver
-
-    def _driver_for_broadcast(self) -> Driver:
-        """Return the driver, or raise if this caller cannot broadcast now.
-
-        This is on the per-message hot path, so the checks are inlined.
-        """
-        if self.loop is not None and asyncio.get_running_loop() is not self.loop:
-            self.check_loop()
-        if not self.accepts_broadcasts and self.state == "draining":
-            raise NodeClosed("the node is draining and no longer accepts broadcasts")
-        return self.running().driver
-
-    def is_live(self) -> bool:
-        """Return whether the node is running or draining."""
-        return self.state in ("running", "draining") and self.conflict is None
 
     async def _join(self, joiner: Joiner, join_buffer: JoinBuffer) -> None:
         """Wait for the automatic join to finish, then flush the buffered broadcasts."""
@@ -512,7 +431,7 @@ class Lifecycle:
         return self._reading_crls
 
     def _reload_files(self) -> None:
-        self._emit_security_events(self._reloader.poll(self.driver()))
+        self._emit_security_events(self._reloader.poll(self.state.driver()))
         self._update_certificate_error()
 
     def _update_certificate_error(self) -> None:
@@ -521,24 +440,26 @@ class Lifecycle:
 
     def health(self) -> Health:
         """See `Node.health`."""
-        if self.conflict is not None:
-            return Health(HealthStatus.UNHEALTHY, (str(self.conflict),))
-        if self.state in ("closed", "new", "starting"):
-            return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state}",))
+        if self.state.conflict is not None:
+            return Health(HealthStatus.UNHEALTHY, (str(self.state.conflict),))
+        if self.state.phase in ("closed", "new", "starting"):
+            return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state.phase}",))
         if self._is_loop_closed():
             return Health(HealthStatus.UNHEALTHY, (_LOOP_CLOSED,))
-        return self.running().status.health(is_draining=self.state == "draining")
+        return self.running().status.health(is_draining=self.state.phase == "draining")
 
     def readiness(self) -> tuple[str, ...]:
         """See `Node.readiness`."""
-        if self.conflict is not None:
-            return (str(self.conflict),)
-        if self.state != "running":
-            return (f"the node is {'not started' if self.state == 'new' else self.state}",)
+        if self.state.conflict is not None:
+            return (str(self.state.conflict),)
+        if self.state.phase != "running":
+            return (
+                f"the node is {'not started' if self.state.phase == 'new' else self.state.phase}",
+            )
         return (_LOOP_CLOSED,) if self._is_loop_closed() else self.running().status.readiness()
 
     def _is_loop_closed(self) -> bool:
-        loop = self.loop
+        loop = self.state.loop
         return loop is not None and loop.is_closed()
 
     def subscribe(self, options: SubscribeOptions) -> AnySubscription:
@@ -546,9 +467,13 @@ class Lifecycle:
         return self.running().delivery.subscribe(options)
 
     def _health_issues(self, now: float) -> tuple[CallbackIssue, ...]:
-        tasks = filter(None, (*self.tasks, self.peers_writer))
+        tasks = filter(None, (*self.state.tasks, self.state.peers_writer))
         crashes = filter(None, (task.health_issue(now) for task in tasks))
-        return (*self.handlers.health_issues(now), *self.subscribers.health_issues(now), *crashes)
+        return (
+            *self.rpc.handlers.health_issues(now),
+            *self.subscribers.health_issues(now),
+            *crashes,
+        )
 
     def _signal_gap(self) -> None:
         if self.parts is not None:
@@ -558,21 +483,21 @@ class Lifecycle:
         self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
     ) -> None:
         """See `Node.subscriber`."""
-        check_store(options, has_store=self.store is not None or self._config.storage.enabled)
+        check_store(options, has_store=self.state.store is not None or self._config.storage.enabled)
         self.subscribers.add(options, function, on_gap)
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""
-        driver, before = self.driver(), self._reloader.generation
+        driver, before = self.state.driver(), self._reloader.generation
         self._emit_security_events(self._reloader.reload_credentials(driver))
         self._update_certificate_error()
         return self._reloader.generation != before
 
     # --- driver events ----------------------------------------------------------------------------
 
-    def _on_deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: Kept) -> None:
         """Deliver a bundle to the application. Raises WireError if it is malformed."""
-        if self.parts is None or self.closed.is_set():
+        if self.parts is None or self.state.closed.is_set():
             return
         delivery, spans = self.parts.delivery, self._spans
         if spans is not None and spans.should_trace(stored):
@@ -588,7 +513,8 @@ class Lifecycle:
             finally:
                 self._callbacks.context = self.context
 
-    def _on_event(self, effect: Effect) -> None:
+    def on_core_event(self, effect: Effect) -> None:
+        """Pass a membership or tree event to the components and the application."""
         if self.parts is None:
             return  # Events from the node's own startup are not reported.
         if isinstance(effect, OriginExpired):
@@ -602,39 +528,35 @@ class Lifecycle:
         self.parts.status.on_event(effect)
         self.events.emit_effect(effect, self.parts.driver.core.node_id_of)
         if isinstance(effect, MemberJoined | MemberLeft | MemberFailed):
-            self.peer_waiters.wake()
+            self.state.peer_waiters.wake()
         if isinstance(effect, MemberFailed):
-            self.requests.member_gone(effect.node_id)
-            self.direct.member_gone(effect.node_id)
+            self.rpc.pending.fail_peer(effect.node_id)
 
-    def _on_direct(self, peer: NodeId, message: Direct) -> None:
-        if not self.is_live():
-            return
-        kind = message.kind
-        if kind in handlers.KINDS:
-            self.handlers.receive(peer, message)
-        elif kind in goaway.KINDS:
-            self.goaway.receive(peer, message)
-        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST) or not self.requests.on_response(
-            peer, message
-        ):
-            self.direct.receive(peer, message)
+    def on_direct(self, peer: NodeId, message: Direct) -> None:
+        """Pass an RPC frame on."""
+        self.rpc.receive(peer, message)
 
-    def _on_link_down(self, peer: NodeId) -> None:
-        self.handlers.link_down(peer)
-        self.requests.member_gone(peer)
-        self.direct.member_gone(peer)
-        self.router.link_down(peer)
-        self.goaway.link_down(peer)
+    def on_join_progress(self) -> None:
+        """Wake the calls that wait for a link or for the member list."""
+        self.state.peer_waiters.wake()
 
-    def _on_security_event(self, kind: str, fields: dict[str, object]) -> None:
+    def on_link_down(self, peer: NodeId) -> None:
+        """Fail the requests to and from `peer`."""
+        self.rpc.link_down(peer)
+
+    def on_pause(self, seconds: float) -> None:
+        """Signal a gap to subscribers after a long pause."""
+        self.subscribers.on_stall(seconds)
+
+    def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
+        """Count and log a security event."""
         if self.parts is not None:
             self.parts.status.on_security_event(kind, fields)
         self.events.emit_security(kind, fields)
 
     def _emit_security_events(self, events: Iterable[SecurityEvent]) -> None:
         for kind, fields in events:
-            self._on_security_event(kind, fields)
+            self.on_security_event(kind, fields)
 
     def _may_forward(self, bundle: Bundle) -> bool:
         if bundle.is_chunk:
@@ -645,72 +567,79 @@ class Lifecycle:
         assert origin is not None  # The driver only calls this once it has the origin's record.
         return self._callbacks.accepts_all(bundle, origin)
 
-    def _on_epoch_raised(self, epoch: int) -> None:
-        if self.slot.state_dir is not None:
-            self.slot.state_dir.save_epoch(epoch)
+    def on_epoch_changed(self, epoch: int) -> None:
+        """Persist the new epoch."""
+        if self.state.slot.state_dir is not None:
+            self.state.slot.state_dir.save_epoch(epoch)
 
-    def _on_superseded(self, other: Superseded) -> None:
-        if self.conflict is not None or self.state == "closed":
+    def on_superseded(self, other: Superseded) -> None:
+        """Stop the node, because another process is running with its ID."""
+        if self.state.conflict is not None or self.state.phase == "closed":
             return
-        epoch, address, me = other.epoch, other.address, self.node_id
+        epoch, address, me = other.epoch, other.address, self.state.node_id
         location = f" at {address}" if address else ""
-        self.conflict = IdentityConflict(
+        self.state.conflict = IdentityConflict(
             f"another process with the certificate of {me} announced that it is leaving the "
             "cluster; stopping this node. If that process was not yours, revoke the certificate"
             if other.has_left
             else f"another process is running as {me}{location} and started later (epoch {epoch}); "
             f"stopping this node. {_CONFLICT_HINTS.get(self.instance, _NAMED_INSTANCE_HINT)}"
         )
-        logger.error("%s", self.conflict, extra={"event": "identity.conflict", "address": address})
+        logger.error(
+            "%s", self.state.conflict, extra={"event": "identity.conflict", "address": address}
+        )
         fields = {"node_id": me, "address": address, "epoch": epoch}
-        self._on_security_event("identity.conflict", fields)
+        self.on_security_event("identity.conflict", fields)
         self.abort()
 
     # --- shutdown ---------------------------------------------------------------------------------
 
     async def drain(self) -> bool:
         """See `Node.drain`."""
-        return await self.running().shutdown.drain() if self.is_live() else True
+        return await self.running().shutdown.drain() if self.state.is_live() else True
 
     async def leave(self) -> None:
         """See `Node.leave`."""
-        if self.is_live():
+        if self.state.is_live():
             await self.running().shutdown.leave()
 
     async def shutdown(self) -> None:
         """See `Node.shutdown`."""
         if self.parts is None:
-            if self.state == "new":
-                self.closed.set()
-            self.state = "closed"
-            await self.closed.wait()
-        elif not self.closed.is_set():
+            if self.state.phase == "new":
+                self.state.closed.set()
+            self.state.phase = "closed"
+            await self.state.closed.wait()
+        elif not self.state.closed.is_set():
             await self.parts.shutdown.close()
 
     async def wait_closed(self) -> None:
         """See `Node.wait_closed`."""
-        await (self.closed.wait() if self.parts is None else self.parts.shutdown.wait_closed())
+        await (
+            self.state.closed.wait() if self.parts is None else self.parts.shutdown.wait_closed()
+        )
 
     def abort(self) -> None:
         """Start closing immediately, as in a crash."""
-        if self.parts is not None and self.state != "closed":
+        if self.parts is not None and self.state.phase != "closed":
             self.parts.shutdown.abort()
 
     @property
     def is_open(self) -> bool:
         """Whether the node may hold sockets and files."""
-        return self.state != "new" and not self.closed.is_set()
+        return self.state.phase != "new" and not self.state.closed.is_set()
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
         """In a forked child, disown the components and return their open files and sockets."""
         if not self.is_open:
             return None
-        resources = self.slot.open_resources()
-        if self.store is not None:
-            resources += getattr(self.store, "files", ())
-            disown(self.store)
+        resources = self.state.slot.open_resources()
+        if self.state.store is not None:
+            resources += getattr(self.state.store, "files", ())
+            disown(self.state.store)
         if self.parts is not None:
             for subscription in self.parts.delivery.subscriptions:
                 disown(subscription)
             resources.append((socket.SOCK_DGRAM, self.parts.driver.detach_after_fork()))
+        disown(self.state)
         return resources

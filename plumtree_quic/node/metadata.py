@@ -5,15 +5,15 @@ members must fetch, so changes in quick succession are coalesced.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.driver.auth.signing import AppData
-from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.rates import TokenBucket
 
 UPDATE_INTERVAL_S = 10.0
@@ -31,14 +31,11 @@ COALESCE_S = 0.25
 class Metadata:
     """A node's own metadata.
 
-    Args:
-        running: returns the driver, or raises if the node is not running.
-
     Attributes:
         current: the values for the node's next record.
     """
 
-    _running: Callable[[], Driver]
+    _state: NodeState
     current: AppData = attrs.field(factory=AppData)
     _budgets: dict[str, TokenBucket] = attrs.field(
         factory=lambda: {
@@ -72,7 +69,7 @@ class Metadata:
         """
         updated = attrs.evolve(self.current, **changes)
         try:
-            signer = self._running().signer
+            signer = self._state.driver().signer
         except PlumtreeError:
             self.current = updated  # The node's first record will include it.
             return
@@ -108,7 +105,7 @@ class Metadata:
 
     def _publish(self) -> None:
         try:
-            driver = self._running()
+            driver = self._state.driver()
         except PlumtreeError:
             return
         now = self._published_at = asyncio.get_running_loop().time()

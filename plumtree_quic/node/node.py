@@ -77,11 +77,11 @@ from plumtree_quic.store.contract import MessageStore
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
+    from plumtree_quic.api.subscribe import SubscriberFunction as Listener
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.net.engine.selection import Choice
     from plumtree_quic.node.blocking import BlockingNode
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
-    from plumtree_quic.node.pubsub.subscribers import SubscriberFunction as Listener
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
@@ -299,12 +299,12 @@ class Node(NotPicklable):
         if is_disowned(self):
             return
         try:
-            if self._lifecycle.conflict is None:
+            if self._lifecycle.state.conflict is None:
                 await self.leave()
         finally:
             await self.shutdown()
-        if self._lifecycle.conflict is not None and exc is None:
-            raise self._lifecycle.conflict.with_traceback(None)
+        if self._lifecycle.state.conflict is not None and exc is None:
+            raise self._lifecycle.state.conflict.with_traceback(None)
 
     def run(self, main: Main | None = None) -> None:
         """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, then shut down gracefully.
@@ -338,7 +338,7 @@ class Node(NotPicklable):
         clients do. Handlers, subscribers and metadata that were registered while the node was not
         running carry over.
         """
-        if self._lifecycle.closed.is_set():
+        if self._lifecycle.state.closed.is_set():
             self._lifecycle = self._lifecycle.successor()
         self._lifecycle.can_restart = True
         async with lifespan(self, self._service):
@@ -388,7 +388,7 @@ class Node(NotPicklable):
             ConfigError: a seed is not a dialable "host:port", or there are more than 1,024 seeds.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         joiner, timeout_s = self._lifecycle.running().joiner, check_timeout(timeout)
         return await joiner.join(check_seeds(seeds), timeout_s)
 
@@ -399,14 +399,14 @@ class Node(NotPicklable):
             TimedOut: the node was not ready after `timeout` seconds. The message lists the reasons.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
-        self._lifecycle.driver()
+        self._lifecycle.state.check_loop()
+        self._lifecycle.state.driver()
         timeout_s = check_timeout(timeout)
         try:
             async with asyncio.timeout(timeout_s):
                 while self.readiness():
-                    await self._lifecycle.peer_waiters.wait(READY_POLL_S)
-                    self._lifecycle.driver()
+                    await self._lifecycle.state.peer_waiters.wait(READY_POLL_S)
+                    self._lifecycle.state.driver()
         except TimeoutError:
             # Check once more: a lone node becomes ready just as the default timeout expires.
             if reasons := self.readiness():
@@ -419,14 +419,14 @@ class Node(NotPicklable):
             TimedOut: there were fewer after `timeout` seconds. The message includes the count.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
-        driver, timeout_s = self._lifecycle.driver(), check_timeout(timeout)
+        self._lifecycle.state.check_loop()
+        driver, timeout_s = self._lifecycle.state.driver(), check_timeout(timeout)
         count = check_count("count", count, 0, "members")
         try:
             async with asyncio.timeout(timeout_s):
                 while self.peer_count() < count:
-                    await self._lifecycle.peer_waiters.wait()
-                    driver = self._lifecycle.driver()
+                    await self._lifecycle.state.peer_waiters.wait()
+                    driver = self._lifecycle.state.driver()
         except TimeoutError:
             raise TimedOut(
                 f"{self.peer_count()} of {count} peers after {timeout:g} s "
@@ -444,7 +444,7 @@ class Node(NotPicklable):
         reached no peer because the node never joined its `seeds`. True does not guarantee that
         every member has the messages; use `Receipt.covered` for that.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         return await self._lifecycle.drain()
 
     async def leave(self) -> None:
@@ -454,7 +454,7 @@ class Node(NotPicklable):
         broadcasts. This takes at most 90% of `shutdown_timeout`. Cancellation is deferred until the
         call completes. It is safe to call from a handler or subscriber.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         await self._lifecycle.leave()
 
     async def shutdown(self) -> None:
@@ -468,7 +468,7 @@ class Node(NotPicklable):
         No handler or subscriber is called afterward. Subscriptions and `events` end once their
         buffers have been read. Pending `broadcast` and `request` calls raise NodeClosed.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         await self._lifecycle.shutdown()
 
     async def wait_closed(self) -> PlumtreeError | None:
@@ -477,10 +477,10 @@ class Node(NotPicklable):
         Returns None after `shutdown`, or the `IdentityConflict` that stopped the node. In that
         case, other calls raise the same error instead of NodeClosed.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         lifecycle = self._lifecycle
         await lifecycle.wait_closed()
-        return lifecycle.conflict
+        return lifecycle.state.conflict
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -551,7 +551,7 @@ class Node(NotPicklable):
             ConfigError: `payloads` is empty. See also `broadcast`.
             MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut: see `broadcast`.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         return await self._lifecycle.broadcaster.broadcast(
             check_payloads(payloads), topic, timeout, trace, headers
         )
@@ -651,7 +651,7 @@ class Node(NotPicklable):
             StoreError: the store rejects the name, or has reached its limit on names.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         return self._lifecycle.subscribe(
             SubscribeOptions.parse(
                 topic=topic,
@@ -758,7 +758,7 @@ class Node(NotPicklable):
             LocalProtocolError: a subscription with ack="manual" and this name is open.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         uid = None if uid is None else check_count("uid", uid, 0, "(root)")
         self._lifecycle.running().delivery.delete_durable(check_string("name", name), uid)
 
@@ -777,9 +777,9 @@ class Node(NotPicklable):
                 name, which covers direct messages.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         target = check_node_id("node_id", node_id)
-        await self._lifecycle.direct.send(
+        await self._lifecycle.rpc.direct.send(
             target, DirectKind.MESSAGE, check_bytes("payload", payload)
         )
 
@@ -821,18 +821,18 @@ class Node(NotPicklable):
                 member's policy does not allow this node to call it. The handler never ran.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.check_loop()
+        self._lifecycle.state.check_loop()
         target = check_node_id("node_id", node_id)
         if handler:
-            request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
-            return await self._lifecycle.requests.request(target, request)
+            request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
+            return await self._lifecycle.rpc.requests.request(target, request)
         if headers:
             raise ConfigError("headers require a handler: Delegate.on_request cannot read them")
         timeout_s = check_timeout(timeout)
         payload = check_bytes("payload", payload)
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._lifecycle.direct.request(target, payload)
+                return await self._lifecycle.rpc.direct.request(target, payload)
         except (NoHandler, RemoteError, ReplyLost):
             raise
         except TimeoutError:
@@ -867,9 +867,11 @@ class Node(NotPicklable):
             ConfigError, LinkError, MessageTooLarge, NodeClosed, NotAllowed, RemoteError, TimedOut:
                 see `request`.
         """
-        self._lifecycle.check_loop()
-        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
-        _, reply = await self._lifecycle.router.request_any(request, check_among(among), own=own)
+        self._lifecycle.state.check_loop()
+        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
+        _, reply = await self._lifecycle.rpc.router.request_any(
+            request, check_among(among), own=own
+        )
         return reply
 
     async def request_any_reply(
@@ -886,9 +888,9 @@ class Node(NotPicklable):
 
         Errors are raised as in `request_any`, so the reply's `error` is always None.
         """
-        self._lifecycle.check_loop()
-        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
-        origin, reply = await self._lifecycle.router.request_any(
+        self._lifecycle.state.check_loop()
+        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
+        origin, reply = await self._lifecycle.rpc.router.request_any(
             request, check_among(among), own=own
         )
         return Reply(origin, None, reply)
@@ -921,9 +923,9 @@ class Node(NotPicklable):
             ConfigError, MessageTooLarge, NodeClosed: local errors. Errors that concern a single
                 member are reported in its reply.
         """
-        self._lifecycle.check_loop()
-        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
-        return self._lifecycle.router.request_all(request, check_among(among), own=own)
+        self._lifecycle.state.check_loop()
+        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
+        return self._lifecycle.rpc.router.request_all(request, check_among(among), own=own)
 
     @overload
     def handler(
@@ -970,7 +972,7 @@ class Node(NotPicklable):
 
     def _add_handler(self, name: str, concurrency: int, function: _F) -> _F:
         self._lifecycle.register(
-            name, lambda target: target.handlers.add(name, function, concurrency)
+            name, lambda target: target.rpc.handlers.add(name, function, concurrency)
         )
         return function
 
@@ -1009,17 +1011,17 @@ class Node(NotPicklable):
 
         With `instance="auto"`, the instance name is added when the node starts.
         """
-        return self._lifecycle.node_id
+        return self._lifecycle.state.node_id
 
     @property
     def address(self) -> str:
         """The "host:port" that other nodes dial. Available while the node is running."""
-        return self._lifecycle.driver().signer.address
+        return self._lifecycle.state.driver().signer.address
 
     @property
     def engine(self) -> "Choice":
         """The packet engine's `name` and the `reason` it was selected. See the `engine` setting."""
-        return self._lifecycle.driver().engine
+        return self._lifecycle.state.driver().engine
 
     def members(self, *, identity: NodeId | str | None = None) -> list[Member]:
         """Return all known members, including this node, sorted by ID.
@@ -1066,7 +1068,7 @@ class Node(NotPicklable):
 
         Use this after links have changed. Each tree is rebuilt on its origin's next message.
         """
-        self._lifecycle.driver().core.broadcasts.trees.rebalance()
+        self._lifecycle.state.driver().core.broadcasts.trees.rebalance()
 
     def health(self) -> Health:
         """Evaluate the node's health against the thresholds in `HealthConfig`."""
@@ -1087,11 +1089,11 @@ class Node(NotPicklable):
 
         The two certificate dates are Unix timestamps.
         """
-        return {**self._lifecycle.running().status.stats(), **self._lifecycle.handlers.stats()}
+        return {**self._lifecycle.running().status.stats(), **self._lifecycle.rpc.handlers.stats()}
 
     def measures(self) -> "Measures":
         """Return the node's measurements, mainly histograms. They are live, not a snapshot."""
-        return self._lifecycle.driver().measures
+        return self._lifecycle.state.driver().measures
 
     async def events(self) -> AsyncIterator[ClusterEvent]:
         """Iterate over membership, tree, loss and security events.
@@ -1103,7 +1105,7 @@ class Node(NotPicklable):
             IdentityConflict: see `run`.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.driver()
+        self._lifecycle.state.driver()
         async with contextlib.aclosing(self._lifecycle.events.read()) as events:
             async for event in events:
                 yield event
@@ -1118,7 +1120,7 @@ class Node(NotPicklable):
 
 def driver_of(node: Node) -> "Driver | None":
     """Return the node's driver, or None if it has not started."""
-    return node._lifecycle.parts.driver if node._lifecycle.parts is not None else None
+    return node._lifecycle.state.started_driver
 
 
 def service_of(node: Node) -> AdminService:
@@ -1128,7 +1130,7 @@ def service_of(node: Node) -> AdminService:
 
 def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
     """Make a graceful shutdown wait for local clients while `finish` returns True."""
-    node._lifecycle.drain_clients = finish
+    node._lifecycle.state.drain_clients = finish
 
 
 def abort(node: Node) -> None:
@@ -1138,7 +1140,7 @@ def abort(node: Node) -> None:
 
 def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:
     """Return the event loop that the node is running on, or None."""
-    return node._lifecycle.loop
+    return node._lifecycle.state.loop
 
 
 def unsettled_except(node: Node, gone: Collection[str]) -> list[str]:
@@ -1175,19 +1177,19 @@ def instance_dir_of(node: Node) -> Path | None:
 
     Returns None if the node has no instance name or no state directory.
     """
-    state_dir = node._lifecycle.slot.state_dir
+    state_dir = node._lifecycle.state.slot.state_dir
     return None if node._lifecycle.instance is None or state_dir is None else state_dir.path
 
 
 def state_dir_of(node: Node) -> Path | None:
     """Return the node's state directory, or None."""
-    state_dir = node._lifecycle.slot.state_dir
+    state_dir = node._lifecycle.state.slot.state_dir
     return None if state_dir is None else state_dir.path
 
 
 def subscribe_to(node: Node, options: SubscribeOptions) -> Subscription | OrderedSubscription:
     """Like `Node.subscribe`, but on behalf of the local user `options.uid`."""
-    node._lifecycle.check_loop()
+    node._lifecycle.state.check_loop()
     return node._lifecycle.subscribe(options)
 
 
@@ -1202,7 +1204,7 @@ def broadcast_with_callback(
     numbered: "OnSequenced",
 ) -> Awaitable[Receipt]:
     """Like `Node.broadcast_many`, but report the assigned sequence numbers to `numbered`."""
-    node._lifecycle.check_loop()
+    node._lifecycle.state.check_loop()
     return node._lifecycle.broadcaster.broadcast(
         check_payloads(payloads), topic, timeout, trace, headers, numbered
     )

@@ -147,7 +147,7 @@ async def _run(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     service.on_leave = stop.set
     async with _serving(node, service):
-        if not lifecycle.is_live():
+        if not lifecycle.state.is_live():
             return None  # A subscriber closed the node while the servers were starting.
         # Imported objects live forever. Without freezing them, every full garbage collection would
         # pause the loop for 50 to 150 ms.

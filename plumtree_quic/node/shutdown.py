@@ -19,7 +19,6 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import TYPE_CHECKING
 
 import attrs
 
@@ -27,13 +26,15 @@ from plumtree_quic.concurrency.threads import wait_shielded
 from plumtree_quic.concurrency.user_code import CallOutcome, UserCall, blocked_call, current_call
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import NodeClosed
+from plumtree_quic.node.events import Events
 from plumtree_quic.node.join import Joiner
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.pubsub.subscribers import Subscribers
+from plumtree_quic.node.rpc.service import RpcService
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.store.factory import close_store
-
-if TYPE_CHECKING:
-    from plumtree_quic.node.lifecycle import Lifecycle
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -67,7 +68,11 @@ class Shutdown:
         has_cancelled_main: whether `main` has been cancelled.
     """
 
-    _lifecycle: "Lifecycle"
+    _state: NodeState
+    _rpc: RpcService
+    _subscribers: Subscribers
+    _broadcaster: Broadcaster
+    _events: Events
     _driver: Driver
     _delivery: Delivery
     _joiner: Joiner
@@ -100,9 +105,9 @@ class Shutdown:
                 await self._wait(
                     self._busy_handlers, started_at + DRAIN_HANDLERS_MAX * self._timeout_s
                 )
-                self._lifecycle.handlers.log_unanswered(self._should_wait_for)
+                self._rpc.handlers.log_unanswered(self._should_wait_for)
             finally:
-                self._lifecycle.accepts_broadcasts = False
+                self._state.accepts_broadcasts = False
             return await self._flush(started_at + FLUSH_MAX * self._timeout_s)
 
     async def leave(self) -> None:
@@ -131,7 +136,7 @@ class Shutdown:
                 await _complete(self._closing)
             finally:
                 # A closing event loop may have cancelled the task before it ever ran.
-                if self._closing.done() and self._lifecycle.state != "closed":
+                if self._closing.done() and self._state.phase != "closed":
                     self._is_interrupted = True
                     await self._release()
 
@@ -139,7 +144,7 @@ class Shutdown:
         """Close immediately, skipping steps 1 to 4."""
         self._is_aborted = True
         self._started_at = min(self._started_at, time.monotonic())
-        self._lifecycle.subscribers.stop()
+        self._subscribers.stop()
         self._cancel_main(None)
         if self._leaving is not None:
             self._leaving.cancel()
@@ -149,7 +154,7 @@ class Shutdown:
     async def wait_closed(self) -> None:
         """See `Node.wait_closed`."""
         with self._exempt_caller():
-            await self._lifecycle.closed.wait()
+            await self._state.closed.wait()
 
     # --- the steps ------------------------------------------------------------------------------
 
@@ -161,7 +166,7 @@ class Shutdown:
             min(self._from_now(FLUSH_MAX), self._deadline(FLUSH_DEADLINE))
         )
         driver = self._driver
-        if self._lifecycle.auto_join and not driver.counters.links_up:
+        if self._joiner.is_automatic and not driver.counters.links_up:
             self._joiner.log_silent_seeds()
         driver.leave()
         await self._wait_for_peers(min(self._from_now(LEAVE_MAX), self._deadline(CLOSE_DEADLINE)))
@@ -170,24 +175,22 @@ class Shutdown:
         self._left_at = time.monotonic()
         if task.cancelled() and not self._is_aborted:
             self._is_aborted = self._is_interrupted = True
-            self._lifecycle.subscribers.stop()
+            self._subscribers.stop()
 
     async def _close(self) -> None:
-        lifecycle = self._lifecycle
-
         def has_calls_in_flight() -> bool:
-            lifecycle.goaway.announce()  # covers links that came up after step 1
-            return lifecycle.goaway.has_in_flight()
+            self._rpc.goaway.announce()  # covers links that came up after step 1
+            return self._rpc.goaway.has_in_flight()
 
         try:
             await asyncio.sleep(0)  # as in `_leave`
             if self._leaving is None:
-                lifecycle.handlers.close([call for call, _ in self._callers])
+                self._rpc.handlers.close([call for call, _ in self._callers])
                 await self._finish_subscribers()
             else:
                 await asyncio.wait([self._leaving])
             await self._wait(self._busy, self._deadline(CLOSE_DEADLINE))
-            if lifecycle.handlers.names:
+            if self._rpc.handlers.names:
                 await self._wait(
                     has_calls_in_flight,
                     min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_DEADLINE)),
@@ -200,13 +203,12 @@ class Shutdown:
 
     def _stop_accepting_work(self) -> None:
         """Step 1."""
-        lifecycle = self._lifecycle
-        if lifecycle.state == "running":
-            lifecycle.state = "draining"
-            lifecycle.handlers.withdraw()
-            lifecycle.subscribers.prepare_shutdown()
-            if lifecycle.handlers.names:
-                lifecycle.goaway.announce()
+        if self._state.phase == "running":
+            self._state.phase = "draining"
+            self._rpc.handlers.withdraw()
+            self._subscribers.prepare_shutdown()
+            if self._rpc.handlers.names:
+                self._rpc.goaway.announce()
 
     def _cancel_main(self, caller: UserCall | None) -> None:
         if self.main and not self.has_cancelled_main and self.main[1] is not caller:
@@ -217,7 +219,7 @@ class Shutdown:
         """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
         deadline = self._deadline(BACKLOG_DEADLINE)
         await self._wait(lambda: self._busy_handlers() or self._busy_main(), deadline)
-        if self._lifecycle.subscribers:
+        if self._subscribers:
             # Also deliver messages that are in flight, or accepted but not yet delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
             await self._wait(lambda: rtt_s, min(self._started_at + rtt_s + IN_FLIGHT_S, deadline))
@@ -226,41 +228,40 @@ class Shutdown:
 
     async def _finish_subscribers(self) -> None:
         """Step 2, second half."""
-        lifecycle = self._lifecycle
         self._resume_offset = max(
-            map(self._delivery.position, lifecycle.subscribers.non_durable()), default=None
+            map(self._delivery.position, self._subscribers.non_durable()), default=None
         )
-        lifecycle.subscribers.close()
+        self._subscribers.close()
         deadline = self._deadline(BACKLOG_DEADLINE)
-        await self._wait(lambda: lifecycle.drain_clients() or self._busy(), deadline)
-        lifecycle.subscribers.stop()
-        lifecycle.handlers.reject_waiting()
+        await self._wait(lambda: self._state.drain_clients() or self._busy(), deadline)
+        self._subscribers.stop()
+        self._rpc.handlers.reject_waiting()
         await self._wait(self._busy, self._deadline(WORK_DEADLINE))
-        lifecycle.handlers.log_unanswered(self._should_wait_for)
-        lifecycle.accepts_broadcasts = False
+        self._rpc.handlers.log_unanswered(self._should_wait_for)
+        self._state.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
         """Step 3. Return whether peers and the store have all accepted broadcasts."""
         await self._wait(self._queued_before_join, deadline)
-        if not self._lifecycle.is_live():
+        if not self._state.is_live():
             return False
         return (
             await self._wait_for_peers(deadline)
-            and self._lifecycle.is_live()
+            and self._state.is_live()
             and not self._unreplicated()
         )
 
     async def _release(self) -> None:
         """Step 5. Runs to completion even if its task is cancelled."""
-        lifecycle, driver = self._lifecycle, self._driver
+        state, driver = self._state, self._driver
         self._log_unsent()
-        lifecycle.state = "closed"
+        state.phase = "closed"
         if self._leaving is not None:
             self._leaving.cancel()
         callers = [call for call, _ in self._callers]
-        lifecycle.handlers.close(callers)
-        lifecycle.subscribers.cancel(callers)
-        for task in lifecycle.tasks:
+        self._rpc.handlers.close(callers)
+        self._subscribers.cancel(callers)
+        for task in state.tasks:
             task.cancel()
         deadline = max(
             self._deadline(FINAL_DEADLINE), self._from_now(FINAL_DEADLINE - CLOSE_DEADLINE)
@@ -269,35 +270,32 @@ class Shutdown:
             await driver.close(min(1.0, (deadline - time.monotonic()) / 2))
         finally:
             try:
-                if lifecycle.store is not None:
+                if state.store is not None:
                     if self._resume_offset is not None:
-                        set_bookmark(lifecycle.store, self._resume_offset)
-                    await close_store(lifecycle.store, max(0.0, deadline - time.monotonic()))
+                        set_bookmark(state.store, self._resume_offset)
+                    await close_store(state.store, max(0.0, deadline - time.monotonic()))
             finally:
                 self._fail_pending_calls()
-                lifecycle.links_closed.set()
+                state.links_closed.set()
                 try:
                     # Wait for cancelled functions to clean up. Threads cannot be cancelled.
                     if not self._is_interrupted:
                         await _poll(self._busy, deadline)
                     self._log_unfinished()
-                    if lifecycle.peers_writer is not None:
+                    if state.peers_writer is not None:
                         remaining_s = min(PEERS_LAST_WRITE_S, deadline - time.monotonic())
-                        await wait_shielded(lifecycle.peers_writer.task, remaining_s)
+                        await wait_shielded(state.peers_writer.task, remaining_s)
                 finally:
-                    lifecycle.slot.release()
-                    lifecycle.loop = None
-                    lifecycle.closed.set()
+                    state.slot.release()
+                    state.loop = None
+                    state.closed.set()
 
     def _fail_pending_calls(self) -> None:
-        lifecycle = self._lifecycle
         self._driver.persistence.fail_waiters()
-        self._delivery.close(lifecycle.conflict)
-        lifecycle.peer_waiters.wake()
-        lifecycle.events.close(lifecycle.conflict)
-        error = lifecycle.conflict or NodeClosed("the node was shut down")
-        lifecycle.direct.fail_all(error)
-        lifecycle.requests.fail_all(error)
+        self._delivery.close(self._state.conflict)
+        self._state.peer_waiters.wake()
+        self._events.close(self._state.conflict)
+        self._rpc.close(self._state.conflict or NodeClosed("the node was shut down"))
 
     # --- running work ---------------------------------------------------------------------------
 
@@ -322,7 +320,7 @@ class Shutdown:
         return not any(caller is call and exempt_at <= now for caller, exempt_at in self._callers)
 
     def _busy_handlers(self) -> bool:
-        return any(map(self._should_wait_for, self._lifecycle.handlers.calls()))
+        return any(map(self._should_wait_for, self._rpc.handlers.calls()))
 
     def _busy_main(self) -> bool:
         main = self.main
@@ -331,7 +329,7 @@ class Shutdown:
         return not main[0].done() and self._should_wait_for(main[1])
 
     def _busy(self) -> bool:
-        subscribers = self._lifecycle.subscribers.calls()
+        subscribers = self._subscribers.calls()
         return (
             self._busy_handlers()
             or self._busy_main()
@@ -339,7 +337,7 @@ class Shutdown:
         )
 
     def _log_unfinished(self) -> None:
-        self._lifecycle.handlers.log_unfinished(self._should_wait_for)
+        self._rpc.handlers.log_unfinished(self._should_wait_for)
         if self._busy_main():
             logger.warning(
                 "main had not finished its cleanup when the node closed; raise shutdown_timeout",
@@ -349,12 +347,12 @@ class Shutdown:
     # --- accepted broadcasts --------------------------------------------------------------------
 
     def _queued_before_join(self) -> int:
-        join_buffer = self._lifecycle.broadcaster.join_buffer
+        join_buffer = self._broadcaster.join_buffer
         return 0 if join_buffer is None else join_buffer.pending
 
     def _unreplicated(self) -> int:
         """Return the number of broadcasts that no peer has because the node never joined."""
-        is_alone = self._lifecycle.conflict is None and self._joiner.never_connected
+        is_alone = self._state.conflict is None and self._joiner.never_connected
         return self._queued_before_join() + (
             self._driver.counters.messages_accepted if is_alone else 0
         )
@@ -399,9 +397,7 @@ class Shutdown:
         return time.monotonic() + fraction * self._timeout_s
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
-        await _poll(
-            lambda: not self._is_aborted and self._lifecycle.is_live() and is_busy(), deadline
-        )
+        await _poll(lambda: not self._is_aborted and self._state.is_live() and is_busy(), deadline)
 
 
 async def _poll(is_busy: Callable[[], object], deadline: float) -> None:

@@ -6,26 +6,19 @@ from random import Random
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.driver.persistence import WRITE_BACKLOG_BYTES_MAX
 from plumtree_quic.errors import LinkError
-from plumtree_quic.messages import Bundle, Record
+from plumtree_quic.messages import Record
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.proto.broadcast.lazy_push import max_ihave_delay_s
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.endpoint import SimLink
 from plumtree_quic.sim.faults import LAN_CONDITIONS, Fault, FaultSchedule, NetworkConditions
-from plumtree_quic.sim.host import Host, sim_id
-from plumtree_quic.sim.journal import Journal, Report, Violation
-from plumtree_quic.sim.keys import Authority
-from plumtree_quic.sim.network import Network, VirtualClock
+from plumtree_quic.sim.host import Host
+from plumtree_quic.sim.journal import Report, Violation
+from plumtree_quic.sim.world import START_S, World, sim_id
 from plumtree_quic.store.memory import MemoryStore
 
-WALL_MS = 1_700_000_000_000
-START_S = 1000.0
-PORT = 7946
 CHECK_INTERVAL_S = 1.0
 # The overlay counts as stable after this long without a link change. It exceeds the lifetime of an
 # unneeded join link.
@@ -34,10 +27,8 @@ STABLE_AFTER_S = 6.0
 PRELOADED_STABLE_AFTER_S = 2.5
 
 
-class Cluster:
+class Cluster(World[Host]):
     """A simulated cluster. The same seed always produces the same run.
-
-    Each node listens at a location, a symbolic name for an IP address and port.
 
     Args:
         config: the settings of every node. Defaults to the LAN preset.
@@ -55,40 +46,18 @@ class Cluster:
         zone_of: Callable[[str], str] | None = None,
         disks: bool = False,
     ) -> None:
-        self.seed = seed
         self.disks: dict[str, MemoryStore] | None = {} if disks else None
-        # The bundles that are durable in their origin's store.
-        self.accepted: list[Bundle] = []
         # Called with each node before it starts.
         self.on_start: Callable[[Host], None] | None = None
         self.zone_of = zone_of
         # Packets are not simulated, so skip engine detection.
         self.config = attrs.evolve(config or PlumtreeConfig.lan(), engine="aioquic")
-        self.journal = Journal(max_ihave_delay_s(self.config))
-        self.time = VirtualClock(START_S)
-        self.network = Network(self.time, f"{seed} network", conditions, self.journal.on_frame)
+        super().__init__(self.config, conditions, seed)
         self.hosts: dict[str, Host] = {}
-        # The latest node at each location, and the locations that each DNS name resolves to.
+        # The latest node at each location.
         self.locations: dict[str, Host] = {}
-        self.dns: dict[str, tuple[str, ...]] = {}
-        self._addresses: dict[str, Address] = {}
-        self._location_at: dict[Address, str] = {}
-        self.identities: dict[str, None] = {}
-        self.policy = Policy.default(sim_id("any"))
-        self.started_at = self.links_changed_at = START_S
-        self.authority = Authority(seed)
         self._settings = NetSettings()
-        self.malicious = self.journal.malicious
         self.time.after(CHECK_INTERVAL_S, self._check_invariants)
-
-    @property
-    def conditions(self) -> NetworkConditions:
-        """The current network conditions."""
-        return self.network.conditions
-
-    def wall_ms(self) -> int:
-        """Return the true wall clock time, in milliseconds."""
-        return WALL_MS + int(self.time.now * 1000)
 
     # --- nodes ----------------------------------------------------------------------------------
 
@@ -232,28 +201,6 @@ class Cluster:
         self.time.after(CHECK_INTERVAL_S, self._check_invariants)
 
     # --- dialing ----------------------------------------------------------------------------------
-
-    def address_of(self, location: str) -> Address:
-        """Return the address of a location, allocating one on first use."""
-        address = self._addresses.get(location)
-        if address is None:
-            number = len(self._addresses) + 1
-            address = (f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", PORT)
-            self._addresses[location] = address
-            self._location_at[address] = location
-        return address
-
-    def location_at(self, address: Address) -> str:
-        """Return the location with this address, or ""."""
-        return self._location_at.get(address, "")
-
-    def seed_address(self, seed: str) -> str:
-        """Return a seed's address as it would appear in the configuration."""
-        return f"{seed}:{PORT}" if seed in self.dns else join_address(*self.address_of(seed))
-
-    def resolve(self, name: str) -> list[Address]:
-        """Resolve "name:port" through the simulated DNS."""
-        return [self.address_of(location) for location in self.dns.get(name.rpartition(":")[0], ())]
 
     def dial(self, host: Host, location: str, link: SimLink) -> None:
         """Attempt one handshake with the process at `location`."""

@@ -15,11 +15,12 @@ from plumtree_quic import wire
 from plumtree_quic.errors import IdentityError, PlumtreeError
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Chunk, Frame, Hello, Lane, LinkWanted, Piece, Ping, Record
+from plumtree_quic.messages import Ack, Chunk, Frame, Hello, Lane, LinkWanted, Piece, Ping
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.interface import (
     DatagramReceived,
     DialFailed,
+    EndpointDelegate,
     Event,
     FrameReceived,
     LinkDown,
@@ -268,31 +269,23 @@ class SimEndpoint:
         address: Address,
         now: Callable[[], float],
         settings: NetSettings,
+        delegate: EndpointDelegate,
         *,
         rng: Random,
-        record: Callable[[], Record],
-        peer_record: Callable[[NodeId], Record | None],
-        is_wanted: Callable[[NodeId], bool],
-        validate_hello: Callable[[Hello, float], tuple[Hello, str]],
-        admit: Callable[[NodeId, bytes], bool],
         features: int = 0,
-        **_unused: Any,
     ) -> None:
         self.process = process
         self.address = address
         self.now = now
-        self.admit = admit
+        self._delegate = delegate
         self.events: list[Event] = []
         self.ends: dict[NodeId, LinkEnd] = {}
         self._settings = settings
         self._rng = rng
-        self._record = record
-        self._peer_record = peer_record
-        self._validate_hello = validate_hello
         self._features = features
         self._links: dict[NodeId, SimLink] = {}
         # Typed as Any, because it is declared for the real links of `net/link.py`.
-        self._reconnector: Any = Reconnector(process.id, settings, rng, is_wanted)
+        self._reconnector: Any = Reconnector(process.id, settings, rng, delegate.is_wanted)
         self._closing = False
         # Whether the driver needs a turn even if there are no events.
         self._needs_turn = False
@@ -455,9 +448,9 @@ class SimEndpoint:
             self.fail(link, IdentityError(f"unexpected peer {peer}"))
             return
         our_key_id, their_key_id = self.process.key.key_id, other.process.key.key_id
-        if not (self.admit(peer, their_key_id) and other.admit(me, our_key_id)):
+        if not (self._delegate.admit(peer, their_key_id) and other._delegate.admit(me, our_key_id)):
             # The dialer validates first, and gets an alert only if the acceptor rejects it.
-            link.alert = Alert.ACCESS_DENIED if self.admit(peer, their_key_id) else None
+            link.alert = Alert.ACCESS_DENIED if self._delegate.admit(peer, their_key_id) else None
             self.fail(link, IdentityError("not admitted"), is_rejected=True)
             return
         ours, theirs = self._links.get(peer), other._links.get(me)
@@ -485,11 +478,11 @@ class SimEndpoint:
             minor=wire.MINOR,
             features=self._features,
             cluster="sim",
-            record=self._record(),
+            record=self._delegate.local_record(),
             datagram_bytes_max=DATAGRAM_BYTES_MAX,
             link_id=self._rng.randbytes(16),
             wanted=self._reconnector.wants_link(peer),
-            yours=self._peer_record(peer),
+            yours=self._delegate.peer_record(peer),
         )
         decoded = wire.decode(Lane.CONTROL, wire.encode(hello))
         assert isinstance(decoded, Hello)
@@ -500,7 +493,7 @@ class SimEndpoint:
     ) -> None:
         """Bring a link up, unless the peer's Hello is rejected."""
         peer, epoch = link.peer, hello.record.epoch
-        hello, rejection = self._validate_hello(hello, self.now())
+        hello, rejection = self._delegate.validate_hello(hello, self.now())
         if rejection:
             link.end.close(f"record is {rejection}", CloseCode.IDENTITY_MISMATCH)
             return

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 
@@ -19,7 +19,7 @@ from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.quota import LIMITS, SIGNATURES_PER_S
 from plumtree_quic.driver.clocks import ClockJump, Clocks
-from plumtree_quic.driver.driver import Driver, DriverListener, Machine
+from plumtree_quic.driver.driver import Driver, Machine
 from plumtree_quic.driver.resolver import LookupResult, Resolver
 from plumtree_quic.errors import LinkError
 from plumtree_quic.ids import NodeId, member_key
@@ -45,11 +45,9 @@ from plumtree_quic.sim.journal import ProcessRun, Violation
 from plumtree_quic.sim.keys import SimCertificateCache, SimKey
 from plumtree_quic.sim.loop import SimLoop
 from plumtree_quic.sim.network import LinkEnd
+from plumtree_quic.sim.world import World, sim_id
 from plumtree_quic.store.contract import Kept
 from plumtree_quic.store.factory import max_message_age_s
-
-if TYPE_CHECKING:
-    from plumtree_quic.sim.cluster import Cluster
 
 # Maximum number of announced messages that a node may be waiting for, per link.
 ANNOUNCED_IDS_MAX = 1_000
@@ -57,11 +55,6 @@ ANNOUNCED_IDS_MAX = 1_000
 LEAVE_S = 0.5
 REPLAY_DELAY_S = (0.01, 5.0)
 _JOURNALED_EFFECTS = (Deliver, Strike, Equivocated)
-
-
-def sim_id(name: str) -> NodeId:
-    """Return the node ID for a simulated node's name."""
-    return NodeId(f"spiffe://sim/node/{name}")
 
 
 class _SimCore(Core):
@@ -83,13 +76,13 @@ class _SimDriver(Driver):
         super().__init__(*args, **settings)
         self._host = host
 
-    def _perform(self, effects: Iterable[Effect], now: float) -> None:
+    def perform(self, effects: Iterable[Effect], now: float) -> None:
         for effect in effects:
             if type(effect) in _JOURNALED_EFFECTS:
                 self._host.on_effect(effect)
-        super()._perform(effects, now)
+        super().perform(effects, now)
 
-    def _report_error(self, message: str) -> None:
+    def report_error(self, message: str) -> None:
         raise sys.exception() or AssertionError(message)
 
 
@@ -118,7 +111,7 @@ class _SimResolver(Resolver):
         *,
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
-        addresses = self.host.cluster.resolve(name)
+        addresses = self.host.world.resolve(name)
         self._loop.call_soon(
             callback, addresses or LinkError(f"{name} does not resolve to an address")
         )
@@ -140,7 +133,7 @@ class _SimSocket:
 
 
 class Host:
-    """One simulated process.
+    """One simulated process, and the `DriverListener` of its driver.
 
     Attributes:
         location: the name of the address at which it listens.
@@ -156,16 +149,16 @@ class Host:
 
     def __init__(
         self,
-        cluster: "Cluster",
+        world: "World[Host]",
         name: str,
         epoch: int,
         config: PlumtreeConfig,
         location: str | None = None,
         disk: Disk | None = None,
     ) -> None:
-        self.cluster = cluster
+        self.world = world
         # Cached, because both are needed for every frame.
-        self._time, self._journal = cluster.time, cluster.journal
+        self._time, self._journal = world.time, world.journal
         self.name = name
         self.location = name if location is None else location
         self.id = sim_id(name)
@@ -184,22 +177,22 @@ class Host:
         self._slow_s = self._slow_until = 0.0
         self._is_checking = False
         self._links_dirty = False
-        self._rng = Random(f"{cluster.seed} {name} {epoch}")
+        self._rng = Random(f"{world.seed} {name} {epoch}")
         self._published: Bundle | None = None
         self._ends: tuple[LinkEnd, ...] = ()
-        self.loop = SimLoop(cluster.time, self)
-        self.key = cluster.authority.issue(self.id)
+        self.loop = SimLoop(world.time, self)
+        self.key = world.authority.issue(self.id)
         self.cert_cache = SimCertificateCache(
-            cluster.authority, self.key, self.wall_ms, max_message_age_s(config, disk)
+            world.authority, self.key, self.wall_ms, max_message_age_s(config, disk)
         )
         self.endpoint: SimEndpoint
         self._directory: Directory | None = None
         self._keys = Keys(self.id, self.key, self.cert_cache)
-        address = cluster.address_of(self.location)
+        address = world.address_of(self.location)
         self.disk = disk
         recovered = disk.open(wire.parse_bundle, self.wall_ms()) if disk is not None else None
         self._clocks = _SimClocks(
-            self.loop.time, lambda: self.wall_ms() / 1e3, lambda: cluster.time.now
+            self.loop.time, lambda: self.wall_ms() / 1e3, lambda: world.time.now
         )
         self.driver = _SimDriver(
             self,
@@ -209,18 +202,9 @@ class Host:
             make_core=self._make_core,
             listen=address,
             advertise=None,
-            listener=DriverListener(
-                deliver=self._deliver,
-                core_event=self._on_core_event,
-                direct=lambda peer, message: self.direct(peer, message),  # noqa: PLW0108
-                link_up=lambda: None,
-                link_down=lambda _: None,
-                security_event=self._on_security_event,
-                epoch_changed=lambda _: None,
-                superseded=self._on_superseded,
-            ),
+            listener=self,
             epoch=epoch,
-            policy=cluster.policy,
+            policy=world.policy,
             store=disk,
             recovered=recovered,
             machine=Machine(
@@ -228,7 +212,7 @@ class Host:
                 loop=self.loop,
                 clocks=self._clocks,
                 wall_ms=self.wall_ms,
-                rng=Random(f"{cluster.seed} core {name} {epoch}"),
+                rng=Random(f"{world.seed} core {name} {epoch}"),
                 make_resolver=self._make_resolver,
             ),
         )
@@ -236,7 +220,7 @@ class Host:
     def record(self) -> Record:
         """Return the node's initial membership record."""
         signer = self.driver.signer
-        signer.address = join_address(*self.cluster.address_of(self.location))
+        signer.address = join_address(*self.world.address_of(self.location))
         return signer.build_record(0)
 
     def preload(self, directory: Directory, keys: Mapping[bytes, SimKey]) -> None:
@@ -247,7 +231,10 @@ class Host:
     def _make_core(self, *args: Any, **settings: Any) -> _SimCore:
         return _SimCore(self, *args, directory=self._directory, **settings)
 
-    def _make_endpoint(self, address: Address, *args: Any, **kwargs: Any) -> SimEndpoint:
+    def _make_endpoint(
+        self, address: Address, *args: Any, me: NodeId, **kwargs: Any
+    ) -> SimEndpoint:
+        assert me == self.id
         self.endpoint = SimEndpoint(self, address, self.loop.time, *args, **kwargs)
         return self.endpoint
 
@@ -316,7 +303,7 @@ class Host:
 
     def wall_ms(self) -> int:
         """Return this node's wall clock time."""
-        return self.cluster.wall_ms() + int(1000 * self._clock_ahead_s)
+        return self.world.wall_ms() + int(1000 * self._clock_ahead_s)
 
     def is_running(self) -> bool:
         """Whether the process is alive and not paused."""
@@ -337,7 +324,7 @@ class Host:
         peers = [(record.node_id, record.addresses) for record in remembered]
         if peers:
             self.driver.dialer.remember(peers)
-        self.driver.dialer.dial_seeds([self.cluster.seed_address(seed) for seed in seeds])
+        self.driver.dialer.dial_seeds([self.world.seed_address(seed) for seed in seeds])
         self.loop.run_ready()
 
     def kill(self) -> None:
@@ -357,11 +344,12 @@ class Host:
         await self.driver.close(LEAVE_S)
         self.kill()
 
-    def _on_superseded(self, other: Superseded) -> None:
+    def on_superseded(self, other: Superseded) -> None:
+        """Stop this process, because a newer one has its ID."""
         if self.superseded is None:
             self.superseded = other.epoch
-            self._on_core_event(other)
-            self._time.after(0.0, self.cluster.on_superseded, self)
+            self.on_core_event(other)
+            self._time.after(0.0, self.world.on_superseded, self)
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -417,7 +405,7 @@ class Host:
 
     def dial(self, link: SimLink) -> None:
         """Start a handshake."""
-        self.cluster.dial(self, self.cluster.location_at(link.address), link)
+        self.world.dial(self, self.world.location_at(link.address), link)
 
     def send(self, end: LinkEnd, message: Frame) -> None:
         """Send a frame on a link. Tests override this to make a node malicious."""
@@ -439,7 +427,7 @@ class Host:
         try:
             self._journal.on_received(end, message)
         except Violation:
-            if end.peer not in self.cluster.malicious:
+            if end.peer not in self.world.malicious:
                 raise
         if type(message) is LinkWanted:
             self._links_dirty = True
@@ -470,7 +458,7 @@ class Host:
         now = self._time.now
         self._links_dirty = True
         self._ends = tuple(self.endpoint.ends.values())
-        self.cluster.links_changed_at = now
+        self.world.links_changed_at = now
         if self.run.linked_at is None:
             self.run.linked_at = now
 
@@ -479,34 +467,46 @@ class Host:
     def on_broadcast(self, bundle: Bundle) -> None:
         """Report a broadcast to the journal."""
         self._published = bundle
-        self.cluster.journal.on_published(self.run, bundle, self._ends, self._time.now)
+        self.world.journal.on_published(self.run, bundle, self._ends, self._time.now)
         self._check_later()
 
     def on_effect(self, effect: Effect) -> None:
         """Report an effect to the journal."""
         if isinstance(effect, Deliver):
             now = self._time.now
-            self.cluster.journal.on_delivered(self.run, effect, self._ends, now)
+            self.world.journal.on_delivered(self.run, effect, self._ends, now)
             self._check_later()
             return
         if isinstance(effect, Strike):
             self.strikes.append(effect)
-        self._on_core_event(effect)
+        self.on_core_event(effect)
 
-    def _on_core_event(self, effect: Effect) -> None:
-        self.cluster.journal.on_event(self.run, effect, self._time.now)
+    def on_core_event(self, effect: Effect) -> None:
+        """Report an event to the journal."""
+        self.world.journal.on_event(self.run, effect, self._time.now)
 
-    def _on_security_event(self, kind: str, fields: dict[str, Any]) -> None:
+    def on_security_event(self, kind: str, fields: dict[str, Any]) -> None:
+        """Collect rejected signatures."""
         if kind == "signature.refused":
             key_id = bytes.fromhex(fields["key_id"])
             rejection = Rejection(fields["what"], SignatureVerdict(fields["reason"]), key_id)
             self.rejections.append((fields["peer"], rejection))
 
-    def _deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: Kept) -> None:
+        """Pass a bundle to `consumer`."""
         if stored.origin == self.id:
-            self.cluster.accepted.append(stored.bundle)
+            self.world.accepted.append(stored.bundle)
         if self.consumer is not None:
             self.consumer(stored)
+
+    def on_direct(self, peer: NodeId, message: Direct) -> None:
+        """Pass a direct message to `direct`."""
+        self.direct(peer, message)
+
+    def _ignore(self, *_: object) -> None:
+        pass
+
+    on_epoch_changed = on_join_progress = on_link_down = on_pause = _ignore
 
     def _check_later(self) -> None:
         if not self._is_checking and self.run.due:
@@ -524,7 +524,7 @@ class Host:
             self._is_checking = True
             self._time.at(ready_at + 0.1, self._check)
         else:
-            self.cluster.journal.check_forwarded(self.run, now)
+            self.world.journal.check_forwarded(self.run, now)
             self._check_later()
 
     def check_invariants(self) -> None:
@@ -533,17 +533,17 @@ class Host:
         if own_state not in (MemberState.ALIVE, MemberState.LEFT):
             raise Violation(f"{self.name} considers itself {own_state!r}")
         entry = self.core.table.local_member
-        self.cluster.journal.check_incarnation(self.run, entry.epoch, entry.incarnation)
+        self.world.journal.check_incarnation(self.run, entry.epoch, entry.incarnation)
         for strike in self.strikes:
-            if strike.peer not in self.cluster.malicious:
+            if strike.peer not in self.world.malicious:
                 raise Violation(f"{self.name} gave a strike to an honest peer: {strike}")
         for peer, rejection in self.rejections:
-            if peer not in self.cluster.malicious:
+            if peer not in self.world.malicious:
                 raise Violation(f"{self.name} rejected a message from an honest peer: {rejection}")
         known = self.core.table.known_count()
-        if known > len(self.cluster.identities):
+        if known > len(self.world.identities):
             raise Violation(
-                f"{self.name} knows {known} members, but only {len(self.cluster.identities)} exist"
+                f"{self.name} knows {known} members, but only {len(self.world.identities)} exist"
             )
         ranges = self.core.broadcasts.pending_range_count()
         ranges_max = (ANNOUNCED_IDS_MAX + self.config.sync.max_batch_size) * (len(self.links) + 1)

@@ -5,18 +5,29 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from plumtree_quic.sim.journal import Violation
 from plumtree_quic.sim.network import VirtualClock
-
-if TYPE_CHECKING:
-    from plumtree_quic.sim.host import Host
 
 # Timers are delayed by this much, so that floating-point rounding never makes them early.
 ROUNDING_S = 1e-9
 TIMERS_PER_INSTANT_MAX = 1_000
 _NEVER = float("inf")
+
+
+class LoopOwner(Protocol):
+    """The simulated process that a loop runs in; see `Host`."""
+
+    name: str
+    alive: bool
+    slept_s: float
+
+    def pause_remaining_s(self) -> float:
+        """Return how much longer the process stays paused."""
+
+    def apply_slowdown(self) -> None:
+        """Pause the process for one timer's duration, if it is slowed down."""
 
 
 class Handle:
@@ -57,7 +68,7 @@ class SimLoop:
     earliest timer with the clock, because a driver reschedules its timer on almost every packet.
     """
 
-    def __init__(self, clock: VirtualClock, process: "Host") -> None:
+    def __init__(self, clock: VirtualClock, process: LoopOwner) -> None:
         self._clock = clock
         self._process = process
         self._timers: list[tuple[float, int, Handle]] = []

@@ -16,7 +16,7 @@ class LoadGenerator:
         self._interval_s = 1 / rate
         self._until = until
         self._size = size
-        self._rng = Random(f"{host.cluster.seed} payloads of {host.name}")
+        self._rng = Random(f"{host.world.seed} payloads of {host.name}")
         self._waiting_since: float | None = None
         self._waited_s = 0.0
         host.loop.create_task(self._publish())
@@ -25,11 +25,11 @@ class LoadGenerator:
     def last_wait_s(self) -> float:
         """How long the latest call was blocked, or has been so far."""
         if self._waiting_since is not None:
-            return self.host.cluster.time.now - self._waiting_since
+            return self.host.world.time.now - self._waiting_since
         return self._waited_s
 
     async def _publish(self) -> None:
-        time, publisher = self.host.cluster.time, self.host.driver.publisher
+        time, publisher = self.host.world.time, self.host.driver.publisher
         while time.now < self._until:
             self._waiting_since = time.now
             await publisher.wait_writable()

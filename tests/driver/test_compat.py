@@ -1,11 +1,11 @@
-"""`LegacyFilter` removes everything that would make a 0.1.0 node close the link."""
+"""`filter_for_legacy` removes everything that would make a 0.1.0 node close the link."""
 
 from types import SimpleNamespace
 
 import attrs
 import pytest
 
-from plumtree_quic.driver.compat import LegacyFilter
+from plumtree_quic.driver.compat import filter_for_legacy
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import (
     Ack,
@@ -36,7 +36,7 @@ ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, subject=KEY_I, signer=KEY_I)
 
 def filtered(message):
     core = SimpleNamespace(node_id_of=NAMES.get, legacy=SimpleNamespace(incompatible=set()))
-    return LegacyFilter(lambda: core).apply(message)
+    return filter_for_legacy(core, message)
 
 
 def announced(*keys):

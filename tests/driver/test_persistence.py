@@ -59,16 +59,14 @@ class Rig:
         self.links = Endpoint()
         self.delivered = []
         certificates = SimpleNamespace(chain=lambda key_id: (b"chain of " + key_id,))
-        self.persistence = Persistence(
-            self.store,
-            SimpleNamespace(node_id=node("me"), verifier=certificates),
-            lambda: self.core,
-            self.links,
-            loop=None,
-            wall_ms=lambda: 0,
-            deliver=lambda kept: self.delivered.append((kept.bundle.first, kept.at)),
-            penalties=None,
+        listener = SimpleNamespace(
+            deliver=lambda kept: self.delivered.append((kept.bundle.first, kept.at))
         )
+        driver = SimpleNamespace(
+            core=SimpleNamespace(broadcasts=self.core), endpoint=self.links, listener=listener
+        )
+        keys = SimpleNamespace(node_id=node("me"), verifier=certificates)
+        self.persistence = Persistence(driver, self.store, keys, lambda: 0, penalties=None)
         self.store.attach(lambda then: then(), self.persistence.on_committed)
 
     def deliver(self, first, **options):

@@ -52,7 +52,7 @@ async def test_advertised_address_may_differ_from_the_source_address(pki):
 def test_node_is_undialable_only_if_all_capable_peers_report_it():
     links = []
     endpoint = SimpleNamespace(links=lambda: links)
-    reachability = Reachability("10.0.0.1:7946", endpoint, lambda peer, message: None)
+    reachability = Reachability(SimpleNamespace(endpoint=endpoint), "10.0.0.1:7946")
     assert not reachability.is_undialable
     links += [SimpleNamespace(peer=peer, version=MIN_VERSION[Undialable]) for peer in "ab"]
     links.append(SimpleNamespace(peer="older", version=(1, 0)))

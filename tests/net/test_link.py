@@ -461,7 +461,7 @@ def test_clock_jump_is_logged_once_and_closes_expired_links(jump_s, noticed_by):
         each.dial(b)
     net.run(2.0)
     checked = []
-    inside.trust(b.endpoint)._is_revoked = lambda path, peer: checked.append(peer) or False
+    b.delegate.is_revoked = lambda path, peer: checked.append(peer) or False
     b.wall_offset_s = jump_s
     if noticed_by == "dial":
         b.dial(a)

@@ -5,7 +5,6 @@ import pytest
 from plumtree_quic.messages import Direct
 from plumtree_quic.net.interface import FrameReceived, LinkDown
 from plumtree_quic.net.link import CloseCode
-from tests.rigs import inside
 from tests.rigs.virtual_net import Net, direct
 
 
@@ -14,8 +13,7 @@ def linked(**rules):
     net = Net(7)
     a, b = net.linked()
     net.run(0.5)
-    inside.trust(a.endpoint)._is_revoked = rules.get("is_revoked")
-    inside.trust(a.endpoint)._admit = rules.get("admit")
+    vars(a.delegate).update(rules)
     poll = a.endpoint.poll
     a.endpoint.poll = list
     b.send(a, direct(1))

@@ -3,7 +3,6 @@
 import asyncio
 import time
 
-import attrs
 import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig
@@ -78,9 +77,9 @@ async def test_all_links_are_redialed_after_a_long_suspend(pki):
         events = []
 
         def listen(driver):
-            original = driver._listener.core_event
+            original = driver.listener.on_core_event
             recording = lambda effect: (events.append(effect), original(effect))  # noqa: E731
-            driver._listener = attrs.evolve(driver._listener, core_event=recording)
+            driver.listener.on_core_event = recording
 
         for each in (a, b, c):
             listen(inside.driver(each))

@@ -92,7 +92,7 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
     async with cluster(pki, "ab") as (a, b):
         driver = inside.driver(a)
         now = inside.now(a)
-        driver._perform([Strike(b.id, "one"), Strike(b.id, "two")], now)
+        driver.perform([Strike(b.id, "one"), Strike(b.id, "two")], now)
         old = inside.link(a, b.id)
         assert inside.endpoint(a).replace(b.id, now)
         inside.turn(a)
@@ -188,7 +188,7 @@ async def test_stall_is_detected_when_a_packet_precedes_the_timer(pki, silent, m
         now = inside.now(a)
         with monkeypatch.context() as frozen:
             # Otherwise a stall of the test itself would be reported too.
-            frozen.setattr(driver._loop, "time", lambda: now)
+            frozen.setattr(driver.loop, "time", lambda: now)
             # The packet is processed before the overdue timer.
             driver._timer.fires_at = now - 0.7
             driver._on_datagrams(
@@ -500,9 +500,9 @@ async def test_own_current_record_in_a_hello_is_no_conflict(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         await a.broadcast(b"before any link")
         record = inside.core(a).record
-        greeter = inside.greeter(inside.endpoint(b))
-        real = greeter._peer_record
-        greeter._peer_record = lambda peer: record if peer == a.id else real(peer)
+        admission = inside.driver(b).admission
+        real = admission.peer_record
+        admission.peer_record = lambda peer: record if peer == a.id else real(peer)
         await a.join([b.address])
         await a.wait_for_peers(1)
         assert a.health().status is not HealthStatus.UNHEALTHY
@@ -606,7 +606,7 @@ async def test_nothing_is_delivered_after_shutdown(pki):
         bundle = wire.build_bundle(
             origin=inside.core(b).key, epoch=1, first=1, messages=[("", b"late")]
         )
-        driver._perform([Deliver(bundle, 1, b.id)], time.monotonic())
+        driver.perform([Deliver(bundle, 1, b.id)], time.monotonic())
         assert not received
         assert driver.counters.errors == 0
 

@@ -40,7 +40,7 @@ def renewal(node):
 
 
 def store(node):
-    return node._lifecycle.store
+    return node._lifecycle.state.store
 
 
 def readers(node):
@@ -57,19 +57,19 @@ def events(node):
 
 def peer_waiters(node):
     """Return the futures of calls that are waiting for a link or a member."""
-    return node._lifecycle.peer_waiters.futures
+    return node._lifecycle.state.peer_waiters.futures
 
 
 def direct(node):
-    return node._lifecycle.direct
+    return node._lifecycle.rpc.direct
 
 
 def requests(node):
-    return node._lifecycle.requests
+    return node._lifecycle.rpc.requests
 
 
 def handlers(node):
-    return node._lifecycle.handlers
+    return node._lifecycle.rpc.handlers
 
 
 def status(node):
@@ -200,12 +200,12 @@ def overlay(core):
 
 def now(node):
     """Return the time on the node's event loop."""
-    return driver(node)._loop.time()
+    return driver(node).loop.time()
 
 
 def turn(node):
     """Schedule a driver turn, which transmits pending data."""
-    driver(node)._schedule_turn()
+    driver(node).schedule_turn()
 
 
 def send(node, peer, message):
@@ -216,12 +216,12 @@ def send(node, peer, message):
 
 def perform(node, effects):
     """Perform effects as if the core had returned them."""
-    driver(node)._perform(effects, now(node))
+    driver(node).perform(effects, now(node))
 
 
 def tell(node, effect):
     """Dispatch an event as if the core had emitted it."""
-    driver(node)._listener.core_event(effect)
+    driver(node).listener.on_core_event(effect)
 
 
 def deafen(node):

@@ -32,8 +32,10 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
+from tests.rigs.delegates import StoreSource
 from tests.rigs.store import TRUSTING, sqlite_store
 from tests.rigs.store_crash import Deadly, deadly
 from tests.rigs.waiting import WAIT_S
@@ -65,7 +67,7 @@ class Core:
         pass
 
 
-class Run:
+class Run(StoreSource):
     """One process run: a store, `Persistence` and two subscriptions, without the rest of a node."""
 
     own = False
@@ -80,32 +82,25 @@ class Run:
         self.store = sqlite_store(directory, connect=connect, messages_max=1_000)
         recovered = self.store.open(wire.parse_bundle, 0)
         certificates = SimpleNamespace(chain=lambda key_id: ())
-        self.persistence = Persistence(
-            self.store,
-            SimpleNamespace(node_id=node(ME), verifier=certificates),
-            lambda: self.core,
-            endpoint=None,
-            loop=None,
-            wall_ms=lambda: 0,
-            deliver=self.on_delivered,
-            penalties=None,
+        driver = SimpleNamespace(
+            core=SimpleNamespace(broadcasts=self.core),
+            listener=SimpleNamespace(deliver=self.on_delivered),
         )
+        keys = SimpleNamespace(node_id=node(ME), verifier=certificates)
+        self.persistence = Persistence(driver, self.store, keys, lambda: 0, penalties=None)
         self.store.attach(self.posted.put, self.persistence.on_committed)
         self.persistence.recover(recovered)
         for stream in recovered.streams:
             if stream.key[0] == key(ME):
                 self.find_own(stream)
-        self.delivered_offset = self.store.head
+        self.live_offset = self.store.head
         state = self.store.reader("log")
         acked = Intervals()
         for run in state.acked:
             acked.add(*run)
-        self.catch_up = CatchUp(
-            self.store, self,
-            Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head),
-            me=node(ME), live_offset=lambda: self.delivered_offset, decode=self.read_bundle,
-            clock=lambda: 0.0, wait_durable=lambda ticket: ticket, signers=TRUSTING,
-        )  # fmt: skip
+        cursor = Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head)
+        chunks = ChunkBuffer(0, 0.0)
+        self.catch_up = CatchUp(self.store, self, cursor, node(ME), self, chunks, TRUSTING)
         self.catch_up.pull()
 
     def find_own(self, stream):
@@ -120,12 +115,12 @@ class Run:
     # --- callbacks and the subscription interface -------------------------------------------------
 
     def on_delivered(self, kept):
-        self.delivered_offset = kept.next_at
+        self.live_offset = kept.next_at
         if kept.origin != node(ME):
             self.report("auto", kept.bundle.first)
         self.catch_up.offer(kept)
 
-    def read_bundle(self, kept):
+    def decode_stored(self, kept):
         signed = kept.bundle
         return [
             Message(kept.origin, signed.epoch, seq, topic, payload, kept.hop, 0.0)

@@ -27,6 +27,7 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.wire import build_record
 from tests.rigs import engines, inside
+from tests.rigs.delegates import endpoint_delegate
 from tests.rigs.pki import Pki
 
 EPOCH = 1_790_000_000_000
@@ -69,13 +70,13 @@ class Node:
         self.up = True
         self.events = []
         self.timer_at = None
+        rules = {name: options.pop(name) for name in ("admit", "is_revoked") if name in options}
+        self.delegate = endpoint_delegate(self.record, **rules)
         self.endpoint = Endpoint(
             lambda: self.creds,
             self.settings,
+            self.delegate,
             rng=random.Random(f"{net.seed} {name} {epoch}"),
-            record=self.record,
-            peer_record=lambda peer: None,
-            is_wanted=lambda peer: False,
             wall_clock=self.wall,
             **options,
         )

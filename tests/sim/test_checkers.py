@@ -50,7 +50,7 @@ def test_bundle_that_was_never_broadcast_is_detected():
     )
     now = cluster.time.now
     with pytest.raises((Violation, KeyError)):
-        host.driver._perform(Core.broadcast(host.core, forged, now), now)
+        host.driver.perform(Core.broadcast(host.core, forged, now), now)
 
 
 def test_bundle_modified_in_transit_is_detected():
@@ -132,7 +132,7 @@ def test_decreasing_incarnation_is_detected():
 def test_strike_against_an_honest_peer_is_detected():
     cluster = cluster_of(3)
     host = cluster.hosts["n001"]
-    host.driver._perform([Strike(cluster.hosts["n000"].id, "looks odd")], cluster.time.now)
+    host.driver.perform([Strike(cluster.hosts["n000"].id, "looks odd")], cluster.time.now)
     with pytest.raises(Violation, match="n001 gave a strike to an honest peer"):
         cluster.run(2.0)
 

@@ -5,7 +5,7 @@ import pytest
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import MemberState
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.host import sim_id
+from plumtree_quic.sim.world import sim_id
 
 
 def cluster_of(*names):

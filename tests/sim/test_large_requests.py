@@ -7,12 +7,8 @@ import attrs
 import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
-from plumtree_quic.concurrency.waiters import Waiters
-from plumtree_quic.node.rpc.authorization import Authorization
-from plumtree_quic.node.rpc.goaway import GoAway
-from plumtree_quic.node.rpc.handlers import KINDS, Handlers
-from plumtree_quic.node.rpc.requests import Requests
-from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.node.rpc.service import RpcService
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 
@@ -48,24 +44,16 @@ class Service:
 
     def __init__(self, host):
         self.host = host
-        self.transport = RpcTransport(
-            host.id, lambda: host.driver, Waiters(), wait_for_join, self.receive
-        )
+        state = NodeState(host.id, None, phase="running", started_driver=host.driver)
+        reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
         size = host.config.max_message_size
-        authorization = Authorization(SimpleNamespace(policy=Policy()), self.transport, print)
-        self.handlers = Handlers(size, self.transport, authorization, lambda _names: None)
-        self.requests = Requests(size, self.transport, authorization, GoAway(lambda: host.driver))
+        self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_for_join)
+        self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct = self.receive_soon
 
     def receive_soon(self, peer, message):
         # With a context, the simulated loop counts as the running one.
-        self.host.loop.call_soon(self.receive, peer, message, context=copy_context())
-
-    def receive(self, peer, message):
-        if message.kind in KINDS:
-            self.handlers.receive(peer, message)
-        else:
-            self.requests.on_response(peer, message)
+        self.host.loop.call_soon(self.rpc.receive, peer, message, context=copy_context())
 
     def start_request(self, other, payload, timeout=60.0, handler="echo"):
         """Start a request to a handler on another node."""

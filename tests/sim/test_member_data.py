@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import ConfigError, NodeClosed, PlumtreeConfig
+from plumtree_quic import ConfigError, PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Records
 from plumtree_quic.node.metadata import UPDATE_BURST, UPDATE_INTERVAL_S, Metadata
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.effects import MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.wire import read_data
@@ -20,7 +21,7 @@ def metadata_of(monkeypatch):
 
     def make(host):
         monkeypatch.setattr(asyncio, "get_running_loop", lambda: host.loop)
-        return Metadata(lambda: host.driver)
+        return Metadata(NodeState(host.id, None, started_driver=host.driver))
 
     return make
 
@@ -153,10 +154,7 @@ def test_rapid_changes_are_coalesced_and_the_last_one_wins(metadata_of):
 
 
 def test_describe_merges_values_and_none_removes_a_key():
-    def running():
-        raise NodeClosed("it has not started")
-
-    metadata = Metadata(running)
+    metadata = Metadata(NodeState(None, None))
     metadata.describe({"role": "primary", "version": "1.4"})
     metadata.describe({"role": None, "load": 5, "never": None})
     assert read_data(metadata.current.meta) == {"version": "1.4", "load": 5}

@@ -16,7 +16,7 @@ from plumtree_quic.proto.membership.seeds import (
     SEED_BACKOFF_JOINED_MAX_S,
 )
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.host import sim_id
+from plumtree_quic.sim.world import sim_id
 
 # A crashed node is declared dead within this time.
 DEAD_S = 25.0

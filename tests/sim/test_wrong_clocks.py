@@ -7,7 +7,7 @@ from plumtree_quic.config import SyncConfig
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.host import sim_id
+from plumtree_quic.sim.world import sim_id
 from tests.rigs.marks import rest_slow
 
 OTHERS = 5

@@ -3,20 +3,30 @@
 A frame must be within its sender's quota, have valid signatures, and be allowed by the policy.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 import attrs
+from cryptography import x509
 
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.driver.auth.quota import QuotaAction
-from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.compat import filter_for_legacy
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import LANE_OF, Bundle, Chunk, Frame, Gossip, Hello, Lane, Repair
+from plumtree_quic.messages import (
+    LANE_OF,
+    Bundle,
+    Chunk,
+    Frame,
+    Gossip,
+    Hello,
+    Record,
+    Repair,
+)
 from plumtree_quic.net.interface import LinkDown, LinkProtocol
 from plumtree_quic.net.link import CloseCode
-from plumtree_quic.proto.core import Core
-from plumtree_quic.proto.effects import Effect, Equivocated, Strike
+from plumtree_quic.proto.effects import Equivocated, Strike
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.verifier import MessageVerifier, Rejection
@@ -32,31 +42,27 @@ class Admission:
     Args:
         policy: controls which nodes may join, relay and publish.
         validate: an optional further check, called before an authorized bundle is forwarded.
-        core: returns the current core, which a new epoch replaces.
-        pause: withholds a peer's flow-control credit on a lane until the given time.
 
     Attributes:
         next_deadline: returns when `advance` must next be called, or None.
         trace_copy: called for every received copy of a bundle, including duplicates.
     """
 
+    _driver: DriverContext
     _keys: Keys
     policy: Policy
     _validate: Callable[[Bundle], bool] | None
-    _core: Callable[[], Core]
     _penalties: Penalties
-    _counters: Counters
-    _perform: Callable[[Iterable[Effect], float], None]
-    _pause: Callable[[NodeId, Lane, float], None]
     _verifier: MessageVerifier = attrs.field(init=False)
     _swept_at: float = 0.0
     trace_copy: Callable[[Bundle], None] | None = None
 
     def __attrs_post_init__(self) -> None:
+        driver = self._driver
         self._verifier = MessageVerifier(
             self._keys.verifier,
-            seen=lambda bundle: self._core().broadcasts.streams.is_duplicate(bundle),  # noqa: PLW0108
-            differs=lambda bundle: self._core().broadcasts.streams.conflicts_with_cache(bundle),  # noqa: PLW0108
+            seen=lambda bundle: driver.core.broadcasts.streams.is_duplicate(bundle),  # noqa: PLW0108
+            differs=lambda bundle: driver.core.broadcasts.streams.conflicts_with_cache(bundle),  # noqa: PLW0108
         )
         self.next_deadline = self._verifier.next_deadline
         self.set_policy(self.policy)
@@ -74,15 +80,34 @@ class Admission:
         self._keys.revalidate()
         self._verifier.clear_cache()
 
-    # --- links ----------------------------------------------------------------------------------
+    # --- the `EndpointDelegate` interface ---------------------------------------------------------
 
-    def may_connect(self, peer: NodeId, key_id: bytes, now: float) -> bool:
-        """Return whether a peer with this ID and certificate may connect now."""
-        return self.policy.may_join(peer) and self._penalties.accounts.may_connect(
-            peer, key_id, now
-        )
+    def local_record(self) -> Record:
+        """Return this node's own record."""
+        return self._driver.core.record
 
-    def check_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
+    def peer_record(self, peer: NodeId) -> Record | None:
+        """Return the latest known record of a peer."""
+        return self._driver.core.record_of(peer)
+
+    def is_wanted(self, peer: NodeId) -> bool:
+        """Return whether the overlay wants a link to `peer`."""
+        return self._driver.core.overlay.wants(peer)
+
+    def filter_for_legacy(self, frame: Frame) -> Frame | None:
+        """Return the part of `frame` that a 0.1.0 node can parse."""
+        return filter_for_legacy(self._driver.core, frame)
+
+    def admit(self, peer: NodeId, key_id: bytes) -> bool:
+        """Return whether the policy allows this peer, and it is not banned."""
+        accounts, now = self._penalties.accounts, self._driver.loop.time()
+        return self.policy.may_join(peer) and accounts.may_connect(peer, key_id, now)
+
+    def is_revoked(self, path: Sequence[x509.Certificate], peer: NodeId) -> bool:
+        """Return whether a certificate path or its identity is revoked."""
+        return self._keys.is_revoked(path, peer)
+
+    def validate_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
         """Return the verified part of `hello`, and the reason to reject the link ("" to accept)."""
         hello, verdict = self._verifier.check_hello(self._keys.node_id, hello, now)
         if verdict is SignatureVerdict.GOOD:
@@ -92,6 +117,8 @@ class Admission:
             record.node_id, Rejection("hello", verdict, record.key_id, record.instance)
         )
         return hello, verdict.value
+
+    # --- links ------------------------------------------------------------------------------------
 
     def link_up(self, link: LinkProtocol) -> None:
         """Start tracking a new link."""
@@ -112,18 +139,18 @@ class Admission:
 
     # --- frames -----------------------------------------------------------------------------------
 
-    def admit(
+    def admit_frame(
         self, link: LinkProtocol, peer: NodeId, message: Frame, now: float
     ) -> Sequence[Frame]:
         """Return the valid part of `message`, and any queued frames that it unblocks."""
         quota = self._penalties.accounts.quota(peer)
         action = quota.charge(message, now) if quota is not None else QuotaAction.ACCEPT
         if action is QuotaAction.PAUSE and quota is not None:
-            self._pause(peer, LANE_OF[type(message)], quota.paused_until)
+            self._driver.pause_peer(peer, LANE_OF[type(message)], quota.paused_until)
         elif action is not QuotaAction.ACCEPT:
             self._penalties.on_quota_exceeded(link, action, now)
             if action is QuotaAction.DEMOTE:
-                self._perform(self._core().broadcasts.demote(peer, now), now)
+                self._driver.perform(self._driver.core.broadcasts.demote(peer, now), now)
             return ()
         if isinstance(message, Gossip | Chunk | Repair):
             self._count_copy(message)
@@ -136,14 +163,14 @@ class Admission:
             self._penalties.on_signature_rejected(peer, rejection)
             if rejection.verdict.is_strike:
                 reason = f"{rejection.kind}: {rejection.verdict.value}"
-                self._perform([Strike(peer, reason)], now)
+                self._driver.perform([Strike(peer, reason)], now)
         if isinstance(message, Repair) and not admitted.frames:
-            self._core().broadcasts.puller.on_reply(peer, now)
+            self._driver.core.broadcasts.puller.on_reply(peer, now)
         return admitted.frames
 
     def _count_copy(self, message: Gossip | Chunk | Repair) -> None:
         """Count a received bundle, whether or not it will be admitted."""
-        counters, bundle = self._counters, message.bundle
+        counters, bundle = self._driver.counters, message.bundle
         if type(message) is Gossip:
             counters.copies_gossip += bundle.count
         elif type(message) is Chunk:
@@ -155,7 +182,7 @@ class Admission:
 
     def register_origin(self, bundle: Bundle) -> None:
         """Give the core the origin's ID if it is known only from the bundle's certificate."""
-        core = self._core()
+        core = self._driver.core
         if core.node_id_of(bundle.origin) is None:
             name = self._verifier.origin_of(bundle)
             if name is not None:
@@ -163,7 +190,7 @@ class Admission:
 
     def may_forward(self, bundle: Bundle) -> bool:
         """Return whether a new bundle may be forwarded. Called once per bundle."""
-        origin = self._core().node_id_of(bundle.origin)
+        origin = self._driver.core.node_id_of(bundle.origin)
         policy = self.policy
         # A relay with a different policy may forward bundles from an origin that is denied here.
         if origin is not None and not (
@@ -175,15 +202,15 @@ class Admission:
 
     def on_equivocation(self, effect: Equivocated, now: float) -> None:
         """Penalize an origin that signed two bundles with the same sequence number."""
-        origin = self._core().table.node_id_of(effect.bundle.origin)
+        origin = self._driver.core.table.node_id_of(effect.bundle.origin)
         self._penalties.on_equivocation(effect, origin)
         if origin is not None:
-            self._perform([Strike(origin, "two bundles with the same sequence number")], now)
+            self._driver.perform([Strike(origin, "two bundles with the same sequence number")], now)
 
     def on_contradiction(self, origin: NodeId, reason: str, now: float) -> None:
         """Penalize an origin whose signed chunks contradict each other."""
         self._penalties.on_malformed(member_key(origin), reason, now)
-        self._perform([Strike(origin, reason)], now)
+        self._driver.perform([Strike(origin, reason)], now)
 
     # --- timers -----------------------------------------------------------------------------------
 
@@ -196,7 +223,7 @@ class Admission:
             self._swept_at = now
             self._penalties.accounts.expire(now)
             self._keys.expire(
-                now, {entry.record.key_id for entry in self._core().table if entry.is_live}
+                now, {entry.record.key_id for entry in self._driver.core.table if entry.is_live}
             )
 
     def stats(self) -> dict[str, int]:

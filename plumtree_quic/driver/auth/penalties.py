@@ -1,13 +1,12 @@
 """Penalties for misbehaving peers: counts and logs violations, and disconnects repeat offenders."""
 
 import logging
-from collections.abc import Callable
 
 import attrs
 
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.quota import PeerAccounts, QuotaAction
-from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Bundle
 from plumtree_quic.net.interface import LinkProtocol
@@ -27,24 +26,23 @@ class Penalties:
 
     Args:
         keys: maps key IDs to signer names.
-        log_event: writes to the security log.
-        name_of: returns the node ID for a member key, if known.
 
     Attributes:
         accounts: each peer's quota usage and strikes.
     """
 
+    _driver: DriverContext
     _keys: Keys
-    _counters: Counters
-    _log_event: Callable[[str, dict[str, object]], None]
-    _name_of: Callable[[MemberKey], NodeId | None]
     accounts: PeerAccounts = attrs.field(factory=PeerAccounts)
     _malformed_logged_at: float = float("-inf")
+
+    def _log_event(self, kind: str, fields: dict[str, object]) -> None:
+        self._driver.listener.on_security_event(kind, fields)
 
     def strike(self, effect: Strike, link: LinkProtocol | None, now: float) -> None:
         """Record a protocol violation, and close the link once the peer has too many strikes."""
         peer, reason = effect.peer, effect.reason
-        self._counters.strikes += 1
+        self._driver.counters.strikes += 1
         logger.warning(
             "protocol violation by %s: %s",
             peer,
@@ -57,7 +55,7 @@ class Penalties:
 
     def on_quota_exceeded(self, link: LinkProtocol, step: QuotaAction, now: float) -> None:
         """Handle a frame that was dropped because its sender exceeded a quota."""
-        peer, counters = link.peer, self._counters
+        peer, counters = link.peer, self._driver.counters
         counters.frames_throttled += 1
         quota = self.accounts.quota(peer)
         assert quota is not None
@@ -92,13 +90,13 @@ class Penalties:
 
     def on_publish_denied(self, origin: NodeId, bundle: Bundle) -> None:
         """Log a bundle that the policy denies, because of its origin or its topics."""
-        self._counters.bundles_not_allowed += 1
+        self._driver.counters.bundles_not_allowed += 1
         fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._log_event("publish.refused", fields)
 
     def on_stored_revoked(self, origin: NodeId, count: int, reason: str) -> None:
         """Log that `count` stored messages were withheld because `origin` is no longer trusted."""
-        self._counters.messages_revoked += count
+        self._driver.counters.messages_revoked += count
         self._log_event("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
     def on_stored_waiting(self, origin: NodeId, reason: str) -> None:
@@ -124,10 +122,10 @@ class Penalties:
 
     def on_malformed(self, origin: MemberKey, reason: str, now: float) -> None:
         """Log an undecodable bundle. The origin is at fault, since relays don't decode bodies."""
-        self._counters.bundles_malformed += 1
+        self._driver.counters.bundles_malformed += 1
         if now - self._malformed_logged_at >= LOG_INTERVAL_S:
             self._malformed_logged_at = now
             self._log_event(
                 "bundle.malformed",
-                {"origin": self._name_of(origin) or origin.hex(), "reason": reason},
+                {"origin": self._driver.core.node_id_of(origin) or origin.hex(), "reason": reason},
             )

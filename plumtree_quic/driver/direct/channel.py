@@ -4,32 +4,28 @@ In a large cluster, the overlay keeps links only to neighbors. Other links close
 seconds, but a handler may take longer than that, so each request holds a lease on its link.
 """
 
-from collections.abc import Callable
-
 import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.publish.batch import check_message
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Lane
-from plumtree_quic.net.interface import EndpointProtocol
-from plumtree_quic.proto.core import Core
 
 
 @attrs.define(eq=False)
 class DirectChannel:
     """Sends frames on the direct lane of a node's links. `waiting` holds the blocked senders."""
 
-    _endpoint: EndpointProtocol
-    _schedule_turn: Callable[[], None]
+    _driver: DriverContext
     waiting: dict[NodeId, Waiters] = attrs.field(factory=dict)
     _closed: bool = False
 
     async def wait_writable(self, peer: NodeId) -> None:
         """Wait until the lane to `peer` is writable. Returns at once if there is no link."""
         while not self._closed:
-            link = self._endpoint.link(peer)
+            link = self._driver.endpoint.link(peer)
             if link is None or link.send_capacity(Lane.DIRECT) > 0:
                 return
             await self.waiting.setdefault(peer, Waiters()).wait()
@@ -44,11 +40,11 @@ class DirectChannel:
         if message.kind is not DirectKind.CALL:
             # The payload of a CALL was checked before it was packed.
             check_message("", message.payload, b"", wire.PAYLOAD_BYTES_MAX)
-        link = self._endpoint.link(peer)
+        link = self._driver.endpoint.link(peer)
         if link is None:
             return False
         link.send(message)
-        self._schedule_turn()
+        self._driver.schedule_turn()
         return True
 
     def wake(self, peer: NodeId) -> None:
@@ -80,9 +76,7 @@ class _Lease:
 class LinkLeases:
     """Keeps links open while requests are using them, even if the overlay does not need them."""
 
-    _core: Callable[[], Core]
-    _endpoint: EndpointProtocol
-    _schedule_turn: Callable[[], None]
+    _driver: DriverContext
     _leases: dict[NodeId, _Lease] = attrs.field(factory=dict)
 
     def acquire(self, peer: NodeId, now: float) -> None:
@@ -90,10 +84,10 @@ class LinkLeases:
         lease = self._leases.get(peer)
         if lease is None:
             lease = self._leases[peer] = _Lease()
-            link = self._endpoint.link(peer)
-            if link is not None and not self._core().overlay.wants(peer):
-                self._endpoint.maintain_link(peer, (link.address,), now)
-                self._schedule_turn()
+            link = self._driver.endpoint.link(peer)
+            if link is not None and not self._driver.core.overlay.wants(peer):
+                self._driver.endpoint.maintain_link(peer, (link.address,), now)
+                self._driver.schedule_turn()
         lease.requests += 1
 
     def release(self, peer: NodeId, now: float) -> None:
@@ -105,13 +99,13 @@ class LinkLeases:
     def disconnect_if_idle(self, peer: NodeId, now: float) -> None:
         """Drop a link that the overlay no longer needs, unless it is leased."""
         if peer not in self._leases:
-            self._endpoint.release_link(peer, now)
+            self._driver.endpoint.release_link(peer, now)
 
     def expire(self, now: float) -> None:
         """Drop leases that have been idle for LINGER_S. Call this once a second."""
         for peer, lease in tuple(self._leases.items()):
             if not lease.requests and lease.ended_at + LINGER_S <= now:
                 del self._leases[peer]
-                if not self._core().overlay.wants(peer):
-                    self._endpoint.release_link(peer, now)
-                    self._schedule_turn()
+                if not self._driver.core.overlay.wants(peer):
+                    self._driver.endpoint.release_link(peer, now)
+                    self._driver.schedule_turn()

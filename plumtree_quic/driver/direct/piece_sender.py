@@ -10,12 +10,12 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S
 from plumtree_quic.driver.publish.pacing import Pacer
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane, Piece
-from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
+from plumtree_quic.net.interface import LinkProtocol
 
 # Leave this much of the lane free for chunks of large broadcasts. If a chunk filled the lane, the
 # remaining chunks would be announced instead of pushed.
@@ -86,9 +86,7 @@ class _PeerQueue:
 class PieceSender:
     """Sends a node's large calls and replies. `busy` holds the peers with active transfers."""
 
-    _endpoint: EndpointProtocol
-    _schedule_turn: Callable[[], None]
-    _counters: Counters
+    _driver: DriverContext
     busy: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Empty queues, retained so that a peer's next transfer continues with the same pacer.
     _idle: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
@@ -109,7 +107,7 @@ class PieceSender:
         if peer not in self.busy:
             self.busy[peer] = self._idle.pop(peer) if peer in self._idle else _PeerQueue()
         self.busy[peer].waiting.append(transfer)
-        self._schedule_turn()
+        self._driver.schedule_turn()
 
     def cancel(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a transfer."""
@@ -126,27 +124,27 @@ class PieceSender:
     def _retire_if_empty(self, peer: NodeId, queue: _PeerQueue) -> None:
         if not queue.waiting:
             del self.busy[peer]
-            if self._endpoint.link(peer) is not None:
+            if self._driver.endpoint.link(peer) is not None:
                 self._idle[peer] = self.in_flight[peer] = queue
 
     def advance(self, now: float) -> None:
         """Send one piece to each eligible peer. Further pieces wait for the next turn."""
         for peer, queue in tuple(self.in_flight.items()):
-            link = self._endpoint.link(peer)
+            link = self._driver.endpoint.link(peer)
             if link is None or not queue.poll_in_flight(link, now):
                 del self.in_flight[peer]
         for peer, queue in tuple(self.busy.items()):
-            link = self._endpoint.link(peer)
+            link = self._driver.endpoint.link(peer)
             if link is not None and queue.may_send(link, now):
                 self._send_piece(link, queue)
 
     def _send_piece(self, link: LinkProtocol, queue: _PeerQueue) -> None:
         transfer = queue.waiting.popleft()
         link.send(transfer.next_piece())
-        self._counters.pieces_sent += 1
+        self._driver.counters.pieces_sent += 1
         if queue.pacer.on_sent():
             queue.burst_end = (link, link.written(Lane.BULK))
-        self._schedule_turn()
+        self._driver.schedule_turn()
         if transfer.is_complete:
             self._retire_if_empty(transfer.peer, queue)
             transfer.finish()

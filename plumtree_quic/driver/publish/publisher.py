@@ -11,14 +11,13 @@ from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.signing import MessageSigner
-from plumtree_quic.driver.clocks import Loop
-from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.context import DriverContext
+from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S, Backpressure
 from plumtree_quic.driver.publish.batch import Batch, check_message
 from plumtree_quic.driver.publish.pacing import Pacer
 from plumtree_quic.messages import Bundle, Compression, Lane, chunk_span
-from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
-from plumtree_quic.observe.measures import Measures
+from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
 from plumtree_quic.proto.flow.controller import FlowController
 
@@ -63,23 +62,17 @@ class Publisher:
     Args:
         config: the linger time and the size limits of a bundle.
         flow: end-to-end flow control, which tracks whether members are keeping up.
-        publish: sends a bundle, and calls the given callback once it is durable.
-        schedule_turn: schedules a driver turn, which calls `advance`.
 
     Attributes:
         stall: tracks how long broadcasts have been blocked.
     """
 
+    _driver: DriverContext
     _config: PlumtreeConfig
     _signer: MessageSigner
-    flow: FlowController
+    _persistence: Persistence
     _backpressure: Backpressure
-    _endpoint: EndpointProtocol
-    _loop: Loop
-    _publish: Callable[[Bundle, Callable[[], None], float], None]
-    _schedule_turn: Callable[[], None]
-    _counters: Counters
-    _measures: Measures
+    flow: FlowController
     stall: PublishStall = attrs.field(factory=PublishStall)
     _batch: Batch = attrs.field(init=False)
     _next_seq: int = 1
@@ -102,7 +95,7 @@ class Publisher:
     _closed: bool = False
 
     def __attrs_post_init__(self) -> None:
-        self._batch = Batch(self._config, self._loop.time, self.flush)
+        self._batch = Batch(self._config, self._driver.loop.time, self.flush)
 
     def skip_tree_forming(self) -> None:
         """Do not wait for the tree to form after the first bundle. Only for zero-latency links."""
@@ -140,7 +133,7 @@ class Publisher:
         )
 
     def _is_forming(self) -> bool:
-        if self._loop.time() < self._forming_until:
+        if self._driver.loop.time() < self._forming_until:
             return True
         self._forming_until = 0.0
         return False
@@ -152,9 +145,9 @@ class Publisher:
         until it drains or is marked congested. While most links are congested, the wait ends after
         BLOCKED_S.
         """
-        deadline = self._loop.time() + BLOCKED_S
+        deadline = self._driver.loop.time() + BLOCKED_S
         while not self._closed and not self.is_writable:
-            remaining = deadline - self._loop.time()
+            remaining = deadline - self._driver.loop.time()
             if remaining <= 0 and not (
                 self._must_wait or self._backpressure.is_blocked(Lane.GOSSIP)
             ):
@@ -177,19 +170,19 @@ class Publisher:
         batch, accepted = self._batch, 1
         full = batch.add(topic, payloads[0], trace, headers)
         # The first bundle forms the tree and holds a single message.
-        is_first = not self._sent_first and bool(self._endpoint.links())
+        is_first = not self._sent_first and bool(self._driver.endpoint.links())
         if len(payloads) > 1 and not full and not is_first:
             accepted += batch.add_more(payloads[1:], trace)
             full = accepted < len(payloads) or batch.is_full
-        self._counters.messages_accepted += accepted
+        self._driver.counters.messages_accepted += accepted
         queued = len(batch)
         seq = self._next_seq + queued - 1
         if full or is_first:
             self.flush()
-            self._schedule_turn()
+            self._driver.schedule_turn()
         elif queued == accepted:
             # The first message of a batch sets its deadline, so a turn must rearm the timer.
-            self._schedule_turn()
+            self._driver.schedule_turn()
         return seq, accepted, full
 
     def flush(self) -> None:
@@ -198,27 +191,28 @@ class Publisher:
             return
         messages, traces, headers = self._batch.contents()
         for size, count in Counter([len(payload) for _, payload in messages]).items():
-            self._measures.message_size.observe(size, count)
+            self._driver.measures.message_size.observe(size, count)
         bundle = self._signer.build_bundle(self._next_seq, messages, traces, headers)
         self._batch.clear()
         self._next_seq += len(messages)
         self._send(bundle, partial(self._on_durable, (self._restarts, bundle.last)))
 
     def _send(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
-        counters, now = self._counters, self._loop.time()
+        counters, now = self._driver.counters, self._driver.loop.time()
         counters.bundles_built += 1
         counters.bundle_bytes_built += len(bundle.raw)
         if bundle.compression is not Compression.NONE:
             counters.packed_messages += bundle.count
             counters.packed_bytes_in += bundle.body_bytes
             counters.packed_bytes_saved += bundle.body_bytes - len(bundle.raw) + bundle.body_offset
-        links = self._endpoint.links()
+        links = self._driver.endpoint.links()
         if links and not self._sent_first:
             self._sent_first = True
             shortest, longest = TREE_FORMING_S
             wait_s = TREE_FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
             self._forming_until = now + min(max(wait_s, shortest), longest)
-        self._publish(bundle, on_durable, now)
+        self._driver.perform(self._driver.core.broadcast(bundle, now), now)
+        self._persistence.store_published(bundle, on_durable)
 
     # --- large messages -------------------------------------------------------------------------
 
@@ -247,11 +241,11 @@ class Publisher:
         self.flush()
         count = -(-len(payload) // CHUNK_BYTES)
         first, self._next_seq = self._next_seq, self._next_seq + count
-        done: asyncio.Future[bool] = self._loop.create_future()
+        done: asyncio.Future[bool] = self._driver.loop.create_future()
         self._large = _LargeMessage(topic, payload, first, count, count, done, trace, headers)
         self._uncommitted_large.add(self._large)
-        self._counters.messages_accepted += 1
-        self._schedule_turn()
+        self._driver.counters.messages_accepted += 1
+        self._driver.schedule_turn()
         return first, self._next_seq - 1, done
 
     def _may_send_chunk(self, now: float) -> bool:
@@ -260,12 +254,12 @@ class Publisher:
             and self.flow.is_writable(Lane.BULK)
             and self._backpressure.is_writable(Lane.BULK)
             and self._pacer.may_send(
-                now, self._is_burst_acked, lambda: _slowest_rtt_s(self._endpoint.links())
+                now, self._is_burst_acked, lambda: _slowest_rtt_s(self._driver.endpoint.links())
             )
         )
 
     def _is_burst_acked(self) -> bool:
-        links = self._endpoint.links()
+        links = self._driver.endpoint.links()
         return all(
             link.acknowledged(Lane.BULK) >= written or link not in links
             for link, written in self._burst_ends.items()
@@ -285,14 +279,16 @@ class Publisher:
             (index, large.count, total),
         )
         large.next_index += 1
-        self._counters.chunks_sent += 1
+        self._driver.counters.chunks_sent += 1
         if large.next_index == large.count:
             self._large = None
             self._large_waiters.wake()
         self._send(bundle, lambda: self._on_chunk_durable(large))
         if self._pacer.on_sent():
-            self._burst_ends = {link: link.written(Lane.BULK) for link in self._endpoint.links()}
-        self._schedule_turn()
+            self._burst_ends = {
+                link: link.written(Lane.BULK) for link in self._driver.endpoint.links()
+            }
+        self._driver.schedule_turn()
 
     # --- durability -------------------------------------------------------------------------------
 
@@ -329,7 +325,7 @@ class Publisher:
         # A number above `last_seq` was assigned just before an epoch change.
         position = (self._restarts - (seq > self.last_seq), seq)
         if position > self._durable and not self._closed:
-            waiter = self._loop.create_future()
+            waiter = self._driver.loop.create_future()
             self._durable_waiters.append((position, waiter))
             await waiter
         return position <= self._durable

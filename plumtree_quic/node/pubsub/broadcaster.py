@@ -13,12 +13,11 @@ from plumtree_quic import wire
 from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut
-from plumtree_quic.ids import NodeId
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.publish_stall import Bottleneck
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.store.contract import MessageStore
 
 if TYPE_CHECKING:
     from plumtree_quic.node.tracing import Spans
@@ -36,25 +35,18 @@ class Broadcaster:
     """Validates a node's broadcasts and passes them to its publisher.
 
     Args:
-        me: the local node.
         message_bytes_max: the `max_message_size` setting.
         spans: creates tracing spans; None if tracing is off.
-        accepting_driver: returns the driver, or raises if the node is not accepting broadcasts.
-        running_driver: returns the driver, or raises if the node is not running.
 
     Attributes:
-        store: the node's store, once it is open.
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
     """
 
-    me: NodeId
+    _state: NodeState
     _message_bytes_max: int
     _spans: "Spans | None"
-    _accepting_driver: Callable[[], Driver]
-    _running_driver: Callable[[], Driver]
-    store: MessageStore | None = None
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
     reject_reason: str = ""
@@ -114,11 +106,11 @@ class Broadcaster:
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
     ) -> Receipt:
-        driver = self._accepting_driver()
+        driver = self._state.driver_for_broadcast()
         self._check_sendable(driver, payloads, topic)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         if self.join_buffer is not None:
-            is_durable = self.store is not None and self.store.durable
+            is_durable = self._state.store is not None and self._state.store.durable
             receipt = None if is_durable else self.join_buffer.add(payloads, topic, trace, headers)
             if receipt is not None:
                 if on_sequenced is not None:
@@ -128,7 +120,7 @@ class Broadcaster:
             await _wait_with_deadline(
                 driver, self.join_buffer.done.wait(), deadline, error_text, "seeds"
             )
-            self._accepting_driver()
+            self._state.driver_for_broadcast()
         index = first = last = last_accepted = 0
         while index < len(payloads):
             if len(payloads[index]) > wire.PAYLOAD_BYTES_MAX:
@@ -147,7 +139,7 @@ class Broadcaster:
                 await _wait_with_deadline(
                     driver, driver.publisher.wait_writable(), deadline, error_text
                 )
-                self._accepting_driver()
+                self._state.driver_for_broadcast()
             batch = payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
             last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
             first, last_accepted = first or last - count + 1, last
@@ -157,8 +149,8 @@ class Broadcaster:
             if is_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
-                    self._accepting_driver()
-        if last_accepted and self.store is not None and self.store.durable:
+                    self._state.driver_for_broadcast()
+        if last_accepted and self._state.store is not None and self._state.store.durable:
             error_text = f"message {last} is being sent but is not yet stored"
             if first != last:
                 error_text = f"messages {first} to {last} are being sent but are not all stored yet"
@@ -168,7 +160,7 @@ class Broadcaster:
         driver.publisher.stall.since = math.inf
         if self.after_send is not None:
             await self.after_send()
-        return make_receipt(self.me, driver.signer.epoch, first, last, self._running_driver)
+        return make_receipt(self._state, driver.signer.epoch, first, last)
 
     async def _send_large(
         self,
@@ -181,10 +173,10 @@ class Broadcaster:
         on_sequenced: OnSequenced | None,
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
-        driver = self._accepting_driver()
+        driver = self._state.driver_for_broadcast()
         error_text = f"another large message is still being sent; this one was not sent{progress}"
         await _wait_with_deadline(driver, driver.publisher.wait_for_large(), deadline, error_text)
-        driver = self._accepting_driver()
+        driver = self._state.driver_for_broadcast()
         driver.measures.message_size.observe(len(payload))
         seq, last, done = driver.publisher.accept_large(topic, payload, trace, headers)
         if on_sequenced is not None:
@@ -199,18 +191,18 @@ class Broadcaster:
         """Raise if the certificate, store, policy or size limit rules out this broadcast."""
         if self.reject_reason:
             raise NotAllowed(self.reject_reason)
-        if self.store is not None and self.store.failing:
+        if self._state.store is not None and self._state.store.failing:
             raise StoreError(
-                f"publishing is disabled: cannot write to the store: {self.store.failing}"
+                f"publishing is disabled: cannot write to the store: {self._state.store.failing}"
             )
         policy = driver.admission.policy
         if policy is not self._policy:
             self._allowed_topics, self._policy = set(), policy
         if topic not in self._allowed_topics:
-            if not policy.may_publish(self.me, (topic,)):
+            if not policy.may_publish(self._state.node_id, (topic,)):
                 raise NotAllowed(
-                    f"{policy.name} does not allow {self.me} to publish to topic {topic!r}; "
-                    "peers would reject the message"
+                    f"{policy.name} does not allow {self._state.node_id} to publish to topic "
+                    f"{topic!r}; peers would reject the message"
                 )
             if len(self._allowed_topics) >= TOPIC_CACHE_SIZE:
                 self._allowed_topics.clear()
@@ -227,7 +219,7 @@ class Broadcaster:
     def _raise_closed(self, text: str) -> NoReturn:
         """Raise the IdentityConflict that stopped the node, if any, or else NodeClosed."""
         with contextlib.suppress(NodeClosed):
-            self._running_driver()
+            self._state.driver()
         raise NodeClosed(text)
 
 

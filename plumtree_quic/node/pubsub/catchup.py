@@ -7,6 +7,7 @@ import math
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 import attrs
 
@@ -53,6 +54,33 @@ class Cursor:
     delivered_below: int = 1
 
 
+class MessageSource(Protocol):
+    """What `CatchUp` needs from its node. `live_offset` follows the last delivered message."""
+
+    live_offset: int
+
+    def now(self) -> float:
+        """Return monotonic time in seconds."""
+
+    def decode_stored(self, stored: Kept) -> list[Message]:
+        """Return the messages in a bundle, or none if it is malformed."""
+
+    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+        """Return the message that these chunks form, or none if it is invalid."""
+
+    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+        """Given the first chunk to arrive, load those stored before the last restart."""
+
+    def when_durable(self, ticket: int) -> Awaitable[None]:
+        """Return an awaitable that completes once a store ticket is durable."""
+
+    def check_running(self) -> None:
+        """Raise if the node has stopped."""
+
+    def schedule_release(self) -> None:
+        """Recheck soon whether ordered subscriptions can release held messages."""
+
+
 @attrs.define(eq=False)
 class CatchUp:
     """Feeds one store-backed subscription, which it references weakly.
@@ -62,15 +90,7 @@ class CatchUp:
         subscription_ref: the subscription to feed.
         cursor: where the subscription starts.
         me: the local node, whose broadcasts go only to subscriptions with own=True.
-        live_offset: returns the offset after the last message that the node has delivered.
-        decode: returns the messages in a bundle.
-        clock: returns monotonic time in seconds.
-        wait_durable: returns an awaitable that completes once a store ticket is durable.
-        check_running: raises if the node has stopped.
-        on_delivered: called after the subscription has received something.
-        assemble: builds a message from its chunks; returns an empty list if it is invalid.
-        chunks: buffers the chunks of large messages. The default accepts no large messages.
-        fetch_chunks: given the first chunk to arrive, loads those stored before the last restart.
+        chunks: buffers the chunks of large messages.
         signers: revalidates the signers of stored bundles.
 
     Attributes:
@@ -81,16 +101,9 @@ class CatchUp:
     _subscription_ref: weakref.ref[AnySubscription] = attrs.field(converter=_weak_ref)
     _cursor: Cursor
     _me: NodeId
-    _live_offset: Callable[[], int]
-    _decode: Callable[[Kept], list[Message]]
-    _clock: Callable[[], float]
-    _wait_durable: Callable[[int], Awaitable[None]]
-    _check_running: Callable[[], object] = lambda: None
-    _on_delivered: Callable[[], None] = lambda: None
-    _assemble: Callable[[Sequence[Kept]], list[Message]] = lambda _chunks: []
-    chunks: ChunkBuffer[Kept] = attrs.field(factory=lambda: ChunkBuffer(0, 0.0))
-    _fetch_chunks: Callable[[Kept, Callable[[Kept], None]], None] = lambda _stored, _on_chunk: None
-    _signers: StoredSigners = attrs.field(kw_only=True)
+    _source: MessageSource
+    chunks: ChunkBuffer[Kept]
+    _signers: StoredSigners
     next_offset: int = attrs.field(init=False)
     _has_started: bool = attrs.field(init=False)
     # The offset of the last bundle consumed.
@@ -122,7 +135,7 @@ class CatchUp:
     @property
     def is_live(self) -> bool:
         """Whether the subscription has caught up with the node."""
-        return not self._reading and self.next_offset >= self._live_offset()
+        return not self._reading and self.next_offset >= self._source.live_offset
 
     def loss_risk(self, since: float) -> float:
         """Return how close the store is to evicting unread messages, from 0 to 1.
@@ -133,10 +146,10 @@ class CatchUp:
         is_blocked = self._blocked_since < since
         if not is_blocked and self._lagging_since >= since - LAG_THRESHOLD_S:
             return 0.0
-        store, lag = self._store, self._live_offset() - self.next_offset
+        store, lag = self._store, self._source.live_offset - self.next_offset
         ratios = [0.0]
         if is_blocked:
-            ratios.append((self._clock() - self._blocked_since) / max(store.retention_s, 1.0))
+            ratios.append((self._source.now() - self._blocked_since) / max(store.retention_s, 1.0))
         # A custom store may not define these limits.
         if messages_max := getattr(store, "messages_max", 0):
             ratios.append(lag / messages_max)
@@ -161,7 +174,11 @@ class CatchUp:
         """Read from the store until the subscription is current or its buffer is full."""
         if (subscription := self._subscription_ref()) is None:
             return
-        while not self._reading and self.next_offset < self._live_offset() and subscription.is_open:
+        while (
+            not self._reading
+            and self.next_offset < self._source.live_offset
+            and subscription.is_open
+        ):
             if not subscription.has_capacity(1):
                 self._mark_blocked()
                 return
@@ -173,7 +190,7 @@ class CatchUp:
                 return
 
     def _on_page(self, page: Page) -> None:
-        until = page.kept[0].at if page.kept else self._live_offset()
+        until = page.kept[0].at if page.kept else self._source.live_offset
         if self._last_offset and self.next_offset < until <= self._cursor.new_from:
             # Offsets are missing. Check whether the last bundle consumed is still stored.
             self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
@@ -200,8 +217,8 @@ class CatchUp:
             if stored.next_at > self.next_offset and subscription.is_open:
                 self._consume(stored)
                 has_last = True
-        if not page.kept and not page.more and self.next_offset < self._live_offset():
-            self._skip_to(self._live_offset(), has_last=has_last)
+        if not page.kept and not page.more and self.next_offset < self._source.live_offset:
+            self._skip_to(self._source.live_offset, has_last=has_last)
         if self.is_live:
             self._lagging_since = math.inf
         if self._store.durable and self.next_offset != before:
@@ -221,7 +238,7 @@ class CatchUp:
         return must_wait
 
     def _mark_blocked(self) -> None:
-        now = self._clock()
+        now = self._source.now()
         self._blocked_since = min(self._blocked_since, now)
         self._lagging_since = min(self._lagging_since, now)
 
@@ -264,7 +281,7 @@ class CatchUp:
         if len(self.chunks):
             self.chunks.check_overlap(stored.bundle)
             self._report_dropped()
-        messages = self._decode(stored)
+        messages = self._source.decode_stored(stored)
         if self.name:
             messages = self._with_acks(stored, messages)
         if self._signers.is_rejected(stored):
@@ -274,8 +291,8 @@ class CatchUp:
             )
             if self._signers.withhold(stored, count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
-        self.subscription.deliver(stored, messages, self._clock())
-        self._on_delivered()
+        self.subscription.deliver(stored, messages, self._source.now())
+        self._source.schedule_release()
 
     def preload_chunks(self, chunks: Sequence[Kept]) -> None:
         """Add the chunks of incomplete messages that arrived before the subscription started."""
@@ -285,7 +302,7 @@ class CatchUp:
 
     def _consume_chunk(self, stored: Kept) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
-        bundle, now, cursor = stored.bundle, self._clock(), self._cursor
+        bundle, now, cursor = stored.bundle, self._source.now(), self._cursor
         if (subscription := self._subscription_ref()) is None:
             return
         if cursor.acked.covers(stored.at, stored.at):
@@ -298,13 +315,13 @@ class CatchUp:
         before = len(self.chunks)
         complete = self.chunks.put(bundle, stored, now)
         if len(self.chunks) > before:
-            self._fetch_chunks(stored, self._consume_chunk)
+            self._source.fetch_chunks(stored, self._consume_chunk)
         subscription.on_chunk(stored, now)
         self._report_dropped()
         if complete is None:
-            self._on_delivered()
+            self._source.schedule_release()
             return
-        messages = self._assemble(complete.chunks)
+        messages = self._source.assemble(complete.chunks)
         if rejected := next(filter(self._signers.is_rejected, complete.chunks), None):
             if self._signers.withhold(rejected, len(messages)):
                 self._release_chunks(complete.chunks)
@@ -318,10 +335,10 @@ class CatchUp:
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
             ]
         subscription.deliver(complete.chunks[0], messages, now, complete.last)
-        self._on_delivered()
+        self._source.schedule_release()
 
     def _acknowledge_all(self, chunks: Sequence[Kept]) -> Awaitable[None]:
-        self._check_running()
+        self._source.check_running()
         return self._release_chunks(chunks)
 
     def _release_chunks(self, chunks: Sequence[Kept]) -> Awaitable[None]:
@@ -334,7 +351,7 @@ class CatchUp:
                 if len(acked) > ACKED_RUNS_MAX and acked.end_of(acked.lowest) < stored.at:
                     acked.remove(acked.lowest, acked.end_of(acked.lowest))
                 ticket = self._store.acknowledge(self.name, stored.at, stored.at)
-        return self._wait_durable(ticket)
+        return self._source.when_durable(ticket)
 
     def expire_chunks(self, seen: Callable[[MemberKey, int, int], int], now: float) -> None:
         """Drop large messages that can no longer complete. Call this periodically."""
@@ -353,7 +370,7 @@ class CatchUp:
                 self._release_chunks(dropped.chunks)
             if dropped.chunks:
                 self.subscription.on_message_dropped(
-                    dropped.chunks[0].origin, dropped, self._clock()
+                    dropped.chunks[0].origin, dropped, self._source.now()
                 )
 
     def _is_eligible(self, stored: Kept) -> bool:
@@ -395,5 +412,5 @@ class CatchUp:
         return result
 
     def _acknowledge(self, offset: int) -> Awaitable[None]:
-        self._check_running()
-        return self._wait_durable(self._store.acknowledge(self.name, offset, offset))
+        self._source.check_running()
+        return self._source.when_durable(self._store.acknowledge(self.name, offset, offset))

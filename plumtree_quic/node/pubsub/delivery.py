@@ -6,7 +6,7 @@ when they lag or request history; see catchup.py.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
@@ -21,7 +21,7 @@ from plumtree_quic.errors import (
     StoreError,
     WireError,
 )
-from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.bookmark import pop_bookmark
@@ -35,6 +35,7 @@ from plumtree_quic.node.pubsub.subscription import (
     OrderedSubscription,
     Subscription,
 )
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.clock_skew import ClockSkewDetector
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
@@ -46,16 +47,7 @@ RELEASE_INTERVAL_S = 0.05
 
 
 class Delivery:
-    """Delivers the messages of one running node.
-
-    Args:
-        me: the local node.
-        config: the node's settings.
-        callbacks: the application's delegate.
-        driver: the running driver.
-        store: the open store, if there is one.
-        recovered: what the store contained at startup.
-        check_running: raises if the node has stopped.
+    """Delivers the messages of one running node, and is the `MessageSource` of its catch-ups.
 
     Attributes:
         subscriptions: the open subscriptions.
@@ -65,23 +57,21 @@ class Delivery:
 
     def __init__(
         self,
-        me: NodeId,
+        state: NodeState,
         config: PlumtreeConfig,
         callbacks: Callbacks,
         driver: Driver,
-        store: MessageStore | None,
         recovered: Recovered,
-        check_running: Callable[[], object],
     ) -> None:
-        self._me = me
+        self._state = state
+        me = self._me = state.node_id
         self._config = config
         self._callbacks = callbacks
         self._driver = driver
-        self._store = store
-        self._check_running = check_running
+        store = self._store = state.store
         self._started_at = time.monotonic()
         # Store offsets: the first one written since startup, and the next one to deliver.
-        self._head = self._next_offset = store.head if store is not None else 1
+        self._head = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
         # Peers can retransmit missing chunks for as long as they retain bundles.
         chunk_timeout_s = max(
@@ -94,7 +84,7 @@ class Delivery:
             self.subscriptions,
             callbacks,
             driver,
-            self._schedule_release,
+            self.schedule_release,
         )
         if store is not None:
             streams = frozenset(stream.key for stream in recovered.streams)
@@ -111,7 +101,7 @@ class Delivery:
         """Deliver a bundle's messages. Raises WireError if it is malformed."""
         bundle = stored.bundle
         if stored.at:
-            self._next_offset = stored.next_at
+            self.live_offset = stored.next_at
         is_own = stored.origin == self._me
         # The reassembler counts large messages, except for history, which bypasses it.
         if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
@@ -145,7 +135,7 @@ class Delivery:
         if notify_delegate:
             for message in messages:
                 self._callbacks.call("on_deliver", message)
-        self._schedule_release()
+        self.schedule_release()
 
     def _measure(self, stored: Kept, count: int) -> None:
         """Record the delivery latency and hop count of `count` messages."""
@@ -168,13 +158,33 @@ class Delivery:
             messages = [message for message in messages if len(message.payload) <= limit]
         return messages
 
-    def _decode_stored(self, stored: Kept) -> list[Message]:
+    def decode_stored(self, stored: Kept) -> list[Message]:
         """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
             return self._decode(stored)
         except WireError as error:
             self._driver.penalties.on_malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
+
+    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+        """See `MessageSource`."""
+        return self._reassembler.assemble(chunks)
+
+    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+        """See `MessageSource`."""
+        self._reassembler.fetch_chunks(stored, on_chunk)
+
+    def when_durable(self, ticket: int) -> Awaitable[None]:
+        """See `MessageSource`."""
+        return self._driver.persistence.when_durable(ticket)
+
+    def check_running(self) -> None:
+        """See `MessageSource`."""
+        self._state.driver()
+
+    def now(self) -> float:
+        """See `MessageSource`."""
+        return time.monotonic()
 
     # --- subscriptions --------------------------------------------------------------------------
 
@@ -188,7 +198,7 @@ class Delivery:
     def position(self, subscription: AnySubscription) -> int:
         """Return the offset of the first message that `subscription` has not received."""
         catch_up = self.subscriptions.catch_up_for(subscription)
-        return self._next_offset if catch_up is None else catch_up.next_offset
+        return self.live_offset if catch_up is None else catch_up.next_offset
 
     def subscribe(
         self, options: SubscribeOptions, start_offset: int | None = None
@@ -219,7 +229,7 @@ class Delivery:
         self.subscriptions.add(subscription, options.uid)
         if self._store is not None and options.is_stored:
             self._start_catch_up(
-                self._store, subscription, options, key, start_offset or self._next_offset
+                self._store, subscription, options, key, start_offset or self.live_offset
             )
         return subscription
 
@@ -257,7 +267,7 @@ class Delivery:
     ) -> None:
         """Attach a `CatchUp`. `name` is a durable subscription's key in the store, or ""."""
         since_ms = options.since_ms
-        cursor = Cursor(start_offset if since_ms is None else 1, since_ms, self._next_offset)
+        cursor = Cursor(start_offset if since_ms is None else 1, since_ms, self.live_offset)
         if name:
             try:
                 state = store.reader(name, None if since_ms is None else 1)
@@ -269,28 +279,14 @@ class Delivery:
                 state.start,
                 since_ms,
                 # `since` never skips a message that was delivered but not acknowledged.
-                self._next_offset if state.is_new else state.start,
+                self.live_offset if state.is_new else state.start,
                 name,
                 Intervals.of(state.acked),
                 max(self._head, delivered_below),
                 delivered_below,
             )
-        catch_up = CatchUp(
-            store,
-            subscription,
-            cursor,
-            me=self._me,
-            live_offset=lambda: self._next_offset,
-            decode=self._decode_stored,
-            assemble=self._reassembler.assemble,
-            chunks=self._reassembler.new_buffer(),
-            fetch_chunks=self._reassembler.fetch_chunks,
-            clock=time.monotonic,
-            wait_durable=self._driver.persistence.when_durable,
-            check_running=self._check_running,
-            on_delivered=self._schedule_release,
-            signers=self._signers,
-        )
+        chunks = self._reassembler.new_buffer()
+        catch_up = CatchUp(store, subscription, cursor, self._me, self, chunks, self._signers)
         self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
             self._driver.fetch_history()
@@ -312,7 +308,7 @@ class Delivery:
         self._store.forget_reader(key)
         self.subscriptions.delivered_offsets.pop(key, None)
 
-    def _schedule_release(self) -> None:
+    def schedule_release(self) -> None:
         """Schedule `release_ordered` if an ordered subscription is waiting for a message.
 
         The check is delayed because the message may already be on its way to the subscription.
@@ -332,13 +328,13 @@ class Delivery:
                 release_held(
                     self._driver, subscription, (catch_up or self._reassembler).chunks, now
                 )
-        self._schedule_release()
+        self.schedule_release()
 
     # --- periodic work and shutdown ---------------------------------------------------------------
 
     def pull(self) -> None:
         """Retry store reads, in case the disk has recovered from a failure."""
-        self._schedule_release()  # restarts the timer if `release_ordered` raised
+        self.schedule_release()  # restarts the timer if `release_ordered` raised
         for catch_up in self.subscriptions.catch_ups:
             catch_up.pull()
 

@@ -2,14 +2,13 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.driver.driver import Driver
-from plumtree_quic.ids import NodeId
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
+from plumtree_quic.node.state import NodeState
 
 
 @attrs.frozen
@@ -29,17 +28,14 @@ class JoinBuffer:
     request them.
 
     Args:
-        me: the local node.
         messages_max: the buffer's capacity. Further broadcasts wait for `done`.
-        running_driver: returns the driver, or raises if the node is not running.
 
     Attributes:
         done: set once the buffer has been flushed or abandoned.
     """
 
-    _me: NodeId
+    _state: NodeState
     _messages_max: int
-    _running_driver: Callable[[], Driver]
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
     _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
     _count: int = 0
@@ -60,9 +56,9 @@ class JoinBuffer:
         ):
             return None
         self._count = last
-        epoch = self._running_driver().signer.epoch
+        epoch = self._state.driver().signer.epoch
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
-        receipt = make_receipt(self._me, epoch, first, last, self._running_driver)
+        receipt = make_receipt(self._state, epoch, first, last)
         self._entries.append(_BufferedBroadcast(payloads, topic, trace, headers, receipt))
         return receipt
 
@@ -79,13 +75,13 @@ class JoinBuffer:
             self._entries.popleft()
 
     async def _send(self, entry: _BufferedBroadcast) -> None:
-        driver, index = self._running_driver(), 0
+        driver, index = self._state.driver(), 0
         # The epoch may have increased if a member remembered an earlier run of this node.
         update_epoch(entry.receipt, driver.signer.epoch)
         while index < len(entry.payloads):
             if not driver.publisher.is_writable:
                 await driver.publisher.wait_writable()
-                self._running_driver()
+                self._state.driver()
             batch = entry.payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
             _, count, is_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace, entry.headers

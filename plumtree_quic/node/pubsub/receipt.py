@@ -6,7 +6,7 @@ The coverage protocol itself is in proto/flow/coverage.py.
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +17,12 @@ from plumtree_quic.concurrency.fork import NotPicklable
 from plumtree_quic.config.arguments import check_number, check_timeout, invalid_argument
 from plumtree_quic.errors import NotCovered
 from plumtree_quic.frozen import Draft
-from plumtree_quic.ids import MessageId, NodeId, member_key
+from plumtree_quic.ids import MessageId, member_key
 from plumtree_quic.messages import MemberState
+from plumtree_quic.node.state import NodeState
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.driver import Driver
+    pass
 
 # The timeout for one round of coverage queries, and the delay between rounds.
 ROUND_TIMEOUT_S = 2.0
@@ -41,7 +42,7 @@ class Receipt(NotPicklable):
     # The last sequence number. Large messages and `broadcast_many` use more than one.
     _last: int = attrs.field(eq=False, repr=False)
     # Returns the node's driver, or raises if the node has stopped.
-    _running: "Callable[[], Driver]" = attrs.field(eq=False, repr=False)
+    _state: NodeState = attrs.field(alias="running", eq=False, repr=False)
 
     async def covered(
         self,
@@ -78,7 +79,7 @@ class Receipt(NotPicklable):
 
         count, fraction = _parse_enough(enough)
         timeout_s = check_timeout(timeout)
-        self._running()
+        self._state.driver()
         message_id = self.id
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         # One query covers a limited range. Maps the start of each range to the key prefixes of the
@@ -105,7 +106,7 @@ class Receipt(NotPicklable):
             )
             alive = [
                 record.node_id
-                for record, state in self._running().core.table.members()
+                for record, state in self._state.driver().core.table.members()
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
@@ -116,7 +117,7 @@ class Receipt(NotPicklable):
             )
             coverage = Coverage(len(alive) - len(missing), missing)
             # The messages may still be in the join buffer.
-            is_sent = last <= self._running().publisher.last_seq
+            is_sent = last <= self._state.driver().publisher.last_seq
             if is_sent and coverage.count >= max(count, round(fraction * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
@@ -138,7 +139,7 @@ class Receipt(NotPicklable):
         self, first: int, last: int, prefixes: set[bytes], timeout_s: float, *, wide: bool
     ) -> None:
         """Add to `prefixes` the members that have messages `first` through `last`."""
-        driver = self._running()
+        driver = self._state.driver()
         prefixes.update(
             await driver.drain.query_coverage(self.id.epoch, first, last, timeout_s, wide=wide)
         )
@@ -152,19 +153,17 @@ class _DraftReceipt(Draft, Receipt):
     __slots__ = ()
 
 
-def make_receipt(
-    origin: NodeId, epoch: int, first: int, last: int, running_driver: "Callable[[], Driver]"
-) -> Receipt:
+def make_receipt(state: NodeState, epoch: int, first: int, last: int) -> Receipt:
     """Return a receipt for messages `first` through `last`."""
     message_id: Any = _DraftId()
-    message_id.origin = origin
+    message_id.origin = state.node_id
     message_id.epoch = epoch
     message_id.seq = first
     message_id.__class__ = MessageId
     draft: Any = _DraftReceipt()
     draft.id = message_id
     draft._last = last
-    draft._running = running_driver
+    draft._state = state
     draft.__class__ = Receipt
     receipt: Receipt = draft
     return receipt

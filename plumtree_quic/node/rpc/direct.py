@@ -11,14 +11,13 @@ from plumtree_quic.errors import (
     MessageTooLarge,
     NoHandler,
     NotAllowed,
-    PlumtreeError,
     RemoteError,
-    ReplyLost,
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, RejectReason
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.rpc.authorization import DELEGATE, Authorization
+from plumtree_quic.node.rpc.pending import PendingReplies
 from plumtree_quic.node.rpc.transport import RpcTransport
 
 logger = logging.getLogger("plumtree_quic")
@@ -51,8 +50,7 @@ class DirectMessages:
     _callbacks: Callbacks
     _transport: RpcTransport
     _authorization: Authorization
-    # Pending requests, keyed by (target, sequence number).
-    _pending: dict[tuple[NodeId, int], asyncio.Future[bytes]] = attrs.field(factory=dict)
+    _pending: PendingReplies
 
     # --- outgoing ---------------------------------------------------------------------------------
 
@@ -75,36 +73,33 @@ class DirectMessages:
     async def request(self, target: NodeId, payload: bytes) -> bytes:
         """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
-        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._pending[target, seq] = reply
+        future: asyncio.Future[Direct] = asyncio.get_running_loop().create_future()
+        self._pending[target, seq] = future
         try:
-            return await reply
+            reply = await future
         finally:
             del self._pending[target, seq]
-
-    def member_gone(self, peer: NodeId) -> None:
-        """Fail the pending requests to a member that has failed or disconnected."""
-        for (target, _), reply in self._pending.items():
-            if target == peer and not reply.done():
-                reply.set_exception(ReplyLost(f"{peer} disconnected before replying"))
-
-    def fail_all(self, error: PlumtreeError) -> None:
-        """Fail all pending requests with `error`, because the node has stopped."""
-        for reply in self._pending.values():
-            if not reply.done():
-                reply.set_exception(error)
+        if reply.kind is DirectKind.REPLY:
+            return reply.payload
+        if reply.kind is DirectKind.FAILURE:
+            raise RemoteError(target, *wire.read_failure(reply.payload))
+        if reply.kind is DirectKind.LARGE_REPLY:
+            raise RemoteError(target, MessageTooLarge.__name__, "the reply is too large")
+        if wire.read_refusal(reply.payload) is RejectReason.NOT_ALLOWED:
+            raise NotAllowed(
+                f"the policy of {target} does not allow this node to call its delegate"
+            )
+        raise NoRequestCallback(f"{target} does not accept requests: it has no Delegate.on_request")
 
     # --- incoming ---------------------------------------------------------------------------------
 
     def receive(self, peer: NodeId, message: Direct) -> None:
-        """Handle a message that `peer` sent to this node."""
+        """Handle a MESSAGE or REQUEST that `peer` sent to this node."""
         if message.kind is DirectKind.MESSAGE:
             if self._authorization.reject_reason(peer, DELEGATE) is None:
                 self._callbacks.call("on_direct", peer, message.payload)
-        elif message.kind is DirectKind.REQUEST:
-            self._on_request(peer, message)
         else:
-            self._on_reply(peer, message)
+            self._on_request(peer, message)
 
     def _on_request(self, peer: NodeId, request: Direct) -> None:
         reason = self._authorization.reject_reason(peer, DELEGATE)
@@ -122,20 +117,3 @@ class DirectMessages:
                 peer,
                 extra={"event": "request.unanswered", "peer": peer},
             )
-
-    def _on_reply(self, peer: NodeId, reply: Direct) -> None:
-        future = self._pending.get((peer, reply.seq))
-        if future is None or future.done():
-            return
-        if reply.kind is DirectKind.REPLY:
-            future.set_result(reply.payload)
-        elif reply.kind is DirectKind.REFUSAL:
-            future.set_exception(
-                NotAllowed(f"the policy of {peer} does not allow this node to call its delegate")
-                if wire.read_refusal(reply.payload) is RejectReason.NOT_ALLOWED
-                else NoRequestCallback(
-                    f"{peer} does not accept requests: it has no Delegate.on_request"
-                )
-            )
-        else:
-            future.set_exception(RemoteError(peer, *wire.read_failure(reply.payload)))

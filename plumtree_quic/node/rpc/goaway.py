@@ -5,14 +5,12 @@ stopping node therefore sends GOAWAY, and the peer responds with GOAWAY_ACK afte
 the same stream. Once the ACK has arrived, every call has been either answered or rejected.
 """
 
-from collections.abc import Callable
-
 import attrs
 
-from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Direct, DirectKind, Feature, Lane, MemberState
 from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.node.state import NodeState
 
 KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 """The direct message kinds that `GoAway.receive` handles."""
@@ -20,20 +18,16 @@ KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 
 @attrs.define(eq=False)
 class GoAway:
-    """Both sides of the exchange. State is per link, so it does not outlive a peer's restart.
+    """Both sides of the exchange. State is per link, so it does not outlive a peer's restart."""
 
-    Args:
-        running: returns the driver, or raises if the node is not running.
-    """
-
-    _running: Callable[[], Driver]
+    _state: NodeState
     _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
     _confirmed: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
     _draining: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
 
     def announce(self) -> None:
         """Send GOAWAY on every link that has not received one yet."""
-        driver = self._running()
+        driver = self._state.driver()
         for link in driver.endpoint.links():
             if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
                 self._sent[link.peer] = link
@@ -41,7 +35,7 @@ class GoAway:
 
     def has_in_flight(self) -> bool:
         """Return whether a call or reply may be in flight between this node and a live peer."""
-        driver = self._running()
+        driver = self._state.driver()
         return any(
             self._confirmed.get(link.peer) is not self._sent.get(link.peer)
             or link.acknowledged(Lane.DIRECT) < link.written(Lane.DIRECT)
@@ -53,19 +47,19 @@ class GoAway:
         """Handle a GOAWAY or a GOAWAY_ACK."""
         if message.kind is DirectKind.GOAWAY:
             self.mark_draining(peer)
-            self._running().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
+            self._state.driver().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
         elif peer in self._sent:
             self._confirmed[peer] = self._sent[peer]
 
     def mark_draining(self, peer: NodeId) -> None:
         """Mark `peer` as draining, so that no more calls are sent to it."""
-        if (link := self._running().endpoint.link(peer)) is not None:
+        if (link := self._state.driver().endpoint.link(peer)) is not None:
             self._draining[peer] = link
 
     def is_draining(self, peer: NodeId) -> bool:
         """Return whether `peer` would reject a call."""
         link = self._draining.get(peer)
-        return link is not None and link is self._running().endpoint.link(peer)
+        return link is not None and link is self._state.driver().endpoint.link(peer)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state for `peer`."""

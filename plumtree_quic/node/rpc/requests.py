@@ -26,6 +26,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Feature, RejectReason
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
+from plumtree_quic.node.rpc.pending import PendingReplies, fail
 from plumtree_quic.node.rpc.transport import RpcTransport
 
 _LEAVING = wire.pack_refusal(RejectReason.LEAVING)
@@ -54,8 +55,7 @@ class Requests:
     _transport: RpcTransport
     _authorization: Authorization
     _goaway: GoAway
-    # Pending requests, keyed by (target, sequence number).
-    _pending: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
+    _pending: PendingReplies
 
     def prepare(
         self, payload: object, handler: object, headers: object, timeout: object
@@ -162,7 +162,7 @@ class Requests:
         """Wait for the response to a request. Cancellation is propagated to the remote handler."""
         loop = asyncio.get_running_loop()
         response: asyncio.Future[Direct] = loop.create_future()
-        timer = loop.call_at(deadline, _fail, response, timeout_error)
+        timer = loop.call_at(deadline, fail, response, timeout_error)
         self._pending[target, seq] = response
         self._transport.lease_link(target)
         try:
@@ -177,20 +177,19 @@ class Requests:
 
     # --- responses --------------------------------------------------------------------------------
 
-    def on_response(self, peer: NodeId, response: Direct) -> bool:
-        """Handle a response, and return whether it belongs to a pending request."""
+    def on_response(self, peer: NodeId, response: Direct) -> None:
+        """Complete the pending request that `response` belongs to."""
         future = self._pending.get((peer, response.seq))
         if future is None:
-            return False
+            return
         if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING:
             self._goaway.mark_draining(peer)  # Older releases send no GOAWAY.
         if future.done():
-            return True
+            return
         if response.kind is DirectKind.LARGE_REPLY:
             self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)
-        return True
 
     def _receive_pieces(
         self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]"
@@ -207,29 +206,12 @@ class Requests:
         def finish(payload_future: "asyncio.Future[bytes | None]") -> None:
             payload = payload_future.result()
             if payload is None:
-                _fail(future, ReplyLost(f"{peer} stopped sending its reply; its handler has run"))
+                fail(future, ReplyLost(f"{peer} stopped sending its reply; its handler has run"))
             elif not future.done():
                 future.set_result(Direct(DirectKind.REPLY, seq, payload))
 
         transfer.payload.add_done_callback(finish)
         future.add_done_callback(lambda _: self._transport.release(transfer))
-
-    def member_gone(self, peer: NodeId) -> None:
-        """Fail the pending requests to a member that has failed or disconnected."""
-        for (target, _), response in self._pending.items():
-            if target == peer:
-                text = f"{peer} disconnected before replying; its handler may have run"
-                _fail(response, ReplyLost(text))
-
-    def fail_all(self, error: PlumtreeError) -> None:
-        """Fail all pending requests with `error`, because the node has stopped."""
-        for response in self._pending.values():
-            _fail(response, error)
-
-
-def _fail(response: "asyncio.Future[Direct]", error: PlumtreeError) -> None:
-    if not response.done():
-        response.set_exception(error)
 
 
 def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeError:

@@ -2,13 +2,12 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from math import inf
 from random import Random
 
 import attrs
 
-from plumtree_quic.api.members import Member
 from plumtree_quic.api.results import Reply
 from plumtree_quic.errors import (
     LinkError,
@@ -19,11 +18,13 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState, Record
+from plumtree_quic.messages import MemberState
 from plumtree_quic.node.rpc.authorization import Authorization
+from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.load_balancer import Balancer
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.node.state import NodeState
 
 # Exponential backoff between retry rounds when all members are busy or unreachable.
 BACKOFF_INITIAL_S = 0.02
@@ -38,25 +39,16 @@ CACHE_TTL_S = 0.1
 # Errors for which retrying the same member is pointless.
 _NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
 
-Targets = Iterable[NodeId | str | Member]
-
 
 @attrs.define(eq=False)
 class Router:
-    """Selects the members for `request_any` and `request_all`.
+    """Selects the members for `request_any` and `request_all`."""
 
-    Args:
-        members: returns the records and states of all members.
-        own_handlers: returns this node's handler names, which may not be in its record yet.
-        wait_for_join: waits for a condition, but only while the node is joining.
-    """
-
+    _state: NodeState
+    _handlers: Handlers
     _requests: Requests
     _transport: RpcTransport
     _authorization: Authorization
-    _members: Callable[[], Iterable[tuple[Record, MemberState]]]
-    _own_handlers: Callable[[], Sequence[str]]
-    _wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
     # Maps a handler name to the members that serve it and the entry's expiry time.
@@ -170,11 +162,12 @@ class Router:
         servers, expires_at = self._cache.get(handler, ((), 0.0))
         eligible = self._filter(servers, among, own=own) if now < expires_at else []
         if not eligible:
-            me = self._transport.me
+            # This node's newest handlers may not be in its record yet.
+            me = self._state.node_id
             servers = [
                 record.node_id
-                for record, state in self._members()
-                if handler in (self._own_handlers() if record.node_id == me else record.handlers)
+                for record, state in self._state.driver().core.table.members()
+                if handler in (self._handlers.names if record.node_id == me else record.handlers)
                 and state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and self._authorization.may_serve(record.node_id, handler)
             ]
@@ -189,7 +182,7 @@ class Router:
         return [
             member
             for member in members
-            if (among is None or member in among) and (own or member != self._transport.me)
+            if (among is None or member in among) and (own or member != self._state.node_id)
         ]
 
     async def _wait_for_members(
@@ -209,4 +202,4 @@ class Router:
         """Wait for `condition` while the node is joining and its member list is incomplete."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                await self._wait_for_join(condition)
+                await self._transport.wait_for_join(condition)

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
 from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.driver.driver import Driver
@@ -20,6 +19,7 @@ from plumtree_quic.errors import LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MIN_VERSION, Direct, DirectKind, Feature, Lane, MemberState
 from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.node.state import NodeState
 
 CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1
@@ -33,28 +33,29 @@ class RpcTransport:
     """Sends a node's direct messages.
 
     Args:
-        running: returns the driver, or raises if the node is not running.
-        links: woken when a link comes up, or a member fails or leaves.
         wait_for_join: waits for a condition, but only while the node is joining.
         receive: handles the messages that the node sends to itself.
     """
 
-    me: NodeId
-    _running: Callable[[], Driver]
-    _links: Waiters
-    _wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
+    _state: NodeState
+    wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
     _receive: Callable[[NodeId, Direct], None]
     _last_seq: int = 0
 
+    @property
+    def me(self) -> NodeId:
+        """This node's ID."""
+        return self._state.node_id
+
     def check_running(self) -> None:
         """Raise NodeClosed, or the error that stopped the node, if it is not running."""
-        self._running()
+        self._state.driver()
 
     def is_ready(self, target: NodeId) -> bool:
         """Return whether `connect` would return immediately, so callers can skip its timeout."""
-        if target == self.me:
+        if target == self._state.node_id:
             return True
-        driver = self._running()
+        driver = self._state.driver()
         if driver.core.table.state_of(member_key(target)) in _GONE:
             return False
         link = driver.endpoint.link(target)
@@ -67,30 +68,30 @@ class RpcTransport:
             LinkError: `target` is unknown, has failed or left, or could not be reached in time.
             NodeClosed: the node is not running.
         """
-        driver = self._running()
+        driver = self._state.driver()
         self._check_not_gone(target)
-        if target != self.me and driver.endpoint.link(target) is None:
+        if target != self._state.node_id and driver.endpoint.link(target) is None:
             await self._dial(driver, target)
         await self.wait_writable(target)
 
     def _check_not_gone(self, target: NodeId) -> None:
-        state = self._running().core.table.state_of(member_key(target))
-        if state in _GONE and target != self.me:
+        state = self._state.driver().core.table.state_of(member_key(target))
+        if state in _GONE and target != self._state.node_id:
             raise LinkError(f"{target} has {_GONE[state]}, so nothing was sent")
 
     async def wait_writable(self, target: NodeId) -> None:
         """Wait while the link to `target` is full. Returns immediately if there is no link."""
-        await self._running().direct.wait_writable(target)
-        self._running()
+        await self._state.driver().direct.wait_writable(target)
+        self._state.driver()
 
     async def _dial(self, driver: Driver, target: NodeId) -> None:
-        await self._wait_for_join(lambda: driver.core.record_of(target) is not None)
+        await self.wait_for_join(lambda: driver.core.record_of(target) is not None)
         if not driver.dialer.dial_member(target):
             raise LinkError(f"{target} is not a known member; join its cluster first")
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 while driver.endpoint.link(target) is None:
-                    await self._links.wait()
+                    await self._state.peer_waiters.wait()
                     self._check_not_gone(target)
         except TimeoutError:
             raise LinkError(f"could not connect to {target} within {CONNECT_TIMEOUT_S:.0f} s")
@@ -101,35 +102,35 @@ class RpcTransport:
 
     def supports(self, target: NodeId, kind: DirectKind) -> bool:
         """Return whether `target` is connected and its wire version supports this message kind."""
-        if target == self.me:
+        if target == self._state.node_id:
             return True
         link = self._link(target)
         return link is not None and link.version >= MIN_VERSION.get(kind, (0, 0))
 
     def has_feature(self, target: NodeId, feature: Feature) -> bool:
         """Return whether `target` is connected and supports `feature`."""
-        if target == self.me:
+        if target == self._state.node_id:
             return True
         link = self._link(target)
         return link is not None and bool(link.features & feature)
 
     def rtt_s(self, target: NodeId) -> float:
         """Return the round-trip time to `target`, or an estimate if there is no link yet."""
-        if target == self.me:
+        if target == self._state.node_id:
             return LOOPBACK_RTT_S
         link = self._link(target)
         return UNLINKED_RTT_S if link is None else link.path().rtt_s
 
     def lease_link(self, target: NodeId) -> None:
         """Keep the link to `target` open for a pending reply, until `release_link` is called."""
-        if target != self.me:
-            self._running().leases.acquire(target, time.monotonic())
+        if target != self._state.node_id:
+            self._state.driver().leases.acquire(target, time.monotonic())
 
     def release_link(self, target: NodeId) -> None:
         """Release the lease taken by `lease_link`."""
-        if target != self.me:
+        if target != self._state.node_id:
             with contextlib.suppress(PlumtreeError):
-                self._running().leases.release(target, time.monotonic())
+                self._state.driver().leases.release(target, time.monotonic())
 
     def is_writable(self, target: NodeId) -> bool:
         """Return whether `wait_writable` would return immediately."""
@@ -143,7 +144,7 @@ class RpcTransport:
             LinkError: the link went down.
             NodeClosed: the node is not running.
         """
-        self._running()
+        self._state.driver()
         self._last_seq += 1
         if not self.try_send(target, Direct(kind, self._last_seq, payload)):
             raise LinkError(f"the link to {target} went down before the message was sent")
@@ -154,11 +155,11 @@ class RpcTransport:
 
         Returns False if there is no link or the node has stopped.
         """
-        if target == self.me:
+        if target == self._state.node_id:
             asyncio.get_running_loop().call_soon(self._receive, target, message)
             return True
         try:
-            direct = self._running().direct
+            direct = self._state.driver().direct
         except PlumtreeError:
             return False
         return direct.send(target, message)
@@ -174,19 +175,19 @@ class RpcTransport:
         offer = wire.pack_large(len(call.payload), head)
         seq = self.send(target, DirectKind.LARGE_CALL, offer)
         transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
-        self._running().piece_sender.offer(transfer)
+        self._state.driver().piece_sender.offer(transfer)
         return transfer
 
     def stop_sending(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a large call or reply."""
         with contextlib.suppress(PlumtreeError):
-            self._running().piece_sender.cancel(transfer)
+            self._state.driver().piece_sender.cancel(transfer)
 
     async def send_large_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
         """Offer a large reply, and wait until `target` has pulled all of it."""
         sent = asyncio.Event()
         transfer = OutgoingTransfer(target, True, seq, payload, sent.set)
-        self._running().piece_sender.offer(transfer)
+        self._state.driver().piece_sender.offer(transfer)
         try:
             self.try_send(
                 target, Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload)))
@@ -203,7 +204,7 @@ class RpcTransport:
         Returns None if the transfer is already in progress. Call `release` once the payload has
         been consumed or is no longer needed.
         """
-        receiver, loop = self._running().piece_receiver, asyncio.get_running_loop()
+        receiver, loop = self._state.driver().piece_receiver, asyncio.get_running_loop()
         if (peer, is_reply, seq) in receiver:
             return None
         transfer = IncomingTransfer(peer, is_reply, seq, size, loop.create_future())
@@ -214,10 +215,10 @@ class RpcTransport:
         """Release a transfer's memory reservation and discard any pieces received."""
         with contextlib.suppress(PlumtreeError):
             now = asyncio.get_running_loop().time()
-            self._running().piece_receiver.release(transfer, now)
+            self._state.driver().piece_receiver.release(transfer, now)
 
     def _link(self, target: NodeId) -> LinkProtocol | None:
         try:
-            return self._running().endpoint.link(target)
+            return self._state.driver().endpoint.link(target)
         except PlumtreeError:
             return None

@@ -12,7 +12,7 @@ logs and acknowledges messages, and resumes from the store after a restart. The 
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from random import Random
 
 import attrs
@@ -91,7 +91,7 @@ class _Consumer:
     def __init__(self, host: Host, log: _ConsumerLog) -> None:
         self._host = host
         self._log = log
-        self._rng = Random(f"{host.cluster.seed} reader {host.name} {host.epoch}")
+        self._rng = Random(f"{host.world.seed} reader {host.name} {host.epoch}")
         self._messages = OrderedSubscription(
             lambda _: None, None, False, BUFFER, gap_timeout_s=GAP_TIMEOUT_S, quiet_s=QUIET_S,
             when_full="wait",
@@ -99,7 +99,7 @@ class _Consumer:
         disk = host.disk
         assert disk is not None
         state = disk.reader(CONSUMER_NAME)
-        self._delivered_offset = disk.head
+        self.live_offset = disk.head
         self._catch_up = CatchUp(
             disk,
             self._messages,
@@ -109,22 +109,36 @@ class _Consumer:
                 acked=Intervals.of(state.acked),
                 redelivered_below=disk.head,
             ),
-            me=host.id,
-            live_offset=lambda: self._delivered_offset,
-            decode=lambda kept: open_messages(kept.bundle, kept.origin, kept.hop, 0.0),
-            assemble=_reassemble,
-            chunks=ChunkBuffer(host.config.max_message_size, host.config.storage.retention),
-            signers=StoredSigners(host.driver.keys.check_stored, host.driver.penalties),
-            clock=host.now,
-            # Look this up lazily: the driver has no `persistence` until it starts.
-            wait_durable=lambda ticket: host.driver.persistence.when_durable(ticket),  # noqa: PLW0108
+            host.id,
+            self,
+            ChunkBuffer(host.config.max_message_size, host.config.storage.retention),
+            StoredSigners(host.driver.keys.check_stored, host.driver.penalties),
         )
         host.consumer = self._on_durable
         host.loop.create_task(self._read())
         host.loop.call_soon(self._tick)
 
+    def now(self) -> float:
+        return self._host.now()
+
+    def decode_stored(self, stored: Kept) -> list[Message]:
+        return open_messages(stored.bundle, stored.origin, stored.hop, 0.0)
+
+    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+        first, origin = chunks[0].bundle, chunks[0].origin
+        payload = b"".join(wire.open_chunk(stored.bundle) for stored in chunks)
+        return [Message(origin, first.epoch, first.first, first.topics[0], payload, 0, 0.0)]
+
+    def when_durable(self, ticket: int) -> Awaitable[None]:
+        return self._host.driver.persistence.when_durable(ticket)
+
+    def _ignore(self, *_: object) -> None:
+        pass
+
+    check_running = fetch_chunks = schedule_release = _ignore
+
     def _on_durable(self, stored: Kept) -> None:
-        self._delivered_offset = stored.next_at
+        self.live_offset = stored.next_at
         self._catch_up.offer(stored)
 
     def _tick(self) -> None:
@@ -298,13 +312,6 @@ def _burst(host: Host, rng: Random) -> None:
         if not host.driver.publisher.is_writable:
             return
         host.queue(rng.randbytes(BURST_BYTES))
-
-
-def _reassemble(chunks: Sequence[Kept]) -> list[Message]:
-    """Reassemble a large message from its chunks."""
-    first, origin = chunks[0].bundle, chunks[0].origin
-    payload = b"".join(wire.open_chunk(stored.bundle) for stored in chunks)
-    return [Message(origin, first.epoch, first.first, first.topics[0], payload, 0, 0.0)]
 
 
 def _message_ids(bundles: Sequence[Bundle]) -> Iterator[_MessageId]:

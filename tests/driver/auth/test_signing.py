@@ -132,7 +132,7 @@ async def test_hello_with_an_invalid_record_signature_is_rejected(pki, unsigned)
             chain=() if unsigned else inside.keys(evil).signer.chain,
             **signed,
         )
-        inside.greeter(inside.endpoint(evil))._record = lambda: record
+        inside.driver(evil).admission.local_record = lambda: record
         inside.dialler(evil).dial_seeds([a.address])
         await until(lambda: watch.of("signature.refused"))
         assert watch.of("signature.refused")[0]["what"] == "hello"

@@ -39,7 +39,7 @@ def endpoint():
 @pytest.fixture
 def leases(endpoint, neighbors):
     core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbors.__contains__))
-    return LinkLeases(lambda: core, endpoint, lambda: None)
+    return LinkLeases(SimpleNamespace(core=core, endpoint=endpoint, schedule_turn=lambda: None))
 
 
 def test_link_lingers_after_the_last_lease_is_released(leases, endpoint):

@@ -10,6 +10,7 @@ from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.direct.piece_sender import HEADROOM_BYTES, OutgoingTransfer, PieceSender
 from plumtree_quic.messages import Lane
 from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.node.state import NodeState
 from plumtree_quic.wire import PIECE_BYTES
 
 A, B = (NodeId(f"spiffe://test/node/{name}") for name in "ab")
@@ -48,7 +49,8 @@ class Rig:
         self.links = {A: Link(), B: Link()}
         self.ended, self.now = [], 0.0
         endpoint = SimpleNamespace(link=self.links.get)
-        self.sender = PieceSender(endpoint, lambda: None, Counters())
+        driver = SimpleNamespace(endpoint=endpoint, schedule_turn=lambda: None, counters=Counters())
+        self.sender = PieceSender(driver)
 
     def offer(self, seq, pieces, peer=A):
         payload = bytes(pieces * PIECE_BYTES - 1)
@@ -136,7 +138,7 @@ def test_canceled_transfer_sends_no_more_pieces(rig):
 async def test_reply_can_be_canceled_just_as_its_last_piece_is_sent(rig):
     direct = SimpleNamespace(send=lambda *_: True)
     driver = SimpleNamespace(piece_sender=rig.sender, direct=direct)
-    transport = RpcTransport(B, lambda: driver, None, None, None)
+    transport = RpcTransport(NodeState(B, None, started_driver=driver), None, None)
     replying = asyncio.create_task(transport.send_large_reply(A, 1, bytes(2 * PIECE_BYTES)))
     await asyncio.sleep(0)
     rig.sender.on_requested(A, True, 1)

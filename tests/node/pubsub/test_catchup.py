@@ -11,6 +11,7 @@ from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.store import memory
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.broadcast import bundle, node
+from tests.rigs.delegates import StoreSource
 from tests.rigs.store import TRUSTING
 
 RUNS = 8
@@ -57,17 +58,24 @@ def read(kept):
     ]
 
 
+class Source(StoreSource):
+    decode_stored = staticmethod(read)
+
+    def __init__(self, store):
+        self._store = store
+
+    @property
+    def live_offset(self):
+        return self._store.head
+
+
 def catch_up(store, subscription, cursor=None):
     """Create a `CatchUp` as a node does. By default, it resumes the durable subscription "r"."""
     if cursor is None:
         state = store.reader("r", 1)
         cursor = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
-    feeder = CatchUp(
-        store, subscription, cursor, me=node("me"), live_offset=lambda: store.head, decode=read,
-        clock=lambda: 0.0, wait_durable=lambda ticket: ticket,
-        assemble=lambda chunks: read(chunks[0]), chunks=ChunkBuffer(1 << 20, 10.0),
-        signers=TRUSTING,
-    )  # fmt: skip
+    chunks = ChunkBuffer(1 << 20, 10.0)
+    feeder = CatchUp(store, subscription, cursor, node("me"), Source(store), chunks, TRUSTING)
     return feeder, cursor
 
 

@@ -20,7 +20,7 @@ B = NodeId("spiffe://test/node/b")
 async def node_with_emit(pki):
     """A node, and a function that passes it an event from the core."""
     async with node(pki, "a") as each:
-        yield each, inside.driver(each)._listener.core_event
+        yield each, inside.driver(each).listener.on_core_event
 
 
 @contextlib.asynccontextmanager

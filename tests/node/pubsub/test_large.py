@@ -133,7 +133,7 @@ async def test_member_that_lacks_a_chunk_does_not_count_toward_coverage(pki):
         await wait_for_chunks(c, 3)
         chunk_count = MIB // CHUNK_BYTES
         receipt = Receipt(
-            MessageId(a.id, inside.author(a).epoch, 1), chunk_count, a._lifecycle.driver
+            MessageId(a.id, inside.author(a).epoch, 1), chunk_count, a._lifecycle.state
         )
         with pytest.raises(NotCovered) as caught:
             await receipt.covered(1, timeout=0.3)

@@ -16,7 +16,7 @@ def kill(victim):
     driver.closed = True
     driver._socket.close()
     driver._timer.close()
-    victim._lifecycle.tasks[0].cancel()
+    victim._lifecycle.state.tasks[0].cancel()
 
 
 async def leave(member):

@@ -1,0 +1,68 @@
+"""The driver's interfaces: `DriverContext` for its components, `DriverListener` for its owner."""
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from plumtree_quic.driver.clocks import Loop
+from plumtree_quic.driver.counters import Counters
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages import Direct, Lane
+from plumtree_quic.net.interface import EndpointProtocol
+from plumtree_quic.observe.measures import Measures
+from plumtree_quic.proto.core import Core
+from plumtree_quic.proto.effects import Effect, Superseded
+from plumtree_quic.store.contract import Kept
+
+
+class DriverListener(Protocol):
+    """Receives a driver's events. No method may block, and only `deliver` may raise."""
+
+    def deliver(self, stored: Kept) -> None:
+        """Pass a received or published bundle to the application. Raises WireError if malformed."""
+
+    def on_core_event(self, effect: Effect) -> None:
+        """Handle a membership or broadcast tree event."""
+
+    def on_direct(self, peer: NodeId, message: Direct) -> None:
+        """Handle a point-to-point message."""
+
+    def on_join_progress(self) -> None:
+        """Note that a link came up, a seed dial finished, or the member list is complete."""
+
+    def on_link_down(self, peer: NodeId) -> None:
+        """Note that the last link to `peer` has closed."""
+
+    def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
+        """Write to the security log."""
+
+    def on_epoch_changed(self, epoch: int) -> None:
+        """Note that the node has replaced its epoch. The new one may be lower."""
+
+    def on_superseded(self, other: Superseded) -> None:
+        """Stop the node, because another process is running with its ID."""
+
+    def on_pause(self, seconds: float) -> None:
+        """Note that the process or machine was paused, or all links were silent, for this long."""
+
+
+class DriverContext(Protocol):
+    """The driver as its components see it. Do not cache `core`: a new epoch replaces it."""
+
+    core: Core
+    endpoint: EndpointProtocol
+    loop: Loop
+    listener: DriverListener
+    counters: Counters
+    measures: Measures
+
+    def perform(self, effects: Iterable[Effect], now: float) -> None:
+        """Carry out the core's effects."""
+
+    def schedule_turn(self) -> None:
+        """Schedule an iteration of the driver, which sends the queued frames."""
+
+    def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
+        """Withhold a peer's flow-control credit on a lane until the given time."""
+
+    def report_error(self, message: str) -> None:
+        """Count and log the exception that is being handled."""

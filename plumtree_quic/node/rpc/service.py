@@ -1,0 +1,79 @@
+"""The entry point of RPC: builds its components, and dispatches incoming frames to them."""
+
+from collections.abc import Awaitable, Callable
+
+from plumtree_quic import wire
+from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages import Direct, DirectKind
+from plumtree_quic.node.callbacks import Callbacks
+from plumtree_quic.node.metadata import Metadata
+from plumtree_quic.node.reload import Reloader
+from plumtree_quic.node.rpc import goaway, handlers
+from plumtree_quic.node.rpc.authorization import Authorization
+from plumtree_quic.node.rpc.direct import DirectMessages
+from plumtree_quic.node.rpc.pending import PendingReplies, fail
+from plumtree_quic.node.rpc.requests import Requests
+from plumtree_quic.node.rpc.routing import Router
+from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.node.state import NodeState
+
+
+class RpcService:
+    """A node's RPC client and server.
+
+    Args:
+        bytes_max: the `max_message_size` setting.
+        metadata: advertises the handler names.
+        report: emits a security event.
+        wait_for_join: waits for a condition, but only while the node is joining.
+    """
+
+    def __init__(
+        self,
+        state: NodeState,
+        bytes_max: int,
+        callbacks: Callbacks,
+        reloader: Reloader,
+        metadata: Metadata,
+        report: Callable[[str, dict[str, object]], None],
+        wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]],
+    ) -> None:
+        self._state = state
+        transport = RpcTransport(state, wait_for_join, self.receive)
+        auth = Authorization(reloader, transport, report)
+        self.pending = PendingReplies()
+        self.goaway = goaway.GoAway(state)
+        self.handlers = handlers.Handlers(
+            bytes_max, transport, auth, lambda names: metadata.update(handlers=names)
+        )
+        self.requests = Requests(bytes_max, transport, auth, self.goaway, self.pending)
+        self.router = Router(state, self.handlers, self.requests, transport, auth)
+        frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
+        self.direct = DirectMessages(frame_bytes_max, callbacks, transport, auth, self.pending)
+
+    def receive(self, peer: NodeId, message: Direct) -> None:
+        """Handle a direct message from `peer`, which may be this node."""
+        if not self._state.is_live():
+            return
+        kind = message.kind
+        if kind in handlers.KINDS:
+            self.handlers.receive(peer, message)
+        elif kind in goaway.KINDS:
+            self.goaway.receive(peer, message)
+        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST):
+            self.direct.receive(peer, message)
+        else:
+            self.requests.on_response(peer, message)
+
+    def link_down(self, peer: NodeId) -> None:
+        """Abandon the calls from `peer`, and fail the requests to it."""
+        self.handlers.link_down(peer)
+        self.pending.fail_peer(peer)
+        self.router.link_down(peer)
+        self.goaway.link_down(peer)
+
+    def close(self, error: PlumtreeError) -> None:
+        """Fail all pending requests, because the node has stopped."""
+        for response in self.pending.values():
+            fail(response, error)

@@ -1,0 +1,88 @@
+"""The state that a node's components share: its phase, its driver and the resources to release."""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import attrs
+
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
+from plumtree_quic.ids import NodeId
+
+if TYPE_CHECKING:
+    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.node.instance import InstanceSlot
+    from plumtree_quic.node.supervisor import SupervisedTask
+    from plumtree_quic.store.contract import MessageStore
+
+
+# No slots, because a forked child replaces this object's class (see concurrency/fork.py).
+@attrs.define(eq=False, slots=False)
+class NodeState:
+    """The state of one run of a node. `Lifecycle` starts it, and `Shutdown` ends it.
+
+    Attributes:
+        node_id: with instance="auto", it lacks the instance name until the node has started.
+        slot: this instance's port and state directory.
+        phase: "new", "starting", "running", "draining" or "closed".
+        loop: the node's event loop, or None before startup and after shutdown.
+        conflict: the error that stopped the node, if another process took over its ID.
+        peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
+        tasks: background tasks that run until the node closes.
+        peers_writer: saves the known peers periodically, and once more after `links_closed`.
+        drain_clients: polled in step 2 of the shutdown; True while clients are still sending acks.
+        accepts_broadcasts: cleared in step 3 of the shutdown.
+        links_closed: set in step 5 of the shutdown.
+        closed: set when the shutdown is complete.
+    """
+
+    node_id: NodeId
+    slot: "InstanceSlot"
+    store: "MessageStore | None" = None
+    phase: str = "new"
+    started_driver: "Driver | None" = None
+    loop: asyncio.AbstractEventLoop | None = None
+    conflict: IdentityConflict | None = None
+    peer_waiters: Waiters = attrs.field(factory=Waiters)
+    tasks: "list[SupervisedTask]" = attrs.field(factory=list)
+    peers_writer: "SupervisedTask | None" = None
+    drain_clients: Callable[[], bool] = lambda: False
+    accepts_broadcasts: bool = True
+    links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
+    closed: asyncio.Event = attrs.field(factory=asyncio.Event)
+
+    def is_live(self) -> bool:
+        """Return whether the node is running or draining."""
+        return self.phase in ("running", "draining") and self.conflict is None
+
+    def check_loop(self) -> None:
+        """Raise LocalProtocolError unless called on the node's event loop."""
+        loop = self.loop
+        if loop is not None and running_loop() is not loop:
+            raise LocalProtocolError(
+                "this node runs on a different event loop or thread: use `node.blocking` here, "
+                "as in node.blocking.broadcast(...)"
+            )
+
+    def driver(self) -> "Driver":
+        """Return the running node's driver. Raises NodeClosed or IdentityConflict."""
+        if self.conflict is not None:
+            raise self.conflict.with_traceback(None)
+        if self.started_driver is None or self.phase == "closed":
+            raise NodeClosed(
+                "the node is not running: use `async with Node(...)` or call start() first"
+                if self.phase in ("new", "starting")
+                else "the node was shut down"
+            )
+        return self.started_driver
+
+    def driver_for_broadcast(self) -> "Driver":
+        """Like `driver`, but also raise if this caller cannot broadcast now."""
+        # This runs for every message, so avoid the call in the common case.
+        if self.loop is not None and asyncio.get_running_loop() is not self.loop:
+            self.check_loop()
+        if not self.accepts_broadcasts and self.phase == "draining":
+            raise NodeClosed("the node is draining and no longer accepts broadcasts")
+        return self.driver()
