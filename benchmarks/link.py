@@ -29,7 +29,9 @@ from aioquic.asyncio import connect, serve
 from aioquic.quic.configuration import QuicConfiguration
 
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, Repair
+from plumtree_quic.messages.broadcast import Gossip, Repair
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.interface import FrameReceived, LinkUp
 from plumtree_quic.net.settings import NetSettings

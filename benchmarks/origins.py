@@ -19,7 +19,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Digest, DigestHashes, Gossip, Prune
+from plumtree_quic.messages.broadcast import Digest, DigestHashes, Gossip, Prune
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES
 from plumtree_quic.proto.effects import Push, Send

@@ -28,18 +28,10 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.signing import INSTANCE_VALID_MS
 from plumtree_quic.ids import MemberKey, NodeId, instance_of, member_key
-from plumtree_quic.messages import (
-    Ack,
-    Bundle,
-    Gossip,
-    Hello,
-    MemberState,
-    Ping,
-    Record,
-    Records,
-    StateUpdate,
-    StateUpdates,
-)
+from plumtree_quic.messages.broadcast import Gossip
+from plumtree_quic.messages.link import Hello
+from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import Bundle, MemberState, Record, StateUpdate
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, SendDatagram
 from plumtree_quic.wire import build_bundle, build_record, build_update, parse_bundle

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     )
     from plumtree_quic.config.patterns import Topic
     from plumtree_quic.ids import MessageId, NodeId
-    from plumtree_quic.messages import MemberState
+    from plumtree_quic.messages.signed import MemberState
     from plumtree_quic.node.blocking import BlockingNode, BlockingReceipt, BlockingSubscription
     from plumtree_quic.node.node import Node
     from plumtree_quic.node.pubsub.receipt import Receipt
@@ -141,7 +141,7 @@ _LAZY_EXPORTS = {
     "HealthStatus": "plumtree_quic.observe.health",
     "Loss": "plumtree_quic.observe.losses",
     "Member": "plumtree_quic.api.members",
-    "MemberState": "plumtree_quic.messages",
+    "MemberState": "plumtree_quic.messages.signed",
     "MemoryStore": "plumtree_quic.store.memory",
     "Message": "plumtree_quic.api.message",
     "MessageId": "plumtree_quic.ids",

@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Generic, Protocol, Self, TypeVar
 
-from plumtree_quic.messages import Range
+from plumtree_quic.messages.signed import Range
 
 
 class Intervals:

@@ -17,7 +17,7 @@ import attrs
 import plumtree_quic
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.health import expires_soon

@@ -23,7 +23,8 @@ from prometheus_client.registry import Collector
 
 from plumtree_quic.driver.counters import LINK_DOWN_REASONS
 from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.messages import Lane, MemberState
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.rejections import REJECTION_REASONS
 from plumtree_quic.node import HealthStatus, Node
 from plumtree_quic.observe.histogram import Histogram

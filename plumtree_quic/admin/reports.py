@@ -6,7 +6,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.admin.control_client import check_condition
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import HealthStatus, Node, Peer
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 

@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.config.arguments import check_node_id, invalid_argument
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 
 
 @attrs.frozen

@@ -9,7 +9,7 @@ from plumtree_quic import wire
 from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import MessageId, NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 
 
 def _packed(headers: Mapping[str, str] | bytes) -> bytes:

@@ -22,7 +22,9 @@ from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, Frame, Hello, Record
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.link import Feature, Hello
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.interface import DialFailed, LinkUp

@@ -202,7 +202,7 @@ class ReplyStream:
 def members(identity: str | None) -> "Operation[list[Member]]":
     """See `Client.members`."""
     from plumtree_quic.api.members import Member
-    from plumtree_quic.messages import MemberState
+    from plumtree_quic.messages.signed import MemberState
 
     def parse(_response: object, body: bytes) -> list[Member]:
         return [

@@ -8,25 +8,19 @@ nothing that is signed by such a member or refers to one.
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
-    Ack,
-    Bundle,
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import (
     Chunk,
     CoverageQuery,
     Digest,
-    Frame,
     Gossip,
     Graft,
     IHave,
-    MemberEntries,
-    Ping,
     Prune,
-    Records,
     Repair,
-    SignatureAlgorithm,
-    StateUpdate,
-    StateUpdates,
 )
+from plumtree_quic.messages.membership import Ack, MemberEntries, Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import Bundle, SignatureAlgorithm, StateUpdate
 from plumtree_quic.proto.core import Core
 
 

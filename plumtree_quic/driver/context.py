@@ -6,7 +6,8 @@ from typing import Protocol
 from plumtree_quic.driver.clocks import Loop
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, Lane
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import EndpointProtocol
 from plumtree_quic.observe.measures import Measures
 from plumtree_quic.proto.core import Core

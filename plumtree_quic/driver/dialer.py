@@ -16,7 +16,7 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.resolver import Resolver
 from plumtree_quic.errors import IdentityError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import DialFailed, LinkProtocol
 from plumtree_quic.proto.membership.seeds import DEAD_TTL_S
 

@@ -15,7 +15,8 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Lane, MemberState
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.proto.effects import Covered
 

@@ -50,28 +50,20 @@ from plumtree_quic.driver.resolver import Resolver
 from plumtree_quic.driver.timer import DriverTimer
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
-    LANE_OF,
-    MIN_VERSION,
-    Ack,
-    Bundle,
+from plumtree_quic.messages import LANE_OF, MIN_VERSION, Frame
+from plumtree_quic.messages.broadcast import (
     Chunk,
-    Direct,
-    DirectKind,
-    Feature,
-    Frame,
     Gossip,
     Graft,
     GraftRefused,
     GraftRefusedReason,
-    Hello,
     IHave,
-    Lane,
-    Piece,
-    Record,
     Repair,
-    Undialable,
 )
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.link import Feature, Hello, Lane, Undialable
+from plumtree_quic.messages.membership import Ack
+from plumtree_quic.messages.signed import Bundle, Record
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.interface import (
     DatagramReceived,

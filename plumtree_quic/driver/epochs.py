@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from plumtree_quic.messages import Hello
+from plumtree_quic.messages.link import Hello
 from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 
 # Smaller wall clock steps are within the clock skew that signatures tolerate.

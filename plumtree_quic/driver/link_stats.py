@@ -2,7 +2,7 @@
 
 import attrs
 
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 

@@ -19,7 +19,9 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.errors import NodeClosed, WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Bundle, GraftRefused, GraftRefusedReason, Lane, Range, Repair
+from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason, Repair
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.effects import (
     BaselineSet,
     Deliver,

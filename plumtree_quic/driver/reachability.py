@@ -12,7 +12,9 @@ import attrs
 from plumtree_quic.config.addresses import numeric_address
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MIN_VERSION, Record, Undialable
+from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.link import Undialable
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.proto.effects import Send
 

@@ -17,7 +17,7 @@ import attrs
 
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.accept.acceptor import Acceptor
 from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classify
 from plumtree_quic.net.black_hole import BlackHoleDetector

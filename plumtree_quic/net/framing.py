@@ -7,7 +7,7 @@ Each stream starts with a one-byte lane number, followed by frames: ``varint len
 from collections import deque
 
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.wire import FRAME_BYTES_MAX, HELLO_BYTES_MAX, varint
 
 CONTROL_FRAME_BYTES_MAX = HELLO_BYTES_MAX + 16_384

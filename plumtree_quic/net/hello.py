@@ -6,7 +6,7 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, Hello
+from plumtree_quic.messages.link import Feature, Hello
 from plumtree_quic.net.interface import EndpointDelegate
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.net.rejections import SIGNING_MISMATCH

@@ -15,7 +15,10 @@ from cryptography import x509
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Frame, Hello, Lane, Ping, Record
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.link import Hello, Lane
+from plumtree_quic.messages.membership import Ack, Ping
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.settings import NetSettings
 

@@ -11,7 +11,8 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import LANE_OF, Credit, Frame, Hello, Lane
+from plumtree_quic.messages import LANE_OF, Frame
+from plumtree_quic.messages.link import Credit, Hello, Lane
 from plumtree_quic.net.engine import Engine
 from plumtree_quic.net.framing import (
     FRAME_BYTES_MAX_BY_LANE,

@@ -25,7 +25,9 @@ from plumtree_quic import wire
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Credit, Frame, Goodbye, Hello, Lane, LinkWanted, Ping
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.link import Credit, Goodbye, Hello, Lane, LinkWanted
+from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.net.engine import (
     DATAGRAM_PAYLOAD_BYTES_MAX,
     HANDSHAKE_PACKET_BYTES,
@@ -200,7 +202,7 @@ class Link:
 
     @property
     def features(self) -> int:
-        """The peer's `messages.Feature` flags."""
+        """The peer's `Feature` flags."""
         return 0 if self.hello is None else self.hello.features
 
     @property

@@ -3,7 +3,7 @@
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.messages import Versions
+from plumtree_quic.messages.link import Versions
 
 # Maximum UDP payload between nodes on loopback.
 LOOPBACK_BYTES = 16_000

@@ -17,7 +17,8 @@ from plumtree_quic.api.message import Message, open_messages
 from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError, quote
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Bundle, DirectKind
+from plumtree_quic.messages.direct import DirectKind
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.wire import pack_failure
 
 logger = logging.getLogger("plumtree_quic")

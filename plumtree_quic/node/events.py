@@ -13,7 +13,7 @@ from plumtree_quic.api.delegate import ClusterEvent
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Record
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import (

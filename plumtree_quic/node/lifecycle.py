@@ -26,7 +26,8 @@ from plumtree_quic.driver.auth.keys import CertificateKeys
 from plumtree_quic.driver.driver import Driver, Machine, make_driver
 from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
 from plumtree_quic.ids import NodeId, instance_of, member_key
-from plumtree_quic.messages import Bundle, Direct
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.callbacks import Callbacks

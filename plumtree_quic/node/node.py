@@ -66,7 +66,7 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId, check_instance_name
-from plumtree_quic.messages import DirectKind
+from plumtree_quic.messages.direct import DirectKind
 from plumtree_quic.node.pubsub.receipt import Receipt
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
 from plumtree_quic.node.rpc.handlers import DEFAULT_CONCURRENCY, HandlerFunction

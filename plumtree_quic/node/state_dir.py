@@ -28,7 +28,7 @@ from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
 from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 

@@ -14,7 +14,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.link_stats import mean_delay_s
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.events import Events
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.reload import Reloader

@@ -34,7 +34,7 @@ from opentelemetry.trace import (
 from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import MessageId, NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.store.contract import Kept
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from functools import partial
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import Graft
+from plumtree_quic.messages.broadcast import Graft
 from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.windows import WINDOW_S, Peak
 

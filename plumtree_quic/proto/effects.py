@@ -7,7 +7,10 @@ counters, logs and traces from them.
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Ack, Bundle, Chunk, Frame, Gossip, Ping, Range, Record
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import Chunk, Gossip
+from plumtree_quic.messages.membership import Ack, Ping
+from plumtree_quic.messages.signed import Bundle, Range, Record
 
 # --- commands -------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Bundle, Record, SignatureAlgorithm, StateUpdate
+from plumtree_quic.messages.signed import Bundle, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import (
     CheckFailed,

@@ -12,7 +12,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
-from plumtree_quic.messages import MemberState, SignatureAlgorithm
+from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
 from plumtree_quic.security.credentials import Credentials
 
 KEY_ID_BYTES = 16

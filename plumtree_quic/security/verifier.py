@@ -16,25 +16,11 @@ from typing import Protocol, TypeVar
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import (
-    Ack,
-    Bundle,
-    Certificates,
-    CertificatesRequest,
-    Chunk,
-    Digest,
-    Frame,
-    Gossip,
-    Hello,
-    IHave,
-    Ping,
-    Record,
-    Records,
-    Repair,
-    SignatureAlgorithm,
-    StateUpdate,
-    StateUpdates,
-)
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, IHave, Repair
+from plumtree_quic.messages.link import Certificates, CertificatesRequest, Hello
+from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import Bundle, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.policy import Policy

@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.persistence import WRITE_BACKLOG_BYTES_MAX
 from plumtree_quic.errors import LinkError
-from plumtree_quic.messages import Record
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.proto.membership.directory import Directory
 from plumtree_quic.sim.disks import Disk

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Bundle, Range
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.sim.network import VirtualClock
 from plumtree_quic.store.contract import (
     Committed,

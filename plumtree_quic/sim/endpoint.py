@@ -15,7 +15,11 @@ from plumtree_quic import wire
 from plumtree_quic.errors import IdentityError, PlumtreeError
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Chunk, Frame, Hello, Lane, LinkWanted, Piece, Ping
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import Chunk
+from plumtree_quic.messages.direct import Piece
+from plumtree_quic.messages.link import Hello, Lane, LinkWanted
+from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.interface import (
     DatagramReceived,

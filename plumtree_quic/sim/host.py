@@ -23,17 +23,11 @@ from plumtree_quic.driver.driver import Driver, Machine
 from plumtree_quic.driver.resolver import LookupResult, Resolver
 from plumtree_quic.errors import LinkError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import (
-    Bundle,
-    Chunk,
-    Direct,
-    Frame,
-    Gossip,
-    LinkWanted,
-    MemberState,
-    Record,
-    Undialable,
-)
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import Chunk, Gossip
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import LinkWanted, Undialable
+from plumtree_quic.messages.signed import Bundle, MemberState, Record
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Strike, Superseded
 from plumtree_quic.proto.membership.directory import Directory

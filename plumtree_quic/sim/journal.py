@@ -22,17 +22,10 @@ from struct import pack
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import (
-    Bundle,
-    Chunk,
-    Digest,
-    DigestEntry,
-    Frame,
-    Gossip,
-    IHave,
-    Lane,
-    Repair,
-)
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, IHave, Repair
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import (
     CaughtUp,
     Deliver,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 import attrs
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Bundle, Record, SignatureAlgorithm, StateUpdate
+from plumtree_quic.messages.signed import Bundle, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.signatures import SignatureKind, key_id_of, update_kind
 

@@ -16,7 +16,10 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LANE_OF, Ack, Digest, Frame, Lane, Ping
+from plumtree_quic.messages import LANE_OF, Frame
+from plumtree_quic.messages.broadcast import Digest
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 
 IDLE_S = 15.0

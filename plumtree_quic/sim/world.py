@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.broadcast.lazy_push import max_ihave_delay_s
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.endpoint import SimLink

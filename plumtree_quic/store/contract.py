@@ -18,7 +18,7 @@ import attrs
 from plumtree_quic.config.arguments import check_number
 from plumtree_quic.errors import StoreError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Bundle, Decode, Range
+from plumtree_quic.messages.signed import Bundle, Decode, Range
 
 __all__ = [
     "ACKED_RUNS_MAX",

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from plumtree_quic.config.arguments import check_count
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import BundleIndex, Intervals
-from plumtree_quic.messages import Bundle, Range
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import (
     ACKED_RUNS_MAX,
     Committed,

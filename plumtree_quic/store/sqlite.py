@@ -24,7 +24,7 @@ from plumtree_quic.config.arguments import check_choice, check_count, check_path
 from plumtree_quic.errors import StoreError, WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Bundle, Range
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import (
     Committed,
     Decode,

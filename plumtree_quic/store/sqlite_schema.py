@@ -20,7 +20,7 @@ import attrs
 
 from plumtree_quic import system
 from plumtree_quic.errors import StoreError
-from plumtree_quic.messages import Range
+from plumtree_quic.messages.signed import Range
 
 Connect = Callable[..., sqlite3.Connection]
 """A callable with the signature of `sqlite3.connect`."""

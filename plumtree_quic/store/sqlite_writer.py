@@ -13,7 +13,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Range
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, Recovered, StoredStream, StreamKey
 
 # Shared, so that `bytes_max` means the same in every store.

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.node import (
     Node,
     busy_subscribers,

@@ -9,7 +9,7 @@ import zstandard
 from plumtree_quic.config.arguments import TOPIC_BYTES_MAX
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
+from plumtree_quic.messages.signed import (
     NO_EXTRAS,
     UNCHUNKED,
     Bundle,

@@ -16,7 +16,7 @@ import attrs
 
 from plumtree_quic.config.arguments import check_string
 from plumtree_quic.errors import ConfigError, WireError, quote
-from plumtree_quic.messages import DirectKind, RejectReason
+from plumtree_quic.messages.direct import DirectKind, RejectReason
 from plumtree_quic.wire.headers import HEADERS_BYTES_MAX
 from plumtree_quic.wire.values import (
     MESSAGE_BYTES_MAX,

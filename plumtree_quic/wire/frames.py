@@ -4,42 +4,43 @@ from collections.abc import Callable
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
+from plumtree_quic.messages import LANE_OF, Frame
+from plumtree_quic.messages.broadcast import (
     BUCKETS,
     HASH_BYTES,
-    LANE_OF,
-    Ack,
     Behind,
-    BucketHashes,
-    Certificates,
-    CertificatesRequest,
     Chunk,
     CoverageQuery,
     CoverageReply,
-    Credit,
     DigestHashes,
-    Direct,
-    DirectKind,
-    Frame,
-    Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
     GraftRefusedReason,
+    Prune,
+    Repair,
+)
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.link import (
+    Certificates,
+    CertificatesRequest,
+    Credit,
+    Goodbye,
     Hello,
     Lane,
     LinkWanted,
+    Undialable,
+)
+from plumtree_quic.messages.membership import (
+    Ack,
+    BucketHashes,
     MemberEntries,
     MemberEntry,
-    Piece,
     Ping,
-    Prune,
     Records,
     RecordsRequest,
-    Repair,
     StateUpdates,
-    Undialable,
 )
 from plumtree_quic.wire.bundles import parse_bundle
 from plumtree_quic.wire.calls import PIECE_BYTES, check_direct

@@ -7,18 +7,18 @@ across lanes, so each lane has its own table.
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import (
     Announcement,
     Chunk,
     Digest,
     DigestEntry,
-    Frame,
     Gossip,
     IHave,
-    Lane,
-    Range,
     Repair,
 )
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.wire.frames import (
     CHUNK_TYPE,
     DIGEST_TYPE,

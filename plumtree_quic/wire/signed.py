@@ -13,7 +13,7 @@ from plumtree_quic.ids import (
     NodeId,
     check_instance_name,
 )
-from plumtree_quic.messages import MemberState, Record, SignatureAlgorithm, StateUpdate
+from plumtree_quic.messages.signed import MemberState, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.wire.calls import HANDLERS_BYTES_MAX
 from plumtree_quic.wire.values import (
     INCARNATION_MAX,

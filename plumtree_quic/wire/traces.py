@@ -2,7 +2,7 @@
 
 import re
 
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 
 # A packed context is a trace ID (16 bytes), a span ID (8) and flags (1). In a bundle it is preceded
 # by the index of its message (2 bytes).

@@ -9,7 +9,8 @@ import msgpack
 
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import MemberKey, check_text
-from plumtree_quic.messages import Range, Versions
+from plumtree_quic.messages.link import Versions
+from plumtree_quic.messages.signed import Range
 
 MAJOR, MINOR = 1, 2
 VERSIONS = Versions(MAJOR, (MINOR,))

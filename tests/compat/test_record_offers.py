@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from plumtree_quic.messages import Records
+from plumtree_quic.messages.membership import Records
 from tests.rigs import inside
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, linked, until

@@ -7,8 +7,7 @@ import pytest
 
 from plumtree_quic.driver.compat import filter_for_legacy
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import (
-    Ack,
+from plumtree_quic.messages.broadcast import (
     Announcement,
     Chunk,
     CoverageQuery,
@@ -18,15 +17,18 @@ from plumtree_quic.messages import (
     Graft,
     GraftEntry,
     IHave,
+    Prune,
+    Repair,
+)
+from plumtree_quic.messages.membership import (
+    Ack,
     MemberEntries,
     MemberEntry,
-    MemberState,
     Ping,
-    Prune,
     Records,
-    Repair,
     StateUpdates,
 )
+from plumtree_quic.messages.signed import MemberState
 from tests.rigs import wire_examples as examples
 from tests.rigs.wire_examples import EPOCH, INSTANCE, INSTANCE_BUNDLE, KEY_A, KEY_B, KEY_I
 

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.engine import DatagramFrameReceived, StreamDataReceived
 from plumtree_quic.net.engine.aioquic import AioquicEngine
 from plumtree_quic.net.engine.selection import choose_engine

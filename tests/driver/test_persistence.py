@@ -4,7 +4,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from plumtree_quic.driver.persistence import PAGE_BYTES, Persistence
-from plumtree_quic.messages import GraftRefusedReason, Repair
+from plumtree_quic.messages.broadcast import GraftRefusedReason, Repair
 from plumtree_quic.proto.effects import (
     BaselineSet,
     Deliver,

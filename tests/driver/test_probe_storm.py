@@ -4,7 +4,7 @@ import asyncio
 import os
 
 from plumtree_quic import MemberState
-from plumtree_quic.messages import Ping
+from plumtree_quic.messages.membership import Ping
 from plumtree_quic.proto.membership import probing
 from tests.rigs import inside
 from tests.rigs.nodes import node, running

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from plumtree_quic.driver.reachability import Reachability
-from plumtree_quic.messages import MIN_VERSION, Undialable
+from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.link import Undialable
 from tests.rigs import inside
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import Relay, free_port

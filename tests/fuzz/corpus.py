@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from tests.rigs.handshakes import PKI
 from tests.rigs.wire_examples import (
     BARE_BUNDLE,

@@ -11,17 +11,9 @@ from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import (
-    Digest,
-    DigestHashes,
-    Graft,
-    GraftRefused,
-    Hello,
-    IHave,
-    Lane,
-    Prune,
-    chunk_span,
-)
+from plumtree_quic.messages.broadcast import Digest, DigestHashes, Graft, GraftRefused, IHave, Prune
+from plumtree_quic.messages.link import Hello, Lane
+from plumtree_quic.messages.signed import chunk_span
 from plumtree_quic.net.engine import EngineFailed
 from plumtree_quic.net.framing import FRAME_BYTES_MAX_BY_LANE, FrameReader
 from plumtree_quic.proto.broadcast.plumtree import Plumtree

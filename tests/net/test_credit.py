@@ -5,7 +5,8 @@ from aioquic.quic.events import StreamDataReceived
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Credit, Direct, DirectKind, Goodbye, Lane
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Credit, Goodbye, Lane
 from plumtree_quic.net import lanes
 from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.link import Link

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import StateUpdates
+from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.net import peer_links
 from plumtree_quic.net.interface import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.framing import (
     CONTROL_FRAME_BYTES_MAX,
     FRAME_BYTES_MAX_BY_LANE,

@@ -6,20 +6,17 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from plumtree_quic.messages import (
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import Credit, Goodbye, Lane, LinkWanted
+from plumtree_quic.messages.membership import (
     Ack,
-    Credit,
-    Direct,
-    Goodbye,
-    Lane,
-    LinkWanted,
     MemberEntries,
     MemberEntry,
-    MemberState,
     Ping,
     RecordsRequest,
     StateUpdates,
 )
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net import lanes, pmtud
 from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable

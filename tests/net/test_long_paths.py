@@ -2,7 +2,8 @@
 
 import pytest
 
-from plumtree_quic.messages import Direct, DirectKind, Lane
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Lane
 from tests.net.test_replacement import Talk, one_link
 from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net

@@ -5,24 +5,11 @@ import pytest
 from plumtree_quic.driver.auth import quota
 from plumtree_quic.driver.auth.quota import LIMITS, PeerAccounts, PeerQuota, QuotaAction
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
-    LANE_OF,
-    Ack,
-    Announcement,
-    BucketHashes,
-    Chunk,
-    Credit,
-    Direct,
-    DirectKind,
-    Gossip,
-    Hello,
-    IHave,
-    Piece,
-    Ping,
-    Prune,
-    Repair,
-    StateUpdates,
-)
+from plumtree_quic.messages import LANE_OF
+from plumtree_quic.messages.broadcast import Announcement, Chunk, Gossip, IHave, Prune, Repair
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.link import Credit, Hello
+from plumtree_quic.messages.membership import Ack, BucketHashes, Ping, StateUpdates
 from tests.rigs.wire_examples import BUNDLE, KEY_A, PIECE
 
 pytestmark = pytest.mark.aioquic

@@ -6,7 +6,7 @@ import weakref
 import pytest
 from aioquic.quic.rangeset import RangeSet
 
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net import endpoint
 from plumtree_quic.net.engine.aioquic import AioquicEngine
 from plumtree_quic.net.engine.selection import choose_engine

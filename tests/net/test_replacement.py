@@ -9,17 +9,10 @@ from collections import Counter
 import pytest
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
-    Announcement,
-    Direct,
-    Gossip,
-    IHave,
-    Lane,
-    LinkWanted,
-    Prune,
-    RecordsRequest,
-    StateUpdates,
-)
+from plumtree_quic.messages.broadcast import Announcement, Gossip, IHave, Prune
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import Lane, LinkWanted
+from plumtree_quic.messages.membership import RecordsRequest, StateUpdates
 from plumtree_quic.net.interface import FrameReceived, LinkDown, LinkReplaced, LinkUp, Writable
 from plumtree_quic.net.link import LIVENESS_TIMEOUT_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle

@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.messages import Direct
+from plumtree_quic.messages.direct import Direct
 from plumtree_quic.net.interface import FrameReceived, LinkDown
 from plumtree_quic.net.link import CloseCode
 from tests.rigs.virtual_net import Net, direct

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.link import WINDOW_BYTES, End, MemoryWire, certificates
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 
 pytestmark = pytest.mark.aioquic
 

@@ -5,7 +5,8 @@ import tracemalloc
 
 import pytest
 
-from plumtree_quic.messages import Direct, DirectKind, Lane
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.link import LinkState
 from plumtree_quic.net.settings import NetSettings
 from tests.net.accept.test_floods import EvilNode

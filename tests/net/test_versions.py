@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import Versions
+from plumtree_quic.messages.link import Versions
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs.virtual_net import Net

@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import ConfigError, JoinError, Node, NotAllowed, PlumtreeConfig, Policy, wire
-from plumtree_quic.messages import Gossip, Graft, GraftEntry
+from plumtree_quic.messages.broadcast import Gossip, Graft, GraftEntry
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside

@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig, testing
 from plumtree_quic.driver.member_sync import STALL_TIMEOUT_S
-from plumtree_quic.messages import BucketHashes, MemberEntries
+from plumtree_quic.messages.membership import BucketHashes, MemberEntries
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow

@@ -9,7 +9,8 @@ import time
 import pytest
 
 from plumtree_quic import ConfigError, Delegate, HealthStatus, LinkError, Node, NodeClosed, wire
-from plumtree_quic.messages import Lane, MemberState
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkDown
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.settings import NetSettings

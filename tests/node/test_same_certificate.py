@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import IdentityConflict, MemberState, wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import StateUpdates
+from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.nodes import Watch, node, running

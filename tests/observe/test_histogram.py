@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plumtree_quic.messages import Graft, GraftEntry
+from plumtree_quic.messages.broadcast import Graft, GraftEntry
 from plumtree_quic.observe.histogram import Histogram, quantile_bound
 from plumtree_quic.observe.measures import PENDING_GRAFTS_MAX, GraftTimes
 

@@ -4,23 +4,25 @@ from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Announcement,
-    BucketHashes,
     Digest,
     DigestEntry,
     DigestHashes,
     Gossip,
     Graft,
     IHave,
-    LinkWanted,
-    MemberEntries,
-    MemberEntry,
-    MemberState,
-    Records,
-    RecordsRequest,
     Repair,
 )
+from plumtree_quic.messages.link import LinkWanted
+from plumtree_quic.messages.membership import (
+    BucketHashes,
+    MemberEntries,
+    MemberEntry,
+    Records,
+    RecordsRequest,
+)
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto import core as core_module
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (

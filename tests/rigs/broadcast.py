@@ -10,7 +10,8 @@ from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import LANE_OF, Gossip, Repair
+from plumtree_quic.messages import LANE_OF
+from plumtree_quic.messages.broadcast import Gossip, Repair
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import Deliver, Push, Send
 from plumtree_quic.wire import FRAME_BYTES_MAX, LinkDecoder, LinkEncoder, build_bundle, parse_bundle

@@ -8,9 +8,8 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Announcement,
-    Bundle,
     Digest,
     DigestEntry,
     Gossip,
@@ -19,6 +18,7 @@ from plumtree_quic.messages import (
     IHave,
     Repair,
 )
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.signatures import SignatureKind, update_kind
 
 

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import Chunk, Gossip, Lane, Repair
+from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_chunk
 from tests.rigs.wire_examples import golden
 

@@ -2,7 +2,7 @@
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Hello
+from plumtree_quic.messages.link import Hello
 
 WALL_MS = 1_700_000_000_000
 DAY_MS = 24 * 3600 * 1000

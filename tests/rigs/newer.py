@@ -11,7 +11,7 @@ import msgpack
 
 from plumtree_quic import wire
 from plumtree_quic.cli.main import run
-from plumtree_quic.messages import Versions
+from plumtree_quic.messages.link import Versions
 from plumtree_quic.net.link import Link
 from plumtree_quic.wire import bundles, signed
 from plumtree_quic.wire.values import pack

@@ -5,7 +5,8 @@ from random import Random
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import MemberEntries, MemberEntry, MemberState, Records, StateUpdates
+from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Send, SendDatagram
 from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.membership.swim import Swim

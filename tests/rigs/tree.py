@@ -1,7 +1,7 @@
 """Helpers to feed frames to a single Plumtree core and inspect its effects."""
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Announcement,
     Digest,
     Gossip,

@@ -12,7 +12,7 @@ import random
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind
+from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.interface import (
     DialFailed,

@@ -9,47 +9,47 @@ import sys
 from pathlib import Path
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import (
-    Ack,
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.broadcast import (
     Announcement,
     Behind,
-    BucketHashes,
-    Certificates,
-    CertificatesRequest,
     Chunk,
     CoverageQuery,
     CoverageReply,
-    Credit,
     Digest,
     DigestEntry,
     DigestHashes,
-    Direct,
-    DirectKind,
-    Frame,
-    Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
     GraftRefusedReason,
-    Hello,
     IHave,
+    Prune,
+    Repair,
+)
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece, RejectReason
+from plumtree_quic.messages.link import (
+    Certificates,
+    CertificatesRequest,
+    Credit,
+    Goodbye,
+    Hello,
     Lane,
     LinkWanted,
-    MemberEntries,
-    MemberEntry,
-    MemberState,
-    Piece,
-    Ping,
-    Prune,
-    Records,
-    RecordsRequest,
-    RejectReason,
-    Repair,
-    SignatureAlgorithm,
-    StateUpdates,
     Undialable,
 )
+from plumtree_quic.messages.membership import (
+    Ack,
+    BucketHashes,
+    MemberEntries,
+    MemberEntry,
+    Ping,
+    Records,
+    RecordsRequest,
+    StateUpdates,
+)
+from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
 from plumtree_quic.wire import (
     CallPayload,
     LinkDecoder,

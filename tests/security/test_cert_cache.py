@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.driver.auth import signing
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import MemberState, SignatureAlgorithm
+from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
 from plumtree_quic.security import cert_cache
 from plumtree_quic.security.cert_cache import (
     CLOCK_SKEW_MS,

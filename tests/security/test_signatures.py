@@ -17,7 +17,9 @@ from benchmarks import signatures as benchmark
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Lane, MemberState, SignatureAlgorithm, StateUpdates
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.signatures import (
     SignatureKind,

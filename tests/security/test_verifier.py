@@ -5,25 +5,19 @@ import pytest
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import (
-    Ack,
+from plumtree_quic.messages.broadcast import (
     Announcement,
-    Certificates,
-    CertificatesRequest,
     Chunk,
     Digest,
     DigestEntry,
     DigestHashes,
     Gossip,
-    Hello,
     IHave,
-    MemberState,
-    Ping,
-    Records,
     Repair,
-    SignatureAlgorithm,
-    StateUpdates,
 )
+from plumtree_quic.messages.link import Certificates, CertificatesRequest, Hello
+from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
 from plumtree_quic.security import verifier as verifier_module
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.policy import Policy

@@ -9,17 +9,9 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import (
-    Announcement,
-    Gossip,
-    Graft,
-    IHave,
-    MemberState,
-    Ping,
-    Records,
-    Repair,
-    StateUpdates,
-)
+from plumtree_quic.messages.broadcast import Announcement, Gossip, Graft, IHave, Repair
+from plumtree_quic.messages.membership import Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Equivocated
 from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
 from plumtree_quic.security.cert_cache import SignatureVerdict

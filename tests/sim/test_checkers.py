@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from plumtree_quic.cli.sim import seeds
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Strike
 from plumtree_quic.sim.cluster import Cluster

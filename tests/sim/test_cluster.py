@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.messages import IHave, MemberState
+from plumtree_quic.messages.broadcast import IHave
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberSuspected, MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import WAN_CONDITIONS

@@ -8,7 +8,8 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
-from plumtree_quic.messages import Behind, CoverageQuery, Lane
+from plumtree_quic.messages.broadcast import Behind, CoverageQuery
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
 from plumtree_quic.proto.flow.controller import QUERY_TIMEOUT_S
 from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, SLOW_S_MAX

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.world import sim_id
 

@@ -4,13 +4,8 @@ import attrs
 import pytest
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import (
-    MemberEntries,
-    MemberEntry,
-    MemberState,
-    Records,
-    RecordsRequest,
-)
+from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkUp
 from plumtree_quic.proto import core as core_module
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected

@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic import ConfigError, PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Records
+from plumtree_quic.messages.membership import Records
 from plumtree_quic.node.metadata import UPDATE_BURST, UPDATE_INTERVAL_S, Metadata
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.effects import MemberUpdated

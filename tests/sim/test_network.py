@@ -6,7 +6,10 @@ import attrs
 import pytest
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, LinkWanted, Ping
+from plumtree_quic.messages.broadcast import Gossip
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Lane, LinkWanted
+from plumtree_quic.messages.membership import Ping
 from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkConditions
 from plumtree_quic.sim.network import IDLE_S, Connection, Network, VirtualClock
 from plumtree_quic.wire import build_bundle

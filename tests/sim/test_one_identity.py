@@ -4,7 +4,9 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Ack, Hello, LinkWanted, MemberState, Ping, Records, StateUpdates
+from plumtree_quic.messages.link import Hello, LinkWanted
+from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs import inside
 from tests.rigs.byzantine import ByzantineNode, sim_id

@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from plumtree_quic.driver.auth import signing
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import MemberFailed, MemberUpdated
 from plumtree_quic.proto.membership.seeds import (
     DEAD_BACKOFF_MAX_S,

@@ -11,7 +11,7 @@ import attrs
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.scenarios.zones import measure_crossings, zones_by_number

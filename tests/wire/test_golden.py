@@ -4,7 +4,8 @@ import pytest
 
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import DATAGRAM_TYPES, LANE_OF, Lane
+from plumtree_quic.messages import DATAGRAM_TYPES, LANE_OF
+from plumtree_quic.messages.link import Lane
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS, frames, golden, lane_of, read
 
 EXAMPLES = {**STREAMS, **DATAGRAMS}

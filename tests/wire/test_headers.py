@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic import ConfigError, wire
-from plumtree_quic.messages import Gossip, Lane
+from plumtree_quic.messages.broadcast import Gossip
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.wire import HEADERS_BYTES_MAX, pack_headers, read_headers
 from plumtree_quic.wire.headers import read_runs
 from tests.rigs.wire_examples import EPOCH, KEY_A, TRACE

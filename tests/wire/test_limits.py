@@ -6,15 +6,9 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
-    Announcement,
-    Certificates,
-    CertificatesRequest,
-    Credit,
-    IHave,
-    Lane,
-    Records,
-)
+from plumtree_quic.messages.broadcast import Announcement, IHave
+from plumtree_quic.messages.link import Certificates, CertificatesRequest, Credit, Lane
+from plumtree_quic.messages.membership import Records
 from plumtree_quic.net import framing
 from plumtree_quic.proto.broadcast.sync import anti_entropy
 from plumtree_quic.proto.membership import dissemination, push_pull

@@ -11,21 +11,11 @@ import zstandard
 from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
-    LANE_OF,
-    Chunk,
-    Compression,
-    Credit,
-    DirectKind,
-    Gossip,
-    Hello,
-    IHave,
-    Lane,
-    MemberState,
-    Prune,
-    RejectReason,
-    Repair,
-)
+from plumtree_quic.messages import LANE_OF
+from plumtree_quic.messages.broadcast import Chunk, Gossip, IHave, Prune, Repair
+from plumtree_quic.messages.direct import DirectKind, RejectReason
+from plumtree_quic.messages.link import Credit, Hello, Lane
+from plumtree_quic.messages.signed import Compression, MemberState
 from tests.rigs.fuzz import fuzz
 from tests.rigs.marks import rest_slow
 from tests.rigs.wire_examples import (

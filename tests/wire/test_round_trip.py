@@ -11,48 +11,47 @@ from hypothesis import strategies as st
 from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     DIGEST_ROUND_MAX,
-    Ack,
     Announcement,
     Behind,
-    BucketHashes,
-    Certificates,
-    CertificatesRequest,
     Chunk,
-    Compression,
     CoverageQuery,
     CoverageReply,
-    Credit,
     Digest,
     DigestEntry,
     DigestHashes,
-    Direct,
-    DirectKind,
-    Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
     GraftRefusedReason,
-    Hello,
     IHave,
+    Prune,
+    Repair,
+)
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.link import (
+    Certificates,
+    CertificatesRequest,
+    Credit,
+    Goodbye,
+    Hello,
     Lane,
     LinkWanted,
+    Undialable,
+)
+from plumtree_quic.messages.membership import (
+    Ack,
+    BucketHashes,
     MemberEntries,
     MemberEntry,
-    MemberState,
-    Piece,
     Ping,
-    Prune,
     Records,
     RecordsRequest,
-    Repair,
-    SignatureAlgorithm,
     StateUpdates,
-    Undialable,
-    chunk_span,
 )
+from plumtree_quic.messages.signed import Compression, MemberState, SignatureAlgorithm, chunk_span
 from tests.rigs.marks import rest_slow
 from tests.rigs.wire_examples import ALIVE, BARE_RECORD, EPOCH, KEY_A, KEY_B, RECORD, frames, read
 

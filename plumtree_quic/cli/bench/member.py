@@ -27,7 +27,7 @@ from plumtree_quic.cli.flags import read_settings, settings_flags
 from plumtree_quic.config import Settings
 from plumtree_quic.errors import ConfigError, JoinError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Delegate, Node, Subscription
 
 # Benchmark stages. A member replies to every request with its stage and its monotonic clock.

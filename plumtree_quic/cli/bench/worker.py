@@ -22,7 +22,7 @@ from plumtree_quic import system
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node import Delegate, Message, Node, Subscription
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.security.credentials import QuicConfig

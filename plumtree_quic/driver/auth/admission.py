@@ -14,16 +14,10 @@ from plumtree_quic.driver.auth.quota import QuotaAction
 from plumtree_quic.driver.compat import filter_for_legacy
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import (
-    LANE_OF,
-    Bundle,
-    Chunk,
-    Frame,
-    Gossip,
-    Hello,
-    Record,
-    Repair,
-)
+from plumtree_quic.messages import LANE_OF, Frame
+from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.link import Hello
+from plumtree_quic.messages.signed import Bundle, Record
 from plumtree_quic.net.interface import LinkDown, LinkProtocol
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.proto.effects import Equivocated, Strike

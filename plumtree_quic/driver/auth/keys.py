@@ -9,7 +9,7 @@ from cryptography import x509
 
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Bundle, SignatureAlgorithm
+from plumtree_quic.messages.signed import Bundle, SignatureAlgorithm
 from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.identity import CheckFailed, parse_certificates

@@ -8,7 +8,7 @@ from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.quota import PeerAccounts, QuotaAction
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.proto.effects import Equivocated, Strike

@@ -20,36 +20,38 @@ from enum import Enum
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import (
-    LANE_OF,
-    Ack,
+from plumtree_quic.messages import LANE_OF, Frame
+from plumtree_quic.messages.broadcast import (
     Behind,
-    BucketHashes,
-    Certificates,
-    CertificatesRequest,
     Chunk,
     CoverageQuery,
     CoverageReply,
     Digest,
     DigestHashes,
-    Direct,
-    Frame,
-    Goodbye,
     Gossip,
     Graft,
     GraftRefused,
     IHave,
+    Prune,
+    Repair,
+)
+from plumtree_quic.messages.direct import Direct, Piece
+from plumtree_quic.messages.link import (
+    Certificates,
+    CertificatesRequest,
+    Goodbye,
     Lane,
     LinkWanted,
+    Undialable,
+)
+from plumtree_quic.messages.membership import (
+    Ack,
+    BucketHashes,
     MemberEntries,
-    Piece,
     Ping,
-    Prune,
     Records,
     RecordsRequest,
-    Repair,
     StateUpdates,
-    Undialable,
 )
 from plumtree_quic.net.lanes import WINDOW_BYTES_MAX
 from plumtree_quic.rates import TokenBucket

@@ -10,7 +10,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.keys import Keys, SignerProtocol
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import UNCHUNKED, Bundle, MemberState, Range, Record, StateUpdate
+from plumtree_quic.messages.signed import UNCHUNKED, Bundle, MemberState, Range, Record, StateUpdate
 from plumtree_quic.security.signatures import SignatureKind, update_kind
 from plumtree_quic.store.contract import Recovered
 

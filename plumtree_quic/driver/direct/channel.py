@@ -11,7 +11,8 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.publish.batch import check_message
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Lane
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Lane
 
 
 @attrs.define(eq=False)

@@ -15,7 +15,8 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Piece
+from plumtree_quic.messages.direct import Piece
+from plumtree_quic.messages.signed import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX
 
 STALL_TIMEOUT_S = 10.0
 """Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times BLOCKED_S."""

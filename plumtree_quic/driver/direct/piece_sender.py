@@ -14,7 +14,8 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S
 from plumtree_quic.driver.publish.pacing import Pacer
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane, Piece
+from plumtree_quic.messages.direct import Piece
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
 
 # Leave this much of the lane free for chunks of large broadcasts. If a chunk filled the lane, the

@@ -12,7 +12,7 @@ import attrs
 
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
 # How long a full link may block others. Without a limit, nodes whose trees cross could deadlock.

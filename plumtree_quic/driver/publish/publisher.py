@@ -16,7 +16,8 @@ from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S, Backpressure
 from plumtree_quic.driver.publish.batch import Batch, check_message
 from plumtree_quic.driver.publish.pacing import Pacer
-from plumtree_quic.messages import Bundle, Compression, Lane, chunk_span
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import Bundle, Compression, chunk_span
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
 from plumtree_quic.proto.flow.controller import FlowController

@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Bundle
+from plumtree_quic.messages.signed import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Bundle
 
 # The per-origin limit, in maximum-size messages. An origin sends large messages one at a time, but
 # may start the next while the previous one is being repaired.

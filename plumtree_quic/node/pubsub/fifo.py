@@ -19,7 +19,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Range
+from plumtree_quic.messages.signed import Range
 
 _T = TypeVar("_T")
 

@@ -15,7 +15,7 @@ from plumtree_quic.api.message import Message, annotate
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.chunks import (

@@ -18,7 +18,7 @@ from plumtree_quic.config.arguments import check_number, check_timeout, invalid_
 from plumtree_quic.errors import NotCovered
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import MessageId, member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state import NodeState
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import attrs
 
 from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.contract import Kept
 

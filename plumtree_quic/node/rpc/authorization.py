@@ -10,7 +10,8 @@ import attrs
 
 from plumtree_quic.errors import NotAllowed
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, RejectReason
+from plumtree_quic.messages.direct import RejectReason
+from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc.transport import RpcTransport
 

@@ -14,7 +14,7 @@ from plumtree_quic.errors import (
     RemoteError,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, RejectReason
+from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.rpc.authorization import DELEGATE, Authorization
 from plumtree_quic.node.rpc.pending import PendingReplies

@@ -8,7 +8,9 @@ the same stream. Once the ACK has arrived, every call has been either answered o
 import attrs
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Direct, DirectKind, Feature, Lane, MemberState
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Feature, Lane
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 

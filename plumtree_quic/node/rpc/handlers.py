@@ -35,7 +35,8 @@ from plumtree_quic.concurrency.user_code import (
 from plumtree_quic.config.arguments import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Feature, RejectReason
+from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
+from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 

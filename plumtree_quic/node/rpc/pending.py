@@ -4,7 +4,7 @@ import asyncio
 
 from plumtree_quic.errors import PlumtreeError, ReplyLost
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct
+from plumtree_quic.messages.direct import Direct
 
 
 class PendingReplies(dict[tuple[NodeId, int], asyncio.Future[Direct]]):

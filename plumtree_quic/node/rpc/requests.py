@@ -23,7 +23,8 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Feature, RejectReason
+from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
+from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
 from plumtree_quic.node.rpc.pending import PendingReplies, fail

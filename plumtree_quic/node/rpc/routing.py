@@ -18,7 +18,7 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.load_balancer import Balancer

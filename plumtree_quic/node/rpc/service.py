@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from plumtree_quic import wire
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind
+from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.reload import Reloader

@@ -17,7 +17,10 @@ from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import MIN_VERSION, Direct, DirectKind, Feature, Lane, MemberState
+from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.messages.link import Feature, Lane
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 

@@ -2,7 +2,8 @@
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Graft, GraftEntry, Range
+from plumtree_quic.messages.broadcast import Graft, GraftEntry
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send

@@ -12,7 +12,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import GraftRefused, GraftRefusedReason
+from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX, GraftBatch
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from plumtree_quic.messages import Announcement
+from plumtree_quic.messages.broadcast import Announcement
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
 IHavesByLink = dict[int, tuple[Announcement, ...]]

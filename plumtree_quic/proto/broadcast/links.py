@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.rates import TokenBucket
 

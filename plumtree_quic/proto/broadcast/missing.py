@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Range
+from plumtree_quic.messages.signed import Range
 
 StreamKey = tuple[MemberKey, int]
 """(origin, epoch)."""

@@ -18,10 +18,8 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import (
-    Bundle,
+from plumtree_quic.messages.broadcast import (
     Chunk,
-    Decode,
     Digest,
     DigestHashes,
     Gossip,
@@ -31,6 +29,7 @@ from plumtree_quic.messages import (
     Prune,
     Repair,
 )
+from plumtree_quic.messages.signed import Bundle, Decode
 from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX, Cache, CachedBundle
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.grafting import Grafter

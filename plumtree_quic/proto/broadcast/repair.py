@@ -10,18 +10,16 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import (
-    Bundle,
+from plumtree_quic.messages.broadcast import (
     Chunk,
-    Decode,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
     GraftRefusedReason,
-    Range,
     Repair,
 )
+from plumtree_quic.messages.signed import Bundle, Decode, Range
 from plumtree_quic.proto.broadcast.cache import Cache
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX

@@ -11,7 +11,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import BundleIndex, Intervals
-from plumtree_quic.messages import Bundle, Decode, Range
+from plumtree_quic.messages.signed import Bundle, Decode, Range
 from plumtree_quic.proto.broadcast.cache import CachedBundle
 from plumtree_quic.proto.broadcast.ihave_queue import PendingIHave
 from plumtree_quic.proto.broadcast.lazy_push import Announcer

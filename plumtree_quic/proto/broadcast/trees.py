@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Announcement, Prune
+from plumtree_quic.messages.broadcast import Announcement, Prune
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import GraftBatch
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks

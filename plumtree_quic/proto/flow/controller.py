@@ -15,7 +15,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 from plumtree_quic.proto.flow.receivers import PROBES_MIN, LiveMember, Receivers

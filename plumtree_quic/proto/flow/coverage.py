@@ -18,7 +18,8 @@ from typing import Protocol
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import CoverageQuery, CoverageReply, Range
+from plumtree_quic.messages.broadcast import CoverageQuery, CoverageReply
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.effects import Covered, Effect, Send
 from plumtree_quic.rates import TokenBucket
 

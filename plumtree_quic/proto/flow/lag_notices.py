@@ -7,7 +7,7 @@ tree, like a coverage query, until it reaches a node with a link to them.
 from collections.abc import Callable, Sequence
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Behind
+from plumtree_quic.messages.broadcast import Behind
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 

@@ -9,7 +9,9 @@ from collections.abc import Callable, Sequence
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Behind, Bundle, CoverageQuery, CoverageReply, Lane, Range
+from plumtree_quic.messages.broadcast import Behind, CoverageQuery, CoverageReply
+from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberLagging, Push
 from plumtree_quic.proto.flow.controller import FlowController

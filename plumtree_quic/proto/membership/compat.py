@@ -9,7 +9,7 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Record
+from plumtree_quic.messages.signed import Record
 
 _FULL_ID_MINOR = 2
 """The first minor version of wire version 1 that supports all node IDs."""

@@ -9,7 +9,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import BUCKETS, HASH_BYTES, MemberState, Record
+from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
+from plumtree_quic.messages.signed import MemberState, Record
 
 # Part of the wire protocol. The key provides domain separation.
 _HASH_KEY = b"plumtree-quic/1 member rows"

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import MemberState, Records, StateUpdate, StateUpdates
+from plumtree_quic.messages.membership import Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState, StateUpdate
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 

@@ -12,14 +12,9 @@ from collections.abc import Callable, Iterator
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import (
-    BUCKETS,
-    HASH_BYTES,
-    MemberEntry,
-    MemberState,
-    Record,
-    StateUpdate,
-)
+from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
+from plumtree_quic.messages.membership import MemberEntry
+from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.membership.directory import Directory, entry_bytes, new_bucket_hasher
 from plumtree_quic.proto.membership.instances import InstanceLimiter
 

@@ -14,7 +14,8 @@ A member that should have a link but has had none for three probe intervals is a
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Ack, MemberState, Ping
+from plumtree_quic.messages.membership import Ack, Ping
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Effect, Reconnect, SendDatagram
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import Disseminator

@@ -8,16 +8,9 @@ updates that are newer on the other side.
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import (
-    HASH_BYTES,
-    BucketHashes,
-    MemberEntries,
-    MemberEntry,
-    MemberState,
-    Record,
-    Records,
-    StateUpdate,
-)
+from plumtree_quic.messages.broadcast import HASH_BYTES
+from plumtree_quic.messages.membership import BucketHashes, MemberEntries, MemberEntry, Records
+from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import update_frames

@@ -11,7 +11,8 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import MemberState, RecordsRequest
+from plumtree_quic.messages.membership import RecordsRequest
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 

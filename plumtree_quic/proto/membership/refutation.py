@@ -3,7 +3,8 @@
 from collections.abc import Callable
 
 from plumtree_quic.ids import MemberKey, member_key
-from plumtree_quic.messages import MemberEntry, MemberState, Record, StateUpdate
+from plumtree_quic.messages.membership import MemberEntry
+from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.effects import Effect, Superseded
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import Disseminator

@@ -12,7 +12,8 @@ Each new update is applied and relayed once.
 from collections.abc import Callable, Iterable
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import MemberState, Record, StateUpdate, StateUpdates
+from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.effects import (
     Effect,
     MemberFailed,

@@ -17,19 +17,18 @@ from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import (
+from plumtree_quic.messages import Frame
+from plumtree_quic.messages.link import Hello
+from plumtree_quic.messages.membership import (
     Ack,
     BucketHashes,
-    Frame,
-    Hello,
     MemberEntries,
-    MemberState,
     Ping,
-    Record,
     Records,
     RecordsRequest,
     StateUpdates,
 )
+from plumtree_quic.messages.signed import MemberState, Record
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import Disseminator, update_frames

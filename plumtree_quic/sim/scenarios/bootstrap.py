@@ -6,7 +6,7 @@ The seeds must not be overloaded, and a node's link count must not grow with the
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.network import LinkEnd

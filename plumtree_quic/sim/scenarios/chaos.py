@@ -22,7 +22,7 @@ from plumtree_quic.api.message import Gap, Message, open_messages
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Bundle
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.node.pubsub.delivery import release_held

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import ConfigError, HealthStatus, JoinError, MessageTooLarge, PlumtreeConfig
 from plumtree_quic.admin.reports import status
 from plumtree_quic.config import CompressionConfig, HealthConfig
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from tests.rigs import inside, nodes
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.engines import ON_BOTH

@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import MemberState, Node, wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Ping, Records, StateUpdates
+from plumtree_quic.messages.membership import Ping, Records, StateUpdates
 from plumtree_quic.security.signatures import SignatureKind, update_kind
 from tests.rigs import inside
 from tests.rigs.nodes import Watch, node, running

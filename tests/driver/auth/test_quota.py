@@ -5,7 +5,8 @@ import functools
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
-from plumtree_quic.messages import BucketHashes, Direct, StateUpdates
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.membership import BucketHashes, StateUpdates
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.proto.effects import Strike
 from tests.rigs import inside

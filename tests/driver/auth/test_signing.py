@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Gossip
+from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.byzantine import altered

@@ -12,7 +12,7 @@ from plumtree_quic.driver.direct.piece_receiver import (
     IncomingTransfer,
     PieceReceiver,
 )
-from plumtree_quic.messages import Piece
+from plumtree_quic.messages.direct import Piece
 from plumtree_quic.wire import PIECE_BYTES
 
 MAX = 10 * PIECE_BYTES

@@ -5,7 +5,7 @@ import pytest
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S, BLOCKED_S_MAX, Backpressure
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 
 PARENT, CHILD, OTHER = (NodeId(f"spiffe://test/node/{name}") for name in "abc")
 

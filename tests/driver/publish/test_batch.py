@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic import ConfigError, MessageTooLarge, PlumtreeConfig, wire
 from plumtree_quic.driver.publish.batch import Batch
-from plumtree_quic.messages import Direct, DirectKind
+from plumtree_quic.messages.direct import Direct, DirectKind
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect
 

@@ -19,7 +19,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from plumtree_quic import wire
-from plumtree_quic.messages import Direct, Hello
+from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import Hello
 from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.link import LinkState
 from plumtree_quic.net.settings import NetSettings

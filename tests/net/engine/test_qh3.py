@@ -8,7 +8,7 @@ if not HAS_QH3:
     pytest.skip("qh3 comes with plumtree-quic[turbo]", allow_module_level=True)
 
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.engine import EngineFailed, PathSettings, qh3, selection
 from plumtree_quic.net.engine.qh3 import core, selftest
 from plumtree_quic.net.engine.qh3 import engine as qh3_engine

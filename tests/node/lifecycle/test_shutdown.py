@@ -16,7 +16,7 @@ from plumtree_quic import (
     ReplyLost,
     SqliteStore,
 )
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.lifecycle import TIMEOUT_S, events, in_virtual_time, pair, start, state_of

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.pubsub.absence import (
     ABSENCE_THRESHOLD_S,
     TRACKED_MEMBERS_MAX,

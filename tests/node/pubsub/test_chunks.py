@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import chunk_span
+from plumtree_quic.messages.signed import chunk_span
 from plumtree_quic.node.pubsub.chunks import (
     CHUNK_OVERHEAD_BYTES,
     TOMBSTONES_MAX,

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
 

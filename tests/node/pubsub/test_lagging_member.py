@@ -7,7 +7,8 @@ import logging
 import pytest
 
 from plumtree_quic import HealthStatus, NodeId, PlumtreeConfig
-from plumtree_quic.messages import Chunk, Gossip, MemberState, Repair
+from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node

@@ -19,7 +19,7 @@ from plumtree_quic import (
     wire,
 )
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages.link import Lane
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_spoiled
 from tests.rigs.marks import rest_slow

@@ -12,7 +12,7 @@ from plumtree_quic import (
     testing,
 )
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
-from plumtree_quic.messages import Repair
+from plumtree_quic.messages.broadcast import Repair
 from plumtree_quic.observe.losses import LOSSES
 from tests.rigs import inside
 from tests.rigs.nodes import collect

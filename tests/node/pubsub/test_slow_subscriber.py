@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic import ConfigError, LocalProtocolError, MemoryStore, Message, wire
 from plumtree_quic.driver import driver
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Repair
+from plumtree_quic.messages.broadcast import Repair
 from plumtree_quic.proto.effects import Send
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node, running

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, NodeId, testing
 from plumtree_quic.api.message import AlreadyDone
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S
 from plumtree_quic.node.pubsub.subscribers import YIELD_INTERVAL_S, Subscribers

@@ -11,7 +11,7 @@ import pytest
 
 from plumtree_quic import ConfigError, NodeId, Request, wire
 from plumtree_quic.concurrency import stepping
-from plumtree_quic.messages import Direct, DirectKind, RejectReason
+from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.node.rpc.handlers import OVERDUE_S, WAITING_MAX, Handlers
 from plumtree_quic.observe.callback_health import SATURATED_S
 from tests.rigs.virtual_time import run

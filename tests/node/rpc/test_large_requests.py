@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import LinkError, MessageTooLarge, PlumtreeConfig, RemoteError
 from plumtree_quic.driver.direct.piece_sender import PieceSender
-from plumtree_quic.messages import Feature
+from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.node import abort
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node, running

@@ -8,7 +8,9 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Gossip, MemberState, Repair, StateUpdates
+from plumtree_quic.messages.broadcast import Gossip, Repair
+from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.broadcast import expiry
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (

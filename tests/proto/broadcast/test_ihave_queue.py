@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import Prune
+from plumtree_quic.messages.broadcast import Prune
 from plumtree_quic.proto.broadcast.lazy_push import late_interval_s, max_ihave_delay_s
 from tests.rigs.broadcast import bundle
 from tests.rigs.effects import shows_effect_of

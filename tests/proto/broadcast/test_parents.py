@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import Digest, DigestEntry, DigestHashes, Gossip, Graft, Prune
+from plumtree_quic.messages.broadcast import Digest, DigestEntry, DigestHashes, Gossip, Graft, Prune
 from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES
 from plumtree_quic.proto.effects import GraftSent, PeerDemoted, PeerPromoted, PruneSent
 from tests.rigs.broadcast import bundle, key

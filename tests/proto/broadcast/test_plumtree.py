@@ -3,15 +3,15 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Chunk,
     Gossip,
     GraftRefused,
     GraftRefusedReason,
-    Lane,
     Prune,
     Repair,
 )
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.broadcast.trees import Tree
 from plumtree_quic.proto.effects import Deliver, Push
 from tests.rigs.broadcast import bundle, key

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
-from plumtree_quic.messages import Gossip
+from plumtree_quic.messages.broadcast import Gossip
 from tests.rigs.broadcast import Net, core, key, node
 from tests.rigs.marks import rest_slow
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
-from plumtree_quic.messages import Gossip
+from plumtree_quic.messages.broadcast import Gossip
 from tests.rigs.broadcast import Net, bundle, key, node, random_mesh
 from tests.rigs.marks import rest_slow
 

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import GraftRefused, GraftRefusedReason, IHave, Prune, Repair
+from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason, IHave, Prune, Repair
 from plumtree_quic.proto.effects import Push
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.tree import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.messages import Digest, Gossip, Repair
+from plumtree_quic.messages.broadcast import Digest, Gossip, Repair
 from plumtree_quic.proto.effects import EpochExpired, Equivocated, Skipped
 from tests.rigs.broadcast import bundle, core, key
 from tests.rigs.tree import (

@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plumtree_quic.messages import CoverageQuery, CoverageReply
+from plumtree_quic.messages.broadcast import CoverageQuery, CoverageReply
 from plumtree_quic.proto.effects import Covered, Send
 from plumtree_quic.proto.flow import coverage
 from plumtree_quic.proto.flow.coverage import (

@@ -1,6 +1,6 @@
 """Lag notices: a lagging member is notified once, wherever it is in the tree."""
 
-from plumtree_quic.messages import Behind
+from plumtree_quic.messages.broadcast import Behind
 from plumtree_quic.proto.flow.lag_notices import ORIGINS_MAX, LagNotices
 from tests.rigs.broadcast import key, node
 

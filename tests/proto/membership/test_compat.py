@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import SignatureAlgorithm
+from plumtree_quic.messages.signed import SignatureAlgorithm
 from plumtree_quic.proto.membership.compat import LegacyVisibility
 from tests.rigs.membership import record
 

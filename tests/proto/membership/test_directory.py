@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.membership.directory import Directory
 from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.overlay.neighbors import Overlay

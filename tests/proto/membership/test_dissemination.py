@@ -4,7 +4,7 @@ from random import Random
 
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import BucketHashes, Ping, StateUpdates
+from plumtree_quic.messages.membership import BucketHashes, Ping, StateUpdates
 from plumtree_quic.proto.membership import dissemination, push_pull
 from plumtree_quic.proto.membership.dissemination import (
     PIGGYBACK_ENTRIES_MAX,

@@ -6,7 +6,8 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import MemberState, Records, StateUpdates
+from plumtree_quic.messages.membership import Records, StateUpdates
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, Send, Shed
 from plumtree_quic.wire import parse_bundle

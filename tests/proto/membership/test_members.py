@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import MemberState
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.membership import members as members_module
 from plumtree_quic.proto.membership.members import (
     EPOCH_SKEW_MAX_MS,

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.messages import Ack, Ping, Records
+from plumtree_quic.messages.membership import Ack, Ping, Records
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect, SendDatagram
 from plumtree_quic.proto.membership import probing
 from tests.rigs.effects import shows_effect_of

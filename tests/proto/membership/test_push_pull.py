@@ -5,7 +5,13 @@ import itertools
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.messages import BucketHashes, MemberEntries, MemberEntry, Records, RecordsRequest
+from plumtree_quic.messages.membership import (
+    BucketHashes,
+    MemberEntries,
+    MemberEntry,
+    Records,
+    RecordsRequest,
+)
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, MemberSuspected
 from plumtree_quic.proto.membership import push_pull
 from plumtree_quic.proto.membership.members import MemberTable

@@ -1,6 +1,6 @@
 """Record fetching: each record is requested from one neighbor at a time."""
 
-from plumtree_quic.messages import MemberEntries, MemberEntry, Records, RecordsRequest
+from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import MemberJoined, Send
 from plumtree_quic.proto.membership import record_fetch
 from tests.rigs.membership import fact, hello, node_id, record

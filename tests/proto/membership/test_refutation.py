@@ -1,6 +1,6 @@
 """How a node responds to suspicions of itself and to records from its other runs."""
 
-from plumtree_quic.messages import MemberEntries, MemberEntry, Records, RecordsRequest
+from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import Superseded
 from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
 from plumtree_quic.proto.membership.refutation import REFUTATION_BURST

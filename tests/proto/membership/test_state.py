@@ -5,7 +5,13 @@ import itertools
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.messages import MemberEntries, MemberEntry, Ping, Records, RecordsRequest
+from plumtree_quic.messages.membership import (
+    MemberEntries,
+    MemberEntry,
+    Ping,
+    Records,
+    RecordsRequest,
+)
 from plumtree_quic.proto.effects import (
     MemberFailed,
     MemberJoined,

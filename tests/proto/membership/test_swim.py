@@ -1,6 +1,6 @@
 """SWIM as a whole: link events, leaving, and periodic maintenance."""
 
-from plumtree_quic.messages import Ping
+from plumtree_quic.messages.membership import Ping
 from plumtree_quic.proto.effects import (
     MemberFailed,
     MemberJoined,

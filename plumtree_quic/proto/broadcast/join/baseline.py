@@ -15,7 +15,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Digest, DigestHashes
+from plumtree_quic.messages.broadcast import Digest, DigestHashes
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S, FirstSync
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery

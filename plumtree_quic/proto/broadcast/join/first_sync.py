@@ -10,7 +10,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Digest
+from plumtree_quic.messages.broadcast import Digest
 
 # Timeouts for the next digest page, and for the whole digest.
 DIGEST_TIMEOUT_S = 5.0

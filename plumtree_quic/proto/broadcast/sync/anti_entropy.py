@@ -19,7 +19,8 @@ import attrs
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import DIGEST_ROUND_MAX, Digest, DigestEntry, DigestHashes, Range
+from plumtree_quic.messages.broadcast import DIGEST_ROUND_MAX, Digest, DigestEntry, DigestHashes
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes

@@ -12,7 +12,7 @@ from typing import Protocol, cast
 import attrs
 
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import BUCKETS, HASH_BYTES
+from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
 # Domain separation only; the key is not secret and must be the same on all nodes.

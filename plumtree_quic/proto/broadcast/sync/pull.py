@@ -22,7 +22,8 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import DigestEntry, Range
+from plumtree_quic.messages.broadcast import DigestEntry
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.anti_entropy import (

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from plumtree_quic.config import SyncConfig
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Digest,
     DigestEntry,
     DigestHashes,

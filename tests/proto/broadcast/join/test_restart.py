@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.messages import Digest, DigestEntry, DigestHashes, Gossip
+from plumtree_quic.messages.broadcast import Digest, DigestEntry, DigestHashes, Gossip
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.effects import Send
 from tests.rigs.broadcast import bundle, core, key, node

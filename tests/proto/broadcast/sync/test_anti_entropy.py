@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.driver.driver import REPAIR_BACKLOG_BYTES
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
-from plumtree_quic.messages import (
+from plumtree_quic.messages.broadcast import (
     Digest,
     DigestEntry,
     DigestHashes,

@@ -1,0 +1,231 @@
+"""Frames of Plumtree, anti-entropy and end-to-end flow control."""
+
+from enum import IntEnum
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.signed import Bundle, Range
+
+
+@attrs.frozen
+class GraftEntry:
+    """Ranges of one origin's messages that the sender is missing.
+
+    The receiver replies with Repair frames for the messages it has and GraftRefused for the rest.
+    If `promote` is set, it also makes the sender an eager peer for this origin.
+    """
+
+    origin: MemberKey
+    epoch: int
+    ranges: tuple[Range, ...]
+    promote: bool
+
+
+@attrs.frozen
+class Graft:
+    """Requests messages that were announced but never arrived, from one or more origins."""
+
+    entries: tuple[GraftEntry, ...]
+
+
+@attrs.frozen
+class Prune:
+    """Asks the receiver to stop pushing these origins. The reverse direction is unaffected."""
+
+    origins: tuple[MemberKey, ...]
+
+
+class GraftRefusedReason(IntEnum):
+    """Why a node refused a graft."""
+
+    BUSY = 1
+    """A rate or byte limit is exceeded. Retry later or with another peer."""
+    FULL = 2
+    """The node already has `max_eager_peers` eager peers. It may still send the messages."""
+    GONE = 3
+    """The node does not have the messages. Do not request them from it again."""
+
+
+@attrs.frozen
+class GraftRefused:
+    """Refuses all or part of a graft. The receiver tries another peer that sent an IHave."""
+
+    origin: MemberKey
+    epoch: int
+    ranges: tuple[Range, ...]
+    reason: GraftRefusedReason
+
+
+@attrs.frozen
+class CoverageQuery:
+    """Queries which members have received messages `seq` to `last` of (origin, epoch).
+
+    The receiver forwards the query to its own neighbors and replies within `timeout_s` seconds.
+
+    Attributes:
+        round: distinguishes repeated queries about the same message.
+        wide: forward on all links, not only to the eager peers for this origin.
+        since: if nonzero, extends the range back to this sequence number. Version 1.1 ignores it.
+    """
+
+    origin: MemberKey
+    epoch: int
+    seq: int
+    round: int
+    wide: bool
+    timeout_s: float
+    last: int
+    since: int = 0
+
+    @property
+    def first(self) -> int:
+        """The first sequence number that the query covers."""
+        return self.since or self.seq
+
+
+@attrs.frozen
+class CoverageReply:
+    """The reply to a CoverageQuery: the members known to have the message.
+
+    The reply is unsigned, so a malicious relay can list any member.
+
+    Attributes:
+        keys: the concatenated 8-byte prefixes of the members' keys.
+        last: whether this is the final frame of the reply.
+    """
+
+    origin: MemberKey
+    epoch: int
+    seq: int
+    round: int
+    keys: bytes
+    last: bool
+
+
+@attrs.frozen
+class Behind:
+    """Lists the lagging members that the origin has stopped waiting for. Since version 1.2.
+
+    They are missing messages up to `seq`, and notify their application. Every receiver forwards the
+    unsigned frame once, to the listed members and down the origin's tree.
+
+    Attributes:
+        round: distinguishes notices from the same origin.
+        keys: the concatenated 8-byte prefixes of the members' keys.
+    """
+
+    origin: MemberKey
+    epoch: int
+    seq: int
+    round: int
+    keys: bytes
+
+
+@attrs.frozen
+class Announcement:
+    """The sender has messages `first` to `last` of (origin, epoch), received after `hop` hops."""
+
+    origin: MemberKey
+    epoch: int
+    first: int
+    last: int
+    hop: int
+
+
+@attrs.frozen
+class IHave:
+    """Lazy push: announces messages that the receiver can graft if no eager push delivers them."""
+
+    announcements: tuple[Announcement, ...]
+
+
+@attrs.frozen
+class Gossip:
+    """Eager push of a bundle down the origin's tree. `hop` counts links, including this one.
+
+    The receiver delivers the first copy and forwards it with hop + 1. A duplicate triggers a Prune,
+    unless it comes from the receiver's parent.
+    """
+
+    hop: int
+    bundle: Bundle
+
+
+@attrs.frozen
+class Chunk:
+    """Like Gossip, for a chunk of a large message.
+
+    Chunks use the lowest-priority lane so that they do not delay small messages.
+    """
+
+    hop: int
+    bundle: Bundle
+
+
+@attrs.frozen
+class Repair:
+    """A bundle sent in reply to a graft. It never counts as a duplicate or changes the tree."""
+
+    hop: int
+    bundle: Bundle
+
+
+BUCKETS = 256
+HASH_BYTES = 8
+"""Anti-entropy and push-pull compare BUCKETS hashes of HASH_BYTES bytes each."""
+
+DIGEST_ROUND_MAX = 31
+"""Anti-entropy rounds on a link are numbered from 1 to this value, then wrap around."""
+
+
+@attrs.frozen
+class DigestHashes:
+    """Starts anti-entropy: hashes of the messages the sender has **seen**, bucketed by origin.
+
+    Sent on every new link and periodically afterward. The receiver replies with a Digest of the
+    buckets that differ, or with an empty last page. The frame shares the graft lane, so the reply
+    also tells a version 1.1 node that its earlier grafts have been processed.
+
+    Attributes:
+        round: echoed in the reply.
+        answer: asks the receiver to send its own hashes back if they differ.
+        joins: the sender has just joined. It also asks for the ranges that the receiver has seen
+            but no longer holds, which predate the join.
+        oldest_ms: if nonzero, one side rejects messages signed before this time, so origins with
+            nothing newer are omitted. Since version 1.2.
+    """
+
+    hashes: bytes
+    round: int = 0
+    answer: bool = False
+    joins: bool = False
+    oldest_ms: int = 0
+
+
+@attrs.frozen
+class DigestEntry:
+    """The ascending, disjoint ranges of (origin, epoch) that the sender can retransmit."""
+
+    origin: MemberKey
+    epoch: int
+    held: tuple[Range, ...]
+
+
+@attrs.frozen
+class Digest:
+    """The sender's entries for the buckets whose hashes differ.
+
+    Like IHave, entries are only hints. The receiver requests missing messages with Graft.
+
+    Attributes:
+        last: whether this is the final page.
+        past: the entries list messages the sender has seen but no longer holds, for a new member.
+        round: the round of the DigestHashes being answered. 0 marks an unsolicited digest of the
+            messages that a restarted receiver missed while it was down.
+    """
+
+    entries: tuple[DigestEntry, ...]
+    last: bool = True
+    past: bool = False
+    round: int = 0

@@ -1,0 +1,77 @@
+"""Point-to-point frames: RPC calls, replies, and the pieces of large ones."""
+
+from enum import IntEnum
+
+import attrs
+
+
+class DirectKind(IntEnum):
+    """The purpose of a direct message."""
+
+    MESSAGE = 0
+    REQUEST = 1
+    REPLY = 2
+    FAILURE = 3
+    """The reply to a request whose handler failed. Since version 1.2."""
+    CALL = 4
+    """A request to a named handler; the payload is a `wire.CallPayload`. Since version 1.2."""
+    CANCEL = 5
+    """Cancels the CALL with this `seq`. Since version 1.2."""
+    REFUSAL = 6
+    """Rejects a CALL or REQUEST before its handler ran, with a `RejectReason`. Since 1.2."""
+    LARGE_CALL = 7
+    """A CALL that carries only the size of its payload.
+
+    The receiver requests the pieces when it has capacity. This kind and the next three require
+    `Feature.PIECES`.
+    """
+    LARGE_REPLY = 8
+    """Announces the size of a reply. The caller requests the pieces when it has capacity."""
+    PIECES_WANTED = 9
+    """Requests the pieces of a LARGE_CALL or LARGE_REPLY."""
+    REPLY_REFUSED = 10
+    """Rejects a LARGE_REPLY that exceeds the caller's size limit."""
+    GOAWAY = 11
+    """The sender is stopping and rejects further calls. Requires `Feature.GOAWAY`."""
+    GOAWAY_ACK = 12
+    """Acknowledges a GOAWAY: no more calls follow on this link."""
+
+
+class RejectReason(IntEnum):
+    """Why a node rejected a CALL without running its handler."""
+
+    NO_HANDLER = 1
+    """No handler with this name is registered."""
+    BUSY = 2
+    """The handler's queue is full, or the transfer of a large call stalled."""
+    LEAVING = 3
+    """The node is leaving the cluster."""
+    TOO_LARGE = 4
+    """The payload exceeds the node's size limit."""
+    NOT_ALLOWED = 5
+    """The node's policy denies the call. Requires `Feature.AUTHORIZATION`."""
+
+
+@attrs.frozen
+class Direct:
+    """A point-to-point message, request or reply.
+
+    Each direction has its own `seq` counter. Replies and CANCEL carry the `seq` of the request.
+    """
+
+    kind: DirectKind
+    seq: int
+    payload: bytes = attrs.field(repr=False)  # for a call, includes the headers
+
+
+@attrs.frozen
+class Piece:
+    """Part of a large call or reply, sent at lowest priority and only after PIECES_WANTED.
+
+    `seq` identifies the call. All pieces but the last are `wire.PIECE_BYTES` long.
+    """
+
+    is_reply: bool
+    seq: int
+    index: int
+    payload: bytes

@@ -1,0 +1,156 @@
+"""Frames that set up and manage a link: Hello, flow-control credit and certificates."""
+
+from enum import IntEnum, IntFlag
+
+import attrs
+
+from plumtree_quic.messages.signed import (
+    Record,
+)
+
+
+class Lane(IntEnum):
+    """The unidirectional streams of a link, in priority order: lower numbers are sent first.
+
+    Each stream starts with one byte, its lane number.
+    """
+
+    CONTROL = 0
+    GRAFT = 1
+    IHAVE = 2
+    GOSSIP = 3
+    SYNC = 4
+    DIRECT = 5
+    BULK = 6
+
+
+class Feature(IntFlag):
+    """Feature flags advertised in Hello. Unknown bits are ignored."""
+
+    UNSIGNED = 1
+    """The node neither signs nor verifies. Both ends of a link must agree on this."""
+    PIECES = 2
+    """The node accepts large calls and replies, sent as `Piece` frames. Since version 1.2."""
+    AUTHORIZATION = 8
+    """The node understands `RejectReason.NOT_ALLOWED`. Since release 0.3.0."""
+    GOAWAY = 16
+    """The node acknowledges `DirectKind.GOAWAY`. Since release 0.3.0."""
+
+
+@attrs.frozen
+class Versions:
+    """The wire versions that a node supports.
+
+    Major versions are consecutive from `lowest`. `minors` holds the highest minor version of each.
+    """
+
+    lowest: int
+    minors: tuple[int, ...]
+
+    def common(self, other: "Versions") -> tuple[int, int] | None:
+        """Return the highest common major version, with the older of the two minor versions."""
+        highest = min(self.lowest + len(self.minors), other.lowest + len(other.minors)) - 1
+        if highest < max(self.lowest, other.lowest):
+            return None
+        return highest, min(side.minors[highest - side.lowest] for side in (self, other))
+
+    def __str__(self) -> str:
+        """Return "1.0", or "1.4 to 3.0" for several major versions."""
+        first = f"{self.lowest}.{self.minors[0]}"
+        if len(self.minors) == 1:
+            return first
+        return f"{first} to {self.lowest + len(self.minors) - 1}.{self.minors[-1]}"
+
+
+@attrs.frozen
+class Hello:
+    """The first frame that each side sends on a link.
+
+    The receiver closes the link if there is no common major version (VERSION), the cluster names
+    differ (WRONG_CLUSTER), or the record does not match the certificate (IDENTITY_MISMATCH).
+
+    Attributes:
+        major, minor: the sender's lowest major version, and the highest minor version within it.
+        minors: the highest minor version of each later major version, one byte each.
+        record: the sender's record.
+        datagram_bytes_max: the largest UDP payload that the sender accepts.
+        link_id: 16 random bytes that identify this link.
+        replaces: the `link_id` of an older link between the same nodes, or empty.
+        wanted: whether the sender's overlay wants this link.
+        yours: the sender's latest copy of the *receiver's* record. It tells a node that has lost
+            its state which epochs it has already used.
+    """
+
+    major: int
+    minor: int
+    features: int
+    cluster: str
+    record: Record
+    datagram_bytes_max: int
+    link_id: bytes
+    wanted: bool
+    replaces: bytes = b""
+    yours: Record | None = None
+    minors: bytes = b""
+
+    @property
+    def versions(self) -> Versions:
+        """All versions that the sender supports."""
+        return Versions(self.major, (self.minor, *self.minors))
+
+
+@attrs.frozen
+class Credit:
+    """Flow-control credit: the total bytes that the sender has consumed on each lane.
+
+    The peer may run ahead of these totals by one window per lane: `lane_window`, or 136 KiB on the
+    graft and ihave lanes.
+    """
+
+    consumed: tuple[tuple[Lane, int], ...]
+
+
+@attrs.frozen
+class LinkWanted:
+    """Whether the sender's overlay wants this link. A link that neither side wants is closed."""
+
+    wanted: bool
+
+
+@attrs.frozen
+class Goodbye:
+    """Announces that the sender is about to close this link with close code `code`."""
+
+    code: int
+    reason: str = ""
+
+
+@attrs.frozen
+class CertificatesRequest:
+    """Requests the certificates for signed objects that the receiver has forwarded.
+
+    The receiver verified those objects, so it replies with the certificates it still has cached.
+    `key_ids` holds up to 64 IDs of 16 bytes each.
+    """
+
+    key_ids: tuple[bytes, ...]
+
+
+@attrs.frozen
+class Certificates:
+    """The requested certificate chains, DER-encoded, leaf first.
+
+    The receiver validates each chain as it would a peer's, and ignores unsolicited ones.
+    """
+
+    chains: tuple[tuple[bytes, ...], ...]
+
+
+@attrs.frozen
+class Undialable:
+    """Reports that the sender could not reach the receiver at its advertised `address`.
+
+    Since version 1.2.
+    """
+
+    address: str

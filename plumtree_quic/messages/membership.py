@@ -1,0 +1,84 @@
+"""Frames of SWIM: probes, state updates and the push-pull exchange of member tables."""
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
+
+
+@attrs.frozen
+class StateUpdates:
+    """A batch of state updates, each of which is validated separately."""
+
+    updates: tuple[StateUpdate, ...]
+
+
+@attrs.frozen
+class BucketHashes:
+    """Starts a push-pull: hashes of the sender's member table, bucketed by member key.
+
+    The receiver replies with MemberEntries for the buckets that differ.
+    """
+
+    hashes: bytes
+
+
+@attrs.frozen
+class MemberEntry:
+    """An unsigned summary of one member, used only to decide which records to fetch."""
+
+    key: MemberKey
+    epoch: int
+    incarnation: int
+    state: MemberState
+
+
+@attrs.frozen
+class MemberEntries:
+    """The sender's entries in `buckets`. The receiver fetches newer ones with RecordsRequest.
+
+    If `answer` is set, the receiver replies with its own entries for these buckets.
+    """
+
+    buckets: tuple[int, ...]
+    entries: tuple[MemberEntry, ...]
+    answer: bool
+
+
+@attrs.frozen
+class RecordsRequest:
+    """Requests the latest records and state updates of these members."""
+
+    keys: tuple[MemberKey, ...]
+
+
+@attrs.frozen
+class Records:
+    """The requested records and state updates. The receiver verifies each one before use.
+
+    A node that has no capacity for the link lists other members to try in `busy_addresses`.
+    """
+
+    records: tuple[Record, ...]
+    updates: tuple[StateUpdate, ...] = ()
+    busy_addresses: tuple[str, ...] = ()
+
+
+@attrs.frozen
+class Ping:
+    """A SWIM probe with piggybacked `updates`.
+
+    The receiver replies immediately with an Ack that echoes the 8-byte `nonce`. If it has no
+    updates to piggyback, it relies on the QUIC acknowledgment instead.
+    """
+
+    nonce: bytes
+    updates: tuple[StateUpdate, ...] = ()
+
+
+@attrs.frozen
+class Ack:
+    """The reply to a Ping. It proves that the peer was alive after the Ping was sent."""
+
+    nonce: bytes
+    updates: tuple[StateUpdate, ...] = ()

@@ -1,0 +1,275 @@
+"""The signed objects that frames carry: member records, state updates and bundles."""
+
+from collections.abc import Callable
+from enum import IntEnum
+
+import attrs
+
+from plumtree_quic.ids import MemberKey, NodeId
+
+Range = tuple[int, int]
+"""Inclusive sequence numbers ``(first, last)``, ``1 <= first <= last``."""
+
+
+class Compression(IntEnum):
+    """How a bundle's body is compressed."""
+
+    NONE = 0
+    ZSTD = 1
+
+
+class SignatureAlgorithm(IntEnum):
+    """Signature algorithm. With NONE, `key_id` and `signature` are empty."""
+
+    NONE = 0
+    ECDSA_P256_SHA256 = 1
+    ECDSA_P384_SHA384 = 2
+    ED25519 = 3
+    RSA_PSS_SHA256 = 4
+    ECDSA_P521_SHA512 = 5
+    """Not supported by release 0.1.0."""
+
+
+class MemberState(IntEnum):
+    """The SWIM state of a member."""
+
+    # DEAD is a local decision and is never sent in a StateUpdate.
+    ALIVE = 0
+    SUSPECT = 1
+    DEAD = 2
+    LEFT = 3
+
+
+@attrs.frozen
+class Record:
+    """A member's signed description of itself, which expires at `valid_until`.
+
+    Receivers keep the newest record by (epoch, incarnation) and dial `addresses` when the overlay
+    needs a link. They forward `raw` unchanged, so unknown fields survive.
+
+    Attributes:
+        minor: the member's highest minor version of wire version 1. Absent before 1.2.
+        handlers: the names of the member's RPC handlers.
+        policy_digest: a hash of the policy and CRLs that the member claims to use, or empty.
+    """
+
+    node_id: NodeId
+    epoch: int
+    incarnation: int
+    addresses: tuple[str, ...]
+    zone: str
+    meta: bytes
+    valid_until: int
+    chain: tuple[bytes, ...]
+    algorithm: SignatureAlgorithm
+    key_id: bytes
+    signed_at: int
+    signature: bytes
+    raw: bytes = attrs.field(repr=False)
+    signed_span: tuple[int, int] = attrs.field(repr=False, eq=False)
+    minor: int = 1
+    handlers: tuple[str, ...] = attrs.field(default=(), repr=False)
+    policy_digest: bytes = attrs.field(default=b"", repr=False)
+
+    @property
+    def instance(self) -> str:
+        """The member's instance name, as in `StateUpdate` and `Bundle`."""
+        return self.node_id.instance
+
+    @property
+    def is_legacy_compatible(self) -> bool:
+        """Whether release 0.1.0 supports this member's ID and signature algorithm."""
+        return self.node_id.is_plain and self.algorithm is not SignatureAlgorithm.ECDSA_P521_SHA512
+
+    @property
+    def signed_parts(self) -> tuple[bytes, bytes]:
+        """The signed bytes, as (header, body)."""
+        start, end = self.signed_span
+        return self.raw[start:end], b""
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """(epoch, incarnation). A newer record has a higher rank."""
+        return (self.epoch, self.incarnation)
+
+
+@attrs.frozen
+class StateUpdate:
+    """A signed claim about the state of member `subject` at (epoch, incarnation).
+
+    ALIVE and LEFT must be signed by the subject. SUSPECT counts as one vote by the signer. A
+    receiver applies a new update and forwards `raw` to the peers it has not received it from.
+
+    `signer` is derived from the certificate's identity and `instance`, the signer's instance name.
+    """
+
+    subject: MemberKey
+    epoch: int
+    incarnation: int
+    state: MemberState
+    signer: MemberKey
+    algorithm: SignatureAlgorithm
+    key_id: bytes
+    signed_at: int
+    signature: bytes
+    raw: bytes = attrs.field(repr=False)
+    signed_span: tuple[int, int] = attrs.field(repr=False, eq=False)
+    instance: str = ""
+
+    @property
+    def signed_parts(self) -> tuple[bytes, bytes]:
+        """The signed bytes, as (header, body)."""
+        start, end = self.signed_span
+        return self.raw[start:end], b""
+
+
+UNCHUNKED = (0, 1, 0)
+"""The value of `Extras.chunk` for a bundle that is not a chunk of a large message."""
+
+
+@attrs.frozen
+class Extras:
+    """The rarely used fields of a `Bundle`."""
+
+    chunk: tuple[int, int, int] = UNCHUNKED
+    previous: Range | None = None
+    traces: bytes = b""
+    instance: str = ""
+    has_headers: bool = False
+
+
+NO_EXTRAS = Extras()
+
+
+@attrs.frozen(weakref_slot=False)
+class Bundle:
+    """A signed batch of messages from one origin: the unit of push, caching and repair.
+
+    `raw` is the wire encoding, which relays forward unchanged. Its body starts at `body_offset` and
+    holds messages `first` to `last` of (origin, epoch). Only subscribers need to decode it.
+
+    Caches hold many small bundles for a long time. To save memory, derived values are properties
+    and rarely used fields are in `extras`.
+
+    A message too large for one bundle is split into `chunk_count` chunks: bundles with consecutive
+    sequence numbers and the same topic. The message takes the sequence number of its first chunk.
+    `chunk_span` gives the byte range of each chunk.
+
+    Attributes:
+        uncompressed_bytes: the body size before compression, or 0 if it is not compressed.
+    """
+
+    origin: MemberKey
+    epoch: int
+    first: int
+    count: int
+    topics: tuple[str, ...]
+    compression: Compression
+    uncompressed_bytes: int
+    algorithm: SignatureAlgorithm
+    key_id: bytes
+    signed_at: int
+    raw: bytes = attrs.field(repr=False)
+    extras: Extras = NO_EXTRAS
+
+    @property
+    def previous(self) -> Range | None:
+        """The origin's previous (epoch, last sequence number), set in an epoch's first bundle.
+
+        Ordered subscriptions use it to detect that the previous epoch is complete.
+        """
+        return self.extras.previous
+
+    @property
+    def traces(self) -> bytes:
+        """The packed W3C trace contexts; see `wire.traces_of`."""
+        return self.extras.traces
+
+    @property
+    def instance(self) -> str:
+        """The origin's instance name, if any. `origin` is derived from it and the identity."""
+        return self.extras.instance
+
+    @property
+    def has_headers(self) -> bool:
+        """Whether any message has headers; `wire.headers_of` reads them from `raw`."""
+        return self.extras.has_headers
+
+    @property
+    def chunk_index(self) -> int:
+        """The zero-based index of this chunk within its message."""
+        return self.extras.chunk[0]
+
+    @property
+    def chunk_count(self) -> int:
+        """The number of chunks in the message, or 1 if this bundle is not a chunk."""
+        return self.extras.chunk[1]
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The payload size of the whole message, or 0 if this bundle is not a chunk."""
+        return self.extras.chunk[2]
+
+    @property
+    def _signature_offset(self) -> int:
+        return 4 + int.from_bytes(self.raw[:2], "big")
+
+    @property
+    def body_offset(self) -> int:
+        """The offset of the body in `raw`, after header and signature."""
+        offset = self._signature_offset
+        return offset + int.from_bytes(self.raw[offset - 2 : offset], "big")
+
+    @property
+    def body_bytes(self) -> int:
+        """The uncompressed size of the body."""
+        return self.uncompressed_bytes or len(self.raw) - self.body_offset
+
+    @property
+    def signature(self) -> bytes:
+        """The origin's signature, or empty if signing is disabled."""
+        return self.raw[self._signature_offset : self.body_offset]
+
+    @property
+    def last(self) -> int:
+        """The sequence number of the bundle's last message."""
+        return self.first + self.count - 1
+
+    @property
+    def is_chunk(self) -> bool:
+        """Whether this is a chunk of a large message."""
+        return self.extras.chunk[1] > 1
+
+    @property
+    def chunk_range(self) -> Range:
+        """The sequence number range of all chunks of this message."""
+        first = self.first - self.chunk_index
+        return (first, first + self.chunk_count - 1)
+
+    @property
+    def signed_parts(self) -> tuple[bytes, bytes]:
+        """The signed bytes, as (header, body)."""
+        raw = self.raw
+        return raw[2 : 2 + int.from_bytes(raw[:2], "big")], raw[self.body_offset :]
+
+    def has_same_content(self, other: "Bundle") -> bool:
+        """Whether header and body are equal. Ignores signatures, which can be randomized."""
+        return self.raw == other.raw or self.signed_parts == other.signed_parts
+
+
+Decode = Callable[[bytes], Bundle]
+"""The type of `wire.parse_bundle`, injected into layers that do not import the codec."""
+
+# Limits on partially received large messages, per link and per node.
+LINK_MESSAGES_MAX = 3
+NODE_MESSAGES_MAX = 4
+
+
+def chunk_span(index: int, count: int, total: int) -> Range | None:
+    """Return the half-open byte range of chunk `index`, for `total` bytes in `count` chunks.
+
+    Return None if the split is invalid because the last chunk would be empty.
+    """
+    size = -(-total // count)
+    first = index * size
+    return (first, min(first + size, total)) if (count - 1) * size < total else None
