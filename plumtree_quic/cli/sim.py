@@ -1,4 +1,4 @@
-"""Simulator commands.
+"""Commands that run the simulator.
 
 `plumtree-quic sim` runs a scenario from the catalog and reports its results.
 `python -m plumtree_quic.sim` runs a randomized or chaos scenario for a range of seeds.

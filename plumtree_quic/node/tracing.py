@@ -280,3 +280,6 @@ def flush(provider: "TracerProvider") -> None:
     thread = threading.Thread(target=provider.shutdown, daemon=True, name="tracing flush")
     thread.start()
     thread.join(FLUSH_S)
+
+
+Published = PublishSpan  # Its name in `plumtree_quic.tracing` of 0.1.0.

@@ -33,13 +33,13 @@ def send_half_open(address, count):
             sock.connect((host, int(port)))
             sock.settimeout(0.5)
             cid = os.urandom(8)
-            first = Initials(cid, from_dialler=True)
+            first = Initials(cid, from_dialer=True)
             sock.send(first.packet(hello, to=cid, source=b"attacker", number=0))
             try:
                 retry = header_of(sock.recv(2048))
             except (TimeoutError, ConnectionError):
                 continue
-            second = Initials(retry.source_cid, from_dialler=True)
+            second = Initials(retry.source_cid, from_dialer=True)
             sock.send(
                 second.packet(
                     hello, to=retry.source_cid, source=b"attacker", number=1, token=retry.token

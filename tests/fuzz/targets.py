@@ -54,7 +54,7 @@ def tls(data: bytes) -> None:
         return
     cid = b"fuzzing!"
     acceptor = handshakes.our_acceptor()(cid)
-    keys = Initials(cid, from_dialler=True)
+    keys = Initials(cid, from_dialer=True)
     try:
         for number, at in enumerate(range(0, min(len(data), 4_000), 1_000)):
             part = data[at : at + 1_000]

@@ -245,10 +245,10 @@ class Initials:
     cid: the destination connection ID of the dialer's first Initial, or the new one after a Retry.
     """
 
-    def __init__(self, cid, *, from_dialler):
+    def __init__(self, cid, *, from_dialer):
         extract = HMAC(_SALT_V1, hashes.SHA256())
         extract.update(cid)
-        label = b"client in" if from_dialler else b"server in"
+        label = b"client in" if from_dialer else b"server in"
         secret = _expand(extract.finalize(), label, 32)
         self._aead = AESGCM(_expand(secret, b"quic key", 16))
         self._iv = int.from_bytes(_expand(secret, b"quic iv", 12), "big")
@@ -330,13 +330,13 @@ class Pair:
     """Two sans-I/O connections that exchange datagrams in virtual time.
 
     `make_acceptor(cid)` receives the destination connection ID of the first Initial.
-    `on_wire(from_dialler, datagram)` returns the datagrams to deliver instead.
+    `on_wire(from_dialer, datagram)` returns the datagrams to deliver instead.
     """
 
     def __init__(self, dialer, make_acceptor, *, on_wire=None, latency_s=0.005):
         self.dialer, self.acceptor = dialer, None
         self._make_acceptor = make_acceptor
-        self._on_wire = on_wire or (lambda from_dialler, datagram: [datagram])
+        self._on_wire = on_wire or (lambda from_dialer, datagram: [datagram])
         self._latency_s = latency_s
         self.now = 100.0
         self.dialer_address = DIALLER

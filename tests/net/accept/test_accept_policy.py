@@ -26,7 +26,7 @@ class UnauthenticatedPeer:
         self.net, self.target = net, target
         self.cid = cid if cid is not None else os.urandom(8)
         self.token = token
-        self.keys = Initials(self.cid, from_dialler=True)
+        self.keys = Initials(self.cid, from_dialer=True)
         self.first = self.packet(0)
 
     def packet(self, number, *, token=None, frames=None):

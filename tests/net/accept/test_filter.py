@@ -64,7 +64,7 @@ def recorded(key_type, loss, seed):
     rng = Random(seed)
     wire = []
 
-    def on_wire(_from_dialler, datagram):
+    def on_wire(_from_dialer, datagram):
         wire.append(datagram)
         return [] if rng.random() < loss else [datagram]
 

@@ -39,7 +39,7 @@ from tests.rigs.virtual_net import EPOCH, PKI, Net, direct
 SCALE = int(os.environ.get("PLUMTREE_FLOOD_SCALE", "1"))
 STRANGER = ("198.51.100.9", 4433)
 RATE_LIMITED = NetSettings()
-SPOOFED = Initials(b"spoofed!", from_dialler=True).packet(
+SPOOFED = Initials(b"spoofed!", from_dialer=True).packet(
     crypto_frame(b"\x01"), to=b"spoofed!", source=b"attacker", number=0
 )
 
@@ -131,7 +131,7 @@ class EvilNode:
 def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, cid=None):
     """Send an unauthenticated Initial, and return its keys for further packets."""
     cid = cid if cid is not None else os.urandom(8)
-    keys = Initials(cid, from_dialler=True)
+    keys = Initials(cid, from_dialer=True)
     data = keys.packet(
         frames or crypto_frame(b"\x01"),
         to=cid,
@@ -254,7 +254,7 @@ def test_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
     """Measured: 5 us."""
     net, _, b = live
     cid, token = proved(net, b, STRANGER)
-    data = Initials(cid, from_dialler=True).packet(
+    data = Initials(cid, from_dialer=True).packet(
         crypto_frame(b"\x01"), to=cid, source=b"attacker", number=0, token=os.urandom(len(token))
     )
     bad = b.endpoint.counters.bad_tokens
@@ -367,7 +367,7 @@ def test_random_unauthenticated_frames_leave_no_state(live, caplog):
     for number in range(1, 61):
         source = (f"198.51.100.{number}", 4001)
         cid, token = proved(net, b, source)
-        keys = Initials(cid, from_dialler=True)
+        keys = Initials(cid, from_dialer=True)
         for each in range(10):
             frames = random_frames(rng)
             packet = keys.packet(frames, to=cid, source=b"attacker", number=each, token=token)

@@ -99,7 +99,7 @@ def test_only_local_unidirectional_streams_are_writable(stream):
 def test_all_bytes_arrive_in_order_through_loss_and_reordering():
     rng = random.Random(5)
 
-    def on_wire(from_dialler, datagram):
+    def on_wire(from_dialer, datagram):
         if pair is not None and rng.random() < 0.2:
             return []
         return [datagram]
@@ -240,8 +240,8 @@ def test_window_update_is_sent_after_half_the_window_is_consumed():
 def test_window_blocked_by_a_lost_packet_opens_after_retransmission(windows):
     lost = []
 
-    def on_wire(from_dialler, datagram):
-        if from_dialler and armed and not lost:
+    def on_wire(from_dialer, datagram):
+        if from_dialer and armed and not lost:
             lost.append(datagram)
             return []
         return [datagram]
@@ -259,9 +259,9 @@ def test_window_blocked_by_a_lost_packet_opens_after_retransmission(windows):
 def test_lost_window_update_is_retransmitted(windows):
     cut = 0
 
-    def on_wire(from_dialler, datagram):
+    def on_wire(from_dialer, datagram):
         nonlocal cut
-        if not from_dialler and cut:
+        if not from_dialer and cut:
             cut -= 1
             return []
         return [datagram]
@@ -304,8 +304,8 @@ def test_window_update_delayed_by_pacing_is_sent_later(monkeypatch):
 def test_lost_datagrams_are_not_retransmitted():
     dropped = []
 
-    def on_wire(from_dialler, datagram):
-        if armed and from_dialler:
+    def on_wire(from_dialer, datagram):
+        if armed and from_dialer:
             dropped.append(datagram)
             return []
         return [datagram]

@@ -78,7 +78,7 @@ def unauthenticated_acceptor():
     """Return (acceptor, send): a new acceptor, and a function that sends it frames in Initials."""
     cid, source = os.urandom(8), os.urandom(8)
     acceptor = our_acceptor()(cid)
-    keys = Initials(cid, from_dialler=True)
+    keys = Initials(cid, from_dialer=True)
     numbers = iter(range(1 << 20))
 
     def send(frames, *, number=None, now=1.0):
@@ -705,7 +705,7 @@ def test_forged_close_ends_one_dial_and_the_next_succeeds():
             header = header_of(data)
             if header.token:
                 # An on-path attacker answers the Initial with a CONNECTION_CLOSE, and drops it.
-                keys = Initials(header.destination_cid, from_dialler=False)
+                keys = Initials(header.destination_cid, from_dialer=False)
                 close = b"\x1c\x0a\x00\x00"
                 forged.append(
                     keys.packet(close, to=header.source_cid, source=b"attacker", number=0)

@@ -746,7 +746,7 @@ def test_missing_identity_is_also_rejected_at_finished(evil_is, monkeypatch):
 def forged_initial(pair, frames, *, to):
     """Forge an Initial from the other side, as an on-path attacker can."""
     first = header_of(pair.sent["dialer"][0])
-    keys = Initials(first.destination_cid, from_dialler=to == "acceptor")
+    keys = Initials(first.destination_cid, from_dialer=to == "acceptor")
     if to == "acceptor":
         here, there = first.destination_cid, first.source_cid
         number = 50
@@ -760,8 +760,8 @@ def half_open():
     """Return a pair whose acceptor has replied, and the withheld replies."""
     held = []
 
-    def on_wire(from_dialler, datagram):
-        if from_dialler:
+    def on_wire(from_dialer, datagram):
+        if from_dialer:
             return [datagram]
         held.append(datagram)
         return []
@@ -947,8 +947,8 @@ def test_long_certificate_flight_obeys_the_amplification_limit():
     assert len(ours.leaf_der) + sum(map(len, ours.chain_der)) > 5_000
     seen = {"in": 0, "out": 0, "validated": False}
 
-    def on_wire(from_dialler, datagram):
-        if from_dialler:
+    def on_wire(from_dialer, datagram):
+        if from_dialer:
             seen["in"] += len(datagram)
             if header_of(datagram).packet_type.name == "HANDSHAKE":
                 seen["validated"] = True

@@ -111,7 +111,7 @@ def test_on_path_downgrade_of_the_key_exchange_fails_the_handshake():
     del changed.key_share[0], changed.supported_groups[0]
     buf = tls.Buffer(capacity=1_200)
     tls.push_client_hello(buf, changed)
-    forged = Initials(header.destination_cid, from_dialler=True).packet(
+    forged = Initials(header.destination_cid, from_dialer=True).packet(
         crypto_frame(buf.data), to=header.destination_cid, source=header.source_cid, number=0
     )
     pair.deliver(forged, to="acceptor")

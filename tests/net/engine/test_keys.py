@@ -33,10 +33,10 @@ class Path:
         self.run(0.5)
         self.lost = self.count_lost()
 
-    def carry(self, from_dialler, datagram):
+    def carry(self, from_dialer, datagram):
         number = next(self.numbers)
         late_s = 0.003 if number % 3 == 0 else 0.0
-        to = ACCEPTOR if from_dialler else DIALER
+        to = ACCEPTOR if from_dialer else DIALER
         heapq.heappush(self.in_flight, (self.pair.now + 0.02 + late_s, number, datagram, to))
         return []
 
