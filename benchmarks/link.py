@@ -72,7 +72,7 @@ def certificates():
         yield Keys(ca.directory, credentials)
 
 
-class End:
+class LinkSide:
     """One end of a link, without membership or broadcast trees. Sends and counts frames."""
 
     def __init__(self, credentials, packet_bytes, *, lanes=(Lane.DIRECT,), seed=1):
@@ -254,7 +254,7 @@ def summarize(frames, frame_bytes, packets, wall_s, cpu_s):
 
 def ends(keys, packet_bytes, payload):
     a, b = (
-        End(keys.credentials[name], packet_bytes, seed=number)
+        LinkSide(keys.credentials[name], packet_bytes, seed=number)
         for number, name in enumerate(("a", "b"))
     )
     a.payload = b.payload = payload
@@ -396,7 +396,7 @@ def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
     """
     lanes = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT)
     a, b = (
-        End(keys.credentials[name], packet_bytes, lanes=lanes, seed=number)
+        LinkSide(keys.credentials[name], packet_bytes, lanes=lanes, seed=number)
         for number, name in enumerate(("a", "b"))
     )
     a.payload = b.payload = bytes(1_000)

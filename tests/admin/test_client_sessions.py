@@ -136,7 +136,7 @@ async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monke
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
         assert (await frames.next())[0] == {"number": 1, "answer": {}}
         async with other.subscribe("small") as messages:
-            (stuck,) = [each for each in inside.readers(node) if each.topic == ("large",)]
+            (stuck,) = [each for each in inside.subscriptions(node) if each.topic == ("large",)]
             while stuck.is_open:
                 await node.broadcast(bytes(60_000), "large")
             await write_until_closed(writer)
@@ -207,10 +207,10 @@ async def test_subscription_ends_on_cancel_or_disconnect(node, tmp_path):
         for number in (1, 2):
             writer.write(pack({"number": number, "op": "subscribe", "topics": None}))
             await frames.next()
-        await until(lambda: len(list(inside.readers(node))) == 2)
+        await until(lambda: len(list(inside.subscriptions(node))) == 2)
         writer.write(pack({"number": 1, "op": "cancel"}))
-        await until(lambda: len(list(inside.readers(node))) == 1)
-    await until(lambda: not list(inside.readers(node)))
+        await until(lambda: len(list(inside.subscriptions(node))) == 1)
+    await until(lambda: not list(inside.subscriptions(node)))
 
 
 async def test_another_user_cannot_use_the_node(node, tmp_path, monkeypatch):

@@ -164,8 +164,8 @@ async def test_connection_from_another_user_is_closed_without_a_response(path, m
 async def test_subscription_streams_messages_and_gaps(node, path):
     streamed = stream(path, None, "fifo")
     reading = asyncio.create_task(asyncio.to_thread(lambda: [next(streamed), next(streamed)]))
-    await until(lambda: inside.readers(node).ordered())
-    (reader,) = inside.readers(node)
+    await until(lambda: inside.subscriptions(node).ordered())
+    (reader,) = inside.subscriptions(node)
     message = Message(node.id, 1, 3, "t", b"hi", 1, 0.0)
     bundle = build_bundle(origin=member_key(node.id), epoch=1, first=3, messages=[("t", b"hi")])
     reader.deliver(Kept(0, bundle, 1, node.id), [message], 0.0)
@@ -178,8 +178,8 @@ async def test_subscription_streams_messages_and_gaps(node, path):
 async def test_subscription_accepts_patterns(node, path):
     streamed = stream(path, ("a.*", "b"))
     reading = asyncio.create_task(asyncio.to_thread(lambda: [next(streamed), next(streamed)]))
-    await until(lambda: [*inside.readers(node)])
-    (reader,) = inside.readers(node)
+    await until(lambda: [*inside.subscriptions(node)])
+    (reader,) = inside.subscriptions(node)
     assert [reader.matches(topic) for topic in ("a.b", "b", "c")] == [True, True, False]
     messages = [
         Message(node.id, 1, at, topic, b"", 1, 0.0) for at, topic in enumerate(("b", "c", "a.b"))
@@ -208,16 +208,16 @@ async def test_disconnected_subscriber_is_removed_without_any_traffic(node, path
     async with connected(path) as (reader, writer):
         writer.write(b'{"op": "subscribe"}\n')
         assert json.loads(await reader.readline()) == {"ok": True}
-        assert len([*inside.readers(node)]) == 1
-    await until(lambda: not [*inside.readers(node)])
+        assert len([*inside.subscriptions(node)]) == 1
+    await until(lambda: not [*inside.subscriptions(node)])
 
 
 async def test_lagging_subscriber_gets_an_error_and_is_closed(node, path):
     async with connected(path) as (reader, writer):
         writer.write(b'{"op": "subscribe"}\n')
         await reader.readline()
-        (subscription,) = inside.readers(node)
-        while subscription in inside.readers(node):
+        (subscription,) = inside.subscriptions(node)
+        while subscription in inside.subscriptions(node):
             subscription.put(Message(node.id, 1, 1, "t", b"x", 1, 0.0))
         async with asyncio.timeout(WAIT_S):
             while "ok" not in (response := json.loads(await reader.readline())):

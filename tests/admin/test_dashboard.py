@@ -77,7 +77,7 @@ async def test_security_event_is_a_sentence_with_elided_details(recorded):
 async def test_lagging_events_name_the_slow_side(recorded):
     a, recorder = recorded
     for effect in (MemberLagging(NodeId("spiffe://test/b")), FellBehind(NodeId("spiffe://test/c"))):
-        inside.tell(a, effect)
+        inside.emit(a, effect)
     await until(lambda: len(recorder.events()) == 2)
     assert [(each["who"], each["what"]) for each in recorder.events()] == [
         ("c", "no longer waits for this node, which is lagging"),

@@ -16,7 +16,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.node.state_dir import StateDir
 from plumtree_quic.store.sqlite_schema import StoreDamaged
-from tests.deploy.test_host import unit
+from tests.deploy.test_host import systemd_unit
 
 
 def caused_by(number, kind=ConfigError):
@@ -51,13 +51,13 @@ def caused_by(number, kind=ConfigError):
 )
 def test_systemd_restarts_only_after_transient_errors(error, status):
     assert exit_status(error) == status
-    (never,) = unit()["RestartPreventExitStatus"]
+    (never,) = systemd_unit()["RestartPreventExitStatus"]
     assert (str(status) in never.split()) == (status != FAILED)
 
 
 def test_systemd_never_stops_restarting():
-    assert unit()["Restart"] == ["on-failure"]
-    assert unit()["StartLimitIntervalSec"] == ["0"]
+    assert systemd_unit()["Restart"] == ["on-failure"]
+    assert systemd_unit()["StartLimitIntervalSec"] == ["0"]
 
 
 def test_full_disk_under_the_state_directory_is_transient(tmp_path, monkeypatch):

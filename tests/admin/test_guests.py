@@ -30,7 +30,7 @@ from plumtree_quic.store.contract import READERS_MAX
 from plumtree_quic.store.names import GUEST_USERS_MAX, key_of
 from tests.rigs import nodes, outsiders
 from tests.rigs.clients import read
-from tests.rigs.outsiders import GROUP
+from tests.rigs.other_user import GROUP
 from tests.rigs.waiting import WAIT_S, until
 
 OWNER = os.geteuid()

@@ -11,7 +11,7 @@ from plumtree_quic import ConfigError, LinkError, PlumtreeConfig
 from plumtree_quic.admin import http
 from plumtree_quic.admin.http import PROBES, HttpServer
 from tests.rigs import nodes
-from tests.rigs.http import ask, parse, send
+from tests.rigs.http import http_request, parse, send
 from tests.rigs.nodes import joined
 from tests.rigs.pki import utc
 from tests.rigs.terminals import silent_address
@@ -45,7 +45,10 @@ async def serve():
 
 async def test_lone_first_node_is_healthy_and_ready(node, serve):
     address = await serve(node)
-    health, readiness = await ask(address, "/healthz"), await ask(address, "/readyz")
+    health, readiness = (
+        await http_request(address, "/healthz"),
+        await http_request(address, "/readyz"),
+    )
     assert (health.status, health.json()) == (200, {"status": "healthy", "reasons": []})
     assert (readiness.status, readiness.json()) == (200, {"ready": True, "reasons": []})
 
@@ -53,7 +56,7 @@ async def test_lone_first_node_is_healthy_and_ready(node, serve):
 async def test_every_path_responds_with_the_security_headers(node, serve):
     address = await serve(node)
     for path in ALL_PATHS:
-        response = await ask(address, path)
+        response = await http_request(address, path)
         assert response.status == 200, path
         assert response.headers["Cache-Control"] == "no-store"
         assert response.headers["X-Content-Type-Options"] == "nosniff"
@@ -62,16 +65,16 @@ async def test_every_path_responds_with_the_security_headers(node, serve):
         assert "default-src 'none'" in policy
         assert "unsafe" not in policy
         assert "http" not in policy, "no external source is allowed"
-    assert (await ask(address, "/status")).json()["node_id"] == node.id
-    assert (await ask(address, "/view")).json()["id"] == node.id
+    assert (await http_request(address, "/status")).json()["node_id"] == node.id
+    assert (await http_request(address, "/view")).json()["id"] == node.id
 
 
 async def test_metrics_format_follows_the_accept_header(node, serve):
     address = await serve(node)
-    plain = await ask(address, "/metrics")
+    plain = await http_request(address, "/metrics")
     assert plain.headers["Content-Type"].startswith("text/plain")
     assert b"plumtree_health_status" in plain.body
-    openmetrics = await ask(
+    openmetrics = await http_request(
         address, "/metrics", accept="application/openmetrics-text;version=1.0.0,*/*"
     )
     assert openmetrics.headers["Content-Type"].startswith("application/openmetrics-text")
@@ -80,22 +83,22 @@ async def test_metrics_format_follows_the_accept_header(node, serve):
 
 async def test_only_get_and_head_are_allowed(node, serve):
     address = await serve(node)
-    head = await ask(address, "/healthz", "HEAD")
+    head = await http_request(address, "/healthz", "HEAD")
     assert (head.status, head.body) == (200, b"")
     for method in ("POST", "PUT", "DELETE", "OPTIONS", "PATCH"):
-        response = await ask(address, "/healthz", method)
+        response = await http_request(address, "/healthz", method)
         assert (response.status, response.headers["Allow"]) == (405, "GET, HEAD")
 
 
 async def test_not_found_response_lists_the_valid_paths(node, serve):
-    response = await ask(await serve(node), "/../../etc/passwd")
+    response = await http_request(await serve(node), "/../../etc/passwd")
     assert response.status == 404
     assert b"/healthz" in response.body
 
 
 async def test_probe_address_serves_only_health_and_metrics(node, serve):
     address = await serve(node, probes_only=True)
-    statuses = {path: (await ask(address, path)).status for path in ALL_PATHS}
+    statuses = {path: (await http_request(address, path)).status for path in ALL_PATHS}
     assert {path for path, status in statuses.items() if status == 200} == set(PROBES)
     assert set(statuses.values()) == {200, 404}
 
@@ -106,21 +109,21 @@ async def test_probe_address_serves_only_health_and_metrics(node, serve):
 async def test_draining_node_is_not_ready_but_still_live(node, serve):
     address = await serve(node)
     await node.drain()
-    response = await ask(address, "/readyz")
+    response = await http_request(address, "/readyz")
     assert (response.status, response.json()["reasons"]) == (503, ["the node is draining"])
-    health = await ask(address, "/healthz")
+    health = await http_request(address, "/healthz")
     assert (health.status, health.json()["status"]) == (200, "degraded")
 
 
 async def test_stopped_node_is_unhealthy_on_every_endpoint(pki, serve):
     async with nodes.node(pki, "a") as node:
         address = await serve(node)
-    health = await ask(address, "/healthz")
+    health = await http_request(address, "/healthz")
     assert (health.status, health.json()["status"]) == (503, "unhealthy")
-    assert (await ask(address, "/readyz")).status == 503
-    status = await ask(address, "/status")
+    assert (await http_request(address, "/readyz")).status == 503
+    status = await http_request(address, "/status")
     assert (status.status, status.body) == (503, b"the node was shut down\n")
-    assert b"plumtree_health_status 2" in (await ask(address, "/metrics")).body
+    assert b"plumtree_health_status 2" in (await http_request(address, "/metrics")).body
 
 
 async def test_joining_node_is_ready_once_a_seed_responds(pki, node, serve):
@@ -129,11 +132,11 @@ async def test_joining_node_is_ready_once_a_seed_responds(pki, node, serve):
         with silent_address() as seed:
             pending_join = asyncio.create_task(joiner.join([seed], timeout=WAIT_S))
             await until(joiner.readiness)
-            response = await ask(address, "/readyz")
+            response = await http_request(address, "/readyz")
             assert response.status == 503
             assert "no seed has answered" in response.json()["reasons"][0]
             await joiner.join([node.address])
-            assert (await ask(address, "/readyz")).status == 200
+            assert (await http_request(address, "/readyz")).status == 200
             pending_join.cancel()
 
 
@@ -142,7 +145,7 @@ async def test_node_with_an_expired_certificate_is_not_ready(pki, serve):
     async with nodes.node(pki, cert=cert) as node:
         address = await serve(node)
         await until(node.readiness)
-        response = await ask(address, "/readyz")
+        response = await http_request(address, "/readyz")
         assert response.status == 503
         assert "this node's certificate expired" in response.json()["reasons"][0]
 
@@ -166,14 +169,14 @@ async def test_node_with_an_expired_certificate_is_not_ready(pki, serve):
 async def test_dns_rebinding_is_rejected(node, serve, hosts):
     address = await serve(node)
     for path in ("/", "/view", "/healthz", "/nothing"):
-        response = await ask(address, path, hosts=hosts)
+        response = await http_request(address, path, hosts=hosts)
         assert response.status == 421, path
         assert b"--http-names" in response.body
 
 
 @pytest.mark.parametrize("hosts", [[], ["localhost", "evil.example"]])
 async def test_missing_or_duplicate_host_header_is_rejected(node, serve, hosts):
-    assert (await ask(await serve(node), "/view", hosts=hosts)).status in (400, 421)
+    assert (await http_request(await serve(node), "/view", hosts=hosts)).status in (400, 421)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +184,7 @@ async def test_missing_or_duplicate_host_header_is_rejected(node, serve, hosts):
 )
 async def test_own_host_names_are_accepted(node, serve, host):
     address = await serve(node, names=["other", " Node.Example"])
-    assert (await ask(address, "/view", hosts=[host])).status == 200
+    assert (await http_request(address, "/view", hosts=[host])).status == 200
 
 
 @pytest.mark.linux
@@ -191,9 +194,11 @@ async def test_advertised_host_and_local_address_are_accepted(pki, serve):
         address = await serve(node, "0.0.0.0:0", probes_only=True)
         port = address.rpartition(":")[2]
         for host in ("pod-0.cluster.example", "127.0.0.2"):
-            response = await ask(f"127.0.0.2:{port}", "/healthz", hosts=[f"{host}:{port}"])
+            response = await http_request(f"127.0.0.2:{port}", "/healthz", hosts=[f"{host}:{port}"])
             assert response.status == 200, host
-        assert (await ask(f"127.0.0.2:{port}", "/healthz", hosts=["127.0.0.3"])).status == 421
+        assert (
+            await http_request(f"127.0.0.2:{port}", "/healthz", hosts=["127.0.0.3"])
+        ).status == 421
 
 
 async def test_default_host_is_loopback(node):
@@ -222,7 +227,7 @@ async def test_probe_succeeds_when_every_connection_is_held(node, serve):
     address = await serve(node)
     host, port = address.split(":")
     held = [await asyncio.open_connection(host, port) for _ in range(http.CONNECTIONS_MAX)]
-    assert (await ask(address, "/healthz")).status == 200
+    assert (await http_request(address, "/healthz")).status == 200
     # The oldest connection was evicted for it.
     async with asyncio.timeout(WAIT_S):
         assert await held[0][0].read() == b""
@@ -333,7 +338,7 @@ async def test_oversized_or_malformed_request_is_rejected_without_logging(node, 
     assert response.headers["Server"] == "plumtree-quic"
     assert b"a" * 10 not in response.body, "the request is not echoed"
     assert caplog.records == []
-    assert (await ask(address, "/healthz")).status == 200
+    assert (await http_request(address, "/healthz")).status == 200
 
 
 async def test_concurrent_requests_share_one_cached_response(node, serve, monkeypatch):
@@ -341,16 +346,16 @@ async def test_concurrent_requests_share_one_cached_response(node, serve, monkey
     built = []
     monkeypatch.setattr(http, "status", lambda each: built.append(each) or {})
     address = await serve(node)
-    await asyncio.gather(*[ask(address, "/status") for _ in range(20)])
+    await asyncio.gather(*[http_request(address, "/status") for _ in range(20)])
     assert built == [node]
 
 
 async def test_internal_error_is_logged_and_the_server_survives(node, serve, monkeypatch, caplog):
     monkeypatch.setattr(http, "status", lambda _: 1 / 0)
     address = await serve(node)
-    assert (await ask(address, "/status")).status == 500
+    assert (await http_request(address, "/status")).status == 500
     assert "ZeroDivisionError" in caplog.text
-    assert (await ask(address, "/healthz")).status == 200
+    assert (await http_request(address, "/healthz")).status == 200
 
 
 # --- the view -----------------------------------------------------------------------------------
@@ -363,7 +368,7 @@ async def test_view_shows_members_links_routes_and_events(pki, serve):
             await joined(a, b, c)
             await b.broadcast(b"x", topic="t")
             await until(lambda: a.stats()["messages_delivered"] == 1)
-            view = (await ask(address, "/view")).json()
+            view = (await http_request(address, "/view")).json()
             assert {each["name"] for each in view["members"]} == {"a", "b", "c"}
             assert [each["zone"] for each in view["members"] if each["name"] == "a"] == ["here"]
             assert {each["name"] for each in view["members"] if each["link"]} == {"b", "c"}
@@ -378,7 +383,7 @@ async def test_view_shows_members_links_routes_and_events(pki, serve):
         async def left():
             events[:] = [
                 (each["who"], each["what"])
-                for each in (await ask(address, "/view")).json()["events"]
+                for each in (await http_request(address, "/view")).json()["events"]
             ]
             return {("b", "left"), ("c", "left"), ("b", "joined")} <= set(events)
 

@@ -155,9 +155,9 @@ async def test_store_metrics_exist_only_with_a_store(pki, tmp_path):
 
 async def test_latency_clamps_clock_skew_and_ignores_old_messages(pki):
     async with cluster(pki, "ab") as (a, b):
-        real = inside.author(a).signing_args
+        real = inside.signer(a).signing_args
         for offset_ms in (5_000, -3_600_000):
-            inside.author(a).signing_args = lambda kind, offset_ms=offset_ms: (
+            inside.signer(a).signing_args = lambda kind, offset_ms=offset_ms: (
                 real(kind) | {"signed_at": real(kind)["signed_at"] + offset_ms}
             )
             await a.broadcast(b"x")

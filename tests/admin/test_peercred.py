@@ -15,7 +15,7 @@ from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.admin import peercred
 from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
-from tests.rigs.outsiders import IS_ROOT, UID
+from tests.rigs.other_user import IS_ROOT, UID
 from tests.rigs.waiting import WAIT_S
 
 # Starts a node, and reports what its owner and another user can do.

@@ -19,7 +19,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.config import StorageConfig
 from tests.rigs import nodes, outsiders
-from tests.rigs.outsiders import GROUP, IS_ROOT, OTHER
+from tests.rigs.other_user import GROUP, IS_ROOT, OTHER
 from tests.rigs.waiting import WAIT_S
 
 TRY_ALL = """

@@ -11,9 +11,9 @@ from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.forks import idle_child
-from tests.rigs.http import ask
+from tests.rigs.http import http_request
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 
 @pytest.fixture
@@ -39,9 +39,9 @@ async def test_embedded_node_serves_probes_the_page_and_commands(read, tmp_path)
     async with AdminServer(node, settings) as admin, node:
         await admin.start()
         page, probes = (each.address for each in admin.http)
-        assert (await ask(probes, "/readyz", hosts=["a.example"])).json()["ready"] is True
-        assert (await ask(probes, "/status")).status == 404
-        assert (await ask(page, "/status")).json()["node_id"] == node.id
+        assert (await http_request(probes, "/readyz", hosts=["a.example"])).json()["ready"] is True
+        assert (await http_request(probes, "/status")).status == 404
+        assert (await http_request(page, "/status")).json()["node_id"] == node.id
         status = await asyncio.to_thread(
             control_client.send_request, control_client.socket_path(tmp_path), {"op": "status"}
         )
@@ -56,7 +56,7 @@ async def test_leave_returns_only_after_the_server_has_closed(read, tmp_path):
             await admin.start()
             leaving = asyncio.create_task(asyncio.to_thread(control_client.leave, path))
             await admin.leave_asked.wait()
-        assert (await ask(admin.http[0].address, "/readyz")).status == 503
+        assert (await http_request(admin.http[0].address, "/readyz")).status == 503
         assert not leaving.done()
     assert await leaving
     assert not path.exists()
@@ -105,12 +105,12 @@ async def test_invalid_address_is_reported_before_the_node_starts(read):
 
 
 async def test_workers_with_the_same_settings_get_their_own_socket_and_ports(read, tmp_path):
-    state, port = tmp_path / "state", free_port(ASIDE)
+    state, port = tmp_path / "state", free_port(SPARE_HOST)
     settings = read(
-        LISTEN=f"{ASIDE}:{port}",
+        LISTEN=f"{SPARE_HOST}:{port}",
         INSTANCE="auto",
-        HTTP=f"{ASIDE}:{port}",
-        HTTP_PROBES=f"{ASIDE}:{port}",
+        HTTP=f"{SPARE_HOST}:{port}",
+        HTTP_PROBES=f"{SPARE_HOST}:{port}",
         STATE_DIR=str(state),
     )
     nodes = [Node.from_settings(settings) for _ in range(2)]
@@ -119,10 +119,10 @@ async def test_workers_with_the_same_settings_get_their_own_socket_and_ports(rea
         for node, admin in zip(nodes, servers, strict=True):
             await stack.enter_async_context(node)
             await admin.start()
-            response = (await ask(admin.http[0].address, "/status")).json()
+            response = (await http_request(admin.http[0].address, "/status")).json()
             assert response["node_id"] == node.id
         first, second = nodes
-        assert first.address == f"{ASIDE}:{port}"
+        assert first.address == f"{SPARE_HOST}:{port}"
         own = second.address.rpartition(":")[2]
         for node, directory in ((first, state), (second, state / own)):
             path = control_client.socket_path(directory)

@@ -65,14 +65,14 @@ async def recorded(pki):
 @pytest.mark.parametrize("name", EVENTS)
 async def test_event_calls_its_delegate_method(recorded, name):
     a, calls = recorded
-    inside.tell(a, EVENTS[name])
+    inside.emit(a, EVENTS[name])
     assert calls == [(name, B)]
 
 
 async def test_failed_graft_reports_the_origin_if_known(recorded):
     a, calls = recorded
-    inside.tell(a, GraftFailed(member_key(a.id), 1, (1, 2)))
-    inside.tell(a, GraftFailed(member_key(B), 1, (1, 2)))
+    inside.emit(a, GraftFailed(member_key(a.id), 1, (1, 2)))
+    inside.emit(a, GraftFailed(member_key(B), 1, (1, 2)))
     assert calls == [("on_graft_failed", a.id), ("on_graft_failed", None)]
 
 
@@ -87,7 +87,7 @@ async def test_failed_graft_reports_the_origin_if_known(recorded):
 async def test_membership_changes_are_logged(recorded, caplog, name, level, event):
     a, _ = recorded
     with caplog.at_level("INFO", "plumtree_quic"):
-        inside.tell(a, EVENTS[name])
+        inside.emit(a, EVENTS[name])
     (line,) = caplog.records
     assert (line.levelname, line.event, line.peer) == (level, event, B)
     assert B in line.getMessage()

@@ -28,8 +28,8 @@ from plumtree_quic.net.engine import qh3
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.pki import Pki, utc
 from tests.rigs.relay import free_port
-from tests.rigs.site import ALL
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.site import ALLOW_ALL
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 
 @pytest.fixture(autouse=True)
@@ -158,7 +158,7 @@ def test_certificate_too_large_to_sign_with_is_reported(capsys, sign, expected):
 
 def test_policy_pattern_in_a_foreign_syntax_warns(capsys):
     rule = '[[deny]]\nidentities = ["/node/b"]\nmay = ["publish"]\ntopics = ["audit.>"]\n'
-    Path("policy.toml").write_text(ALL + rule)
+    Path("policy.toml").write_text(ALLOW_ALL + rule)
     [(verdict, text)] = run_check(capsys, "--policy", "policy.toml")["policy"]
     assert verdict == "warning"
     assert text.endswith("write 'audit.**'")
@@ -269,9 +269,9 @@ def test_missing_exporter_fails(capsys):
 
 
 def test_same_port_for_page_and_probes_fails(capsys):
-    with socket.create_server((ASIDE, 0)) as free:
+    with socket.create_server((SPARE_HOST, 0)) as free:
         port = free.getsockname()[1]
-    findings = run_check(capsys, "--http", f"{ASIDE}:{port}", "--http-probes", f":{port}")
+    findings = run_check(capsys, "--http", f"{SPARE_HOST}:{port}", "--http-probes", f":{port}")
     assert findings["http"][0][0] == "pass"
     [(verdict, text)] = findings["http_probes"]
     assert verdict == "failure"
@@ -410,7 +410,7 @@ async def test_state_dir_of_another_node_fails(capsys):
 
 
 async def test_changed_settings_can_be_checked_while_the_node_runs(capsys):
-    listen = f"{ASIDE}:{free_port(ASIDE)}"
+    listen = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     flags = ("--listen", listen, "--http", listen)
     async with node_of("a", listen, state_dir="state") as node:
         control, http = ControlServer(node, "state"), HttpServer(node, listen)
@@ -429,7 +429,7 @@ async def test_changed_settings_can_be_checked_while_the_node_runs(capsys):
 
 async def test_resources_used_by_a_sibling_do_not_fail_a_worker(capsys):
     """Workers with the same settings each pick their own directory and ports."""
-    listen = f"{ASIDE}:{free_port(ASIDE)}"
+    listen = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     flags = ("--listen", listen, "--http", listen)
     async with node_of(listen=listen, state_dir="state", instance="auto") as node:
         control, http = ControlServer(node, "state"), HttpServer(node, listen)
@@ -559,16 +559,16 @@ def test_unresolvable_seed_fails_and_closed_port_warns(capsys):
     "flags",
     [
         ("--listen", "{own}"),
-        ("--listen", ":{port}", "--advertise", ASIDE),
+        ("--listen", ":{port}", "--advertise", SPARE_HOST),
         ("--listen", ":{port}", "--advertise", "203.0.113.1"),
         ("--listen", "127.0.0.1:0", "--advertise", "{own}"),
     ],
 )
 def test_own_address_among_the_seeds_passes(capsys, flags):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
-        free.bind((ASIDE, 0))
+        free.bind((SPARE_HOST, 0))
         port = free.getsockname()[1]
-    own = f"{ASIDE}:{port}"
+    own = f"{SPARE_HOST}:{port}"
     flags = [each.format(own=own, port=port) for each in flags]
     findings = run_check(capsys, *flags, "--seed", own)
     assert findings["seed"] == [("pass", f"{own} is our own address and will be skipped; ")]
@@ -674,7 +674,7 @@ async def test_worker_may_join_through_a_process_with_its_certificate(capsys):
 
 
 async def test_worker_treats_the_first_worker_as_a_seed(capsys):
-    listen = f"{ASIDE}:{free_port(ASIDE)}"
+    listen = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node_of(listen=listen):
         flags = ("--listen", listen, "--seed", listen, "--instance", "auto")
         [(verdict, text)] = (await asyncio.to_thread(run_check, capsys, *flags))["seed"]

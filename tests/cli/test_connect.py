@@ -17,7 +17,7 @@ from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import joined
 from tests.rigs.pki import Pki, key_pem, utc
 from tests.rigs.terminals import silent_address
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 
 @pytest.fixture
@@ -212,8 +212,8 @@ async def test_unsigned_cluster_passes_with_a_note(ca, capsys):
 
 def silent_socket():
     bound = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    bound.bind((ASIDE, 0))
-    return bound, f"{ASIDE}:{bound.getsockname()[1]}"
+    bound.bind((SPARE_HOST, 0))
+    return bound, f"{SPARE_HOST}:{bound.getsockname()[1]}"
 
 
 def test_silent_address_is_reported(ca, capsys):

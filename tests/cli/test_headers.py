@@ -19,7 +19,7 @@ async def test_headers_pass_from_publish_to_subscribe(pki, tmp_path, capsys):
             await each.start()
         read = ("subscribe", "--json", "--count=1", f"--state-dir={tmp_path / 'b'}")
         reading = asyncio.create_task(asyncio.to_thread(run, read))
-        await until(lambda: [*inside.readers(nodes[1])])
+        await until(lambda: [*inside.subscriptions(nodes[1])])
         publish = ("publish", "--header", "a=1", "--header", "b=x=y", "hello")
         assert await asyncio.to_thread(run, (*publish, f"--state-dir={tmp_path / 'a'}")) == 0
         assert await reading == 0

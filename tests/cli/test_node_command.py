@@ -33,7 +33,7 @@ from tests.rigs.terminals import (
     started,
     terminal,
 )
-from tests.rigs.waiting import ASIDE, WAIT_S, until
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 
 def test_three_node_processes_form_a_chat(files):
@@ -59,7 +59,7 @@ def test_three_node_processes_form_a_chat(files):
 
 @pytest.mark.slow
 def test_node_does_not_count_itself_among_its_seeds(files):
-    own = f"{ASIDE}:{free_port(ASIDE)}"
+    own = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     with local_peer(files, "a") as a:
         seeds = ("--seed", a.address, "--seed", own)
         with terminal("node", "--listen", own, *seeds, *identity(files, "b")) as b:
@@ -68,7 +68,7 @@ def test_node_does_not_count_itself_among_its_seeds(files):
 
 @pytest.mark.slow
 def test_node_warns_when_no_seed_but_itself_responds(files):
-    own = f"{ASIDE}:{free_port(ASIDE)}"
+    own = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     program = patched_program("from plumtree_quic.node import join; join.FIRST_NODE_WAIT_S /= 10")
     with silent_address() as silent:
         options = ("--listen", own, "--seed", silent, "--seed", own, *identity(files, "b"))
@@ -116,7 +116,7 @@ def test_certificate_reload_is_logged_and_warns_only_on_failure(tmp_path):
 
 @pytest.mark.slow
 def test_stdin_is_held_until_a_seed_responds(files):
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     with started(files, "a", "--stdin", "--seed", seed) as a:
         a.type("early")
         a.until("holding input until a seed responds")
@@ -156,7 +156,7 @@ async def test_subscribe_own_receives_messages_from_local_clients(pki, tmp_path,
     async with serving(pki, tmp_path) as a:
         subscribe = ("subscribe", "--own", "--count", "1", *state)
         subscriber = asyncio.create_task(asyncio.to_thread(run, subscribe))
-        await until(lambda: [*inside.readers(a)])
+        await until(lambda: [*inside.subscriptions(a)])
         assert await asyncio.to_thread(run, ("publish", *state, "one coffee")) == 0
         assert await subscriber == 0
     assert "one coffee" in capsys.readouterr().out

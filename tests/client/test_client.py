@@ -32,7 +32,7 @@ from plumtree_quic.config.patterns import Topic
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
 from tests.rigs.terminals import address_of, started
-from tests.rigs.waiting import ASIDE, WAIT_S, until
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 WORKER = """
 import sys
@@ -142,10 +142,10 @@ async def test_unreferenced_subscription_is_closed(node, tmp_path):
 
     with Client(tmp_path) as client:
         reading = asyncio.create_task(asyncio.to_thread(first, client))
-        await until(lambda: list(inside.readers(node)))
+        await until(lambda: list(inside.subscriptions(node)))
         await node.broadcast(b"x")
         assert await reading == b"x"
-        await until(lambda: not list(inside.readers(node)))
+        await until(lambda: not list(inside.subscriptions(node)))
 
 
 async def test_all_threads_share_one_connection(node, tmp_path, monkeypatch):
@@ -282,7 +282,7 @@ async def test_blocked_broadcast_fails_over_when_its_node_leaves(pki, tmp_path):
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         # A node holds back large messages until it has reached a seed.
-        async with nodes.node(pki, config=config, seeds=[f"{ASIDE}:9"]) as node:
+        async with nodes.node(pki, config=config, seeds=[f"{SPARE_HOST}:9"]) as node:
             control = ControlServer(node, tmp_path)
             await control.start()
             await client.members()
@@ -512,7 +512,7 @@ async def test_buffer_overflow_reports_a_gap_or_closes_the_subscription(node, tm
         assert [(await read(without_on_gap)).payload for _ in range(2)] == [b"0", b"1"]
         with pytest.raises(LocalProtocolError, match="on_gap"):
             await read(without_on_gap)
-        await until(lambda: len(list(inside.readers(node))) == 1)
+        await until(lambda: len(list(inside.subscriptions(node))) == 1)
 
 
 async def test_importing_client_loads_no_slow_modules():

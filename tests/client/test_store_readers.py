@@ -36,9 +36,9 @@ async def test_resubscribing_after_falling_behind_does_not_replay_again(
         client.subscriber(None, lambda message: seen.append(message.payload), since=0)
         await until(lambda: seen)
         # Simulate the store deleting messages that the subscriber had not read.
-        (subscription,) = inside.readers(node)
+        (subscription,) = inside.subscriptions(node)
         subscription.fail("behind")
-        await until(lambda: not subscription.is_open and list(inside.readers(node)))
+        await until(lambda: not subscription.is_open and list(inside.subscriptions(node)))
         while seen[-1] != b"new":
             await node.broadcast(b"new")
             await asyncio.sleep(0.01)
@@ -73,7 +73,7 @@ async def test_unacked_messages_are_redelivered(node, tmp_path):
             await received[0].ack()  # a no-op, as on a node
             with pytest.raises(LocalProtocolError, match="worker"):
                 await client.subscribe(ack="manual", name="worker").__aenter__()
-        await until(lambda: not list(inside.readers(node)))
+        await until(lambda: not list(inside.subscriptions(node)))
 
     def work():
         with Client(tmp_path) as client:

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from plumtree_quic import NoHandler
-from tests.rigs.site import ALL, Site
+from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import WAIT_S, until
 
 OLD_NODE = """
@@ -32,7 +32,7 @@ asyncio.run(main())
 async def test_old_node_can_neither_call_nor_serve_a_private_handler(released, tmp_path):
     site, served = Site(tmp_path, "new", "old"), []
     rule = '[[allow]]\nidentities = ["/node/new"]\nmay = ["call", "serve"]\n'
-    site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALL}{rule}')
+    site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALLOW_ALL}{rule}')
     async with site.node("new") as new:
         new.handler("payments.charge", served.append)
         pipes = dict.fromkeys(("stdin", "stdout"), asyncio.subprocess.PIPE)

@@ -43,7 +43,7 @@ async def read(subscription, count):
         return [await anext(subscription) for _ in range(count)]
 
 
-def told(messages):
+def summarize(messages):
     return sorted(
         (str(each.id), "LARGE" if each.payload == LARGE else each.payload.decode())
         for each in messages
@@ -53,7 +53,9 @@ def told(messages):
 async def test_stored_messages_are_read_intact_and_in_order(tmp_path, release, state, expected):
     stored = [tuple(each) for each in expected["messages"]]
     async with keeper(tmp_path, state) as node:
-        assert told(await read(node.subscribe(since=0, own=True), len(stored))) == sorted(stored)
+        assert summarize(await read(node.subscribe(since=0, own=True), len(stored))) == sorted(
+            stored
+        )
         ordered = await read(node.subscribe(since=0, own=True, order="fifo"), len(stored))
         for message in ordered:
             text = "LARGE" if message.payload == LARGE else message.payload.decode()
@@ -68,7 +70,7 @@ async def test_only_unacked_messages_are_redelivered(tmp_path, state, expected):
     async with keeper(tmp_path, state) as node:
         subscription = node.subscribe(own=True, ack="manual", name="clerk")
         redelivered_messages = await read(subscription, len(unacked))
-        assert told(redelivered_messages) == sorted(unacked)
+        assert summarize(redelivered_messages) == sorted(unacked)
         assert all(each.redelivered for each in redelivered_messages)
         receipt = await node.broadcast(b"after the restart")
         (newest,) = await read(subscription, 1)

@@ -15,7 +15,7 @@ from plumtree_quic.store.contract import READERS_MAX
 from plumtree_quic.store.names import key_of
 from tests.admin.test_guests import ALICE, BOB, OWNER, host  # noqa: F401
 from tests.compat.conftest import HERE
-from tests.compat.test_stored import CENTURY_S, expected, read, state, told  # noqa: F401
+from tests.compat.test_stored import CENTURY_S, expected, read, state, summarize  # noqa: F401
 from tests.rigs.marks import rest_slow
 from tests.rigs.store import opened
 
@@ -44,7 +44,7 @@ async def test_first_user_gets_the_position_and_keeps_it(host, release, expected
         async with host.node(store_in(host.state_dir), config=config) as node:
             async with host.client(first) as client, client.subscribe(**CLERK) as messages:
                 again = await read(messages, len(unacked))
-                assert told(again) == unacked
+                assert summarize(again) == unacked
                 assert all(each.redelivered for each in again)
             async with host.client(second) as client, client.subscribe(**CLERK) as messages:
                 receipt = await node.broadcast(b"new")

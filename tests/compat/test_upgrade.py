@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.rigs.log_checker import broken_rules
 from tests.rigs.rolling import Plan
 from tests.rigs.upgrade import run
-from tests.rigs.verdict import broken_rules
 
 
 @pytest.mark.slow

@@ -63,7 +63,7 @@ def test_image_user_matches_the_pods_security_context():
                 assert user == f"{context['runAsUser']}:{context['runAsGroup']}"
 
 
-def unit():
+def systemd_unit():
     """Return the systemd unit's settings, each with the list of its values."""
     found = {}
     for line in (DEPLOY / "systemd" / "plumtree-quic.service").read_text().splitlines():
@@ -74,7 +74,7 @@ def unit():
 
 
 def test_service_has_valid_settings_and_time_to_shut_down():
-    service = unit()
+    service = systemd_unit()
     settings = dict(
         line.split("=", 1)
         for line in (DEPLOY / "systemd" / "node.env").read_text().splitlines()
@@ -93,7 +93,7 @@ def test_service_has_valid_settings_and_time_to_shut_down():
 
 
 def test_service_is_not_restarted_after_permanent_errors(monkeypatch):
-    (permanent,) = unit()["RestartPreventExitStatus"]
+    (permanent,) = systemd_unit()["RestartPreventExitStatus"]
     for error in (ConfigError("a setting"), IdentityConflict("another process")):
         monkeypatch.setattr(group, "main", Mock(side_effect=error))
         assert str(run(["node"])) in permanent.split()

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic.admin.control_client import send_request, socket_path, stream
 from plumtree_quic.errors import PlumtreeError
-from tests.rigs.pods import NETWORK, Cluster, met
+from tests.rigs.pods import NETWORK, Cluster, all_joined
 from tests.rigs.waiting import until
 
 PUBLISH_INTERVAL_S = 0.05
@@ -115,7 +115,7 @@ async def test_scaling_up_and_down_loses_no_message():
         await deployment.add(scaler["spec"]["minReplicas"])
         await deployment.wait_for_traffic()
         await deployment.add(2)
-        await until(lambda: met([each.pod for each in deployment.active]))
+        await until(lambda: all_joined([each.pod for each in deployment.active]))
         await deployment.wait_for_traffic()
         await deployment.remove(2)
         await deployment.wait_for_traffic()

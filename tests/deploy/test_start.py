@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.rigs.pods import NETWORK, Cluster, met
+from tests.rigs.pods import NETWORK, Cluster, all_joined
 from tests.rigs.waiting import until
 
 
@@ -32,7 +32,7 @@ async def test_five_pods_start_at_once_and_converge_when_dns_appears(cluster):
     # Every pod has failed to resolve its seeds, and must keep retrying.
     await until(lambda: all(each.has_logged("does not resolve to an address") for each in pods))
     cluster.set_dns({f"{name}.plumtree": [each] for name, each in addresses.items()})
-    await until(lambda: met(pods))
+    await until(lambda: all_joined(pods))
     for each in pods:
         await each.wait_ready()
     requested = cluster.container["resources"]["requests"]["memory"]
@@ -54,5 +54,5 @@ async def test_pods_restarted_with_new_addresses_find_each_other(cluster):
         }
         cluster.set_dns({f"{name}.plumtree": [each] for name, each in addresses.items()})
         pods = [cluster.start(*each) for each in addresses.items()]
-        await until(lambda pods=pods: met(pods))
+        await until(lambda pods=pods: all_joined(pods))
         assert await asyncio.gather(*(each.terminate() for each in pods)) == [0, 0, 0]

@@ -41,7 +41,7 @@ async def test_valid_address_is_dialed_despite_an_invalid_one(
         lambda peer, addresses, now: dialed.extend(addresses),
     )
     inside.perform(started, [Connect(PEER, (address, "127.0.0.1:9"))])
-    await until(lambda: not inside.names_sought(started))
+    await until(lambda: not inside.pending_lookups(started))
     assert dialed == [("127.0.0.1", 9)]
     assert started.stats()["errors"] == 0
     assert not caplog.records
@@ -51,7 +51,7 @@ async def test_malformed_host_name_does_not_raise(started, monkeypatch, caplog):
     """The system resolver raises several exception types for strings that are not host names."""
     for host in ("x\0y", "x" * 300, "\ud800"):
         inside.perform(started, [Connect(PEER, (f"{host}:7",))])
-    await until(lambda: not inside.names_sought(started))
+    await until(lambda: not inside.pending_lookups(started))
     assert started.stats()["errors"] == 0
     assert not caplog.records
 

@@ -11,21 +11,25 @@ from plumtree_quic.messages.link import Undialable
 from tests.rigs import inside
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import Relay, free_port
-from tests.rigs.waiting import ASIDE, linked, until
+from tests.rigs.waiting import SPARE_HOST, linked, until
 
 
 @pytest.mark.slow
 async def test_undialable_address_is_reported_to_the_node_and_its_peers(pki, caplog):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         # Bind the port so that no other process uses it, but never read from it.
-        silent.bind((ASIDE, 0))
+        silent.bind((SPARE_HOST, 0))
         nowhere = "{}:{}".format(*silent.getsockname())
         nodes = [node(pki, "a"), node(pki, "b"), node(pki, "c", advertise=nowhere)]
         async with running(*nodes) as (a, b, c):
-            await until(lambda: inside.reach(c).is_undialable)
-            assert not inside.reach(a).is_undialable
-            assert not inside.reach(b).is_undialable
-            assert inside.reach(a).undialable == inside.reach(b).undialable == {c.id: nowhere}
+            await until(lambda: inside.reachability(c).is_undialable)
+            assert not inside.reachability(a).is_undialable
+            assert not inside.reachability(b).is_undialable
+            assert (
+                inside.reachability(a).undialable
+                == inside.reachability(b).undialable
+                == {c.id: nowhere}
+            )
             (reason,) = c.health().reasons
             assert (
                 f"no other member can dial this node at its advertised address {nowhere}" in reason
@@ -37,7 +41,7 @@ async def test_undialable_address_is_reported_to_the_node_and_its_peers(pki, cap
 
 async def test_advertised_address_may_differ_from_the_source_address(pki):
     async with Relay(seed=1) as relay:
-        real = [f"{ASIDE}:{free_port(ASIDE)}" for _ in "ab"]
+        real = [f"{SPARE_HOST}:{free_port(SPARE_HOST)}" for _ in "ab"]
         seen = [relay.add(name, each) for name, each in zip("ab", real, strict=True)]
         async with (
             node(pki, "a", listen=real[0]) as a,
@@ -45,9 +49,9 @@ async def test_advertised_address_may_differ_from_the_source_address(pki):
         ):
             await b.join([real[0]])
             await linked([a, b])
-            await until(lambda: inside.reach(a).checks)
-            assert not inside.reach(a).undialable
-            assert not inside.reach(b).is_undialable
+            await until(lambda: inside.reachability(a).checks)
+            assert not inside.reachability(a).undialable
+            assert not inside.reachability(b).is_undialable
 
 
 def test_node_is_undialable_only_if_all_capable_peers_report_it():

@@ -68,7 +68,7 @@ async def test_seed_that_resolves_only_to_this_node_is_soon_retried(pki, dns):
     async with node(pki, "a") as a:
         own = f"a.quick:{port_of(a)}"
         await a.join([own])
-        assert inside.dialler(a).own_seeds == {own}
+        assert inside.dialer(a).own_seeds == {own}
         soon = asyncio.get_running_loop().time() + SEED_BACKOFF_MIN_S + 1.0
         assert inside.core(a).seeds.wake_at < soon
 
@@ -92,7 +92,7 @@ async def test_slow_dns_does_not_occupy_the_default_executor(pki, dns):
     with ThreadPoolExecutor(1) as threads:
         asyncio.get_running_loop().set_default_executor(threads)
         async with node(pki, "b") as b:
-            inside.dialler(b).dial_seeds(["a.slow:9", "b.slow:9"])
+            inside.dialer(b).dial_seeds(["a.slow:9", "b.slow:9"])
             await until(lambda: len(dns.queried) == 2)
             assert await asyncio.wait_for(asyncio.to_thread(lambda: "free"), WAIT_S) == "free"
 

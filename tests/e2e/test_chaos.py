@@ -6,7 +6,7 @@
 import pytest
 
 from tests.rigs.chaos import Plan, run
-from tests.rigs.verdict import broken_rules
+from tests.rigs.log_checker import broken_rules
 
 # This seed kills two nodes at once, kills one again as it catches up, and partitions the cluster.
 PLAN = Plan(nodes=5, minutes=0.25, seed=1, timeout_s=100.0)

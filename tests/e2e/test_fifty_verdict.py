@@ -4,30 +4,30 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from tests.rigs import fifty
-from tests.rigs.fifty import Survivors
-from tests.rigs.verdict import Accepted, Got, Life, Member, Tried, broken_rules
+from tests.rigs.fifty import FiftyRecord
+from tests.rigs.log_checker import Accepted, Attempted, Delivered, Member, Started, broken_rules
 
 
 def clean_record():
     """Four nodes: d is killed at 10 s, and c is partitioned from a and b from 20 to 30 s."""
-    return Survivors(
+    return FiftyRecord(
         names=["a", "b", "c", "d"],
         logs={
             "a": [
-                Life(1, 1, 0.0),
+                Started(1, 1, 0.0),
                 Member(1, "b", "joined", 1.0),
                 Member(1, "c", "joined", 1.0),
                 Member(1, "d", "joined", 1.0),
-                Tried(1, "x"),
+                Attempted(1, "x"),
                 Accepted(1, 1, 1, "x", 0.1, 9.9),
                 Member(1, "d", "failed", 15.0),
-                Tried(1, "y"),
+                Attempted(1, "y"),
                 Accepted(1, 1, 2, "y", 0.1, 22.0),
                 Member(1, "c", "failed", 25.0),
             ],
-            "b": [Life(1, 1, 0.0), Got(1, "a", 1, 1, "x"), Got(1, "a", 1, 2, "y")],
-            "c": [Life(1, 1, 0.0), Got(1, "a", 1, 1, "x"), Member(1, "b", "failed", 26.0)],
-            "d": [Life(1, 1, 0.0)],
+            "b": [Started(1, 1, 0.0), Delivered(1, "a", 1, 1, "x"), Delivered(1, "a", 1, 2, "y")],
+            "c": [Started(1, 1, 0.0), Delivered(1, "a", 1, 1, "x"), Member(1, "b", "failed", 26.0)],
+            "d": [Started(1, 1, 0.0)],
         },
         killed={"d": 10.0},
         halves=[["a", "b"], ["c"]],
@@ -79,5 +79,5 @@ def test_each_broken_rule_is_reported(corrupt, expected):
 )
 def test_link_limits_match_the_overlay(changes, members, steady, peak):
     config = PlumtreeConfig.lan(**changes)
-    assert fifty.links_at_rest(config, members) == steady
-    assert fifty.links_at_once(config, members) == peak
+    assert fifty.steady_link_limit(config, members) == steady
+    assert fifty.peak_link_limit(config, members) == peak

@@ -7,40 +7,40 @@ import attrs
 import pytest
 
 from tests.rigs import border, regions
-from tests.rigs.regions import Crossing, Plan
-from tests.rigs.verdict import (
+from tests.rigs.log_checker import (
     Accepted,
-    Got,
-    Life,
+    Attempted,
+    Delivered,
     Member,
     Phase,
-    Tried,
+    Started,
     broken_rules,
     phase_figures,
 )
+from tests.rigs.regions import Plan, RegionRecord
 
 
 def clean_record():
     """eu1 publishes x before a partition, y while it considers us1 failed, and z afterward."""
-    return Crossing(
+    return RegionRecord(
         names=["eu1", "us1"],
         logs={
             "eu1": [
-                Life(1, 10, 0.0),
+                Started(1, 10, 0.0),
                 Member(1, "us1", "joined", 1.0),
-                Tried(1, "x"),
+                Attempted(1, "x"),
                 Accepted(1, 10, 1, "x", 0.1, 5.0),
                 Member(1, "us1", "failed", 20.0),
-                Tried(1, "y"),
+                Attempted(1, "y"),
                 Accepted(1, 10, 2, "y", 0.1, 25.0),
                 Member(1, "us1", "joined", 30.0),
-                Tried(1, "z"),
+                Attempted(1, "z"),
                 Accepted(1, 10, 3, "z", 0.1, 40.0),
             ],
             "us1": [
-                Life(1, 11, 0.0),
-                Got(1, "eu1", 10, 1, "x", False, 5.5),
-                Got(1, "eu1", 10, 3, "z", False, 40.25),
+                Started(1, 11, 0.0),
+                Delivered(1, "eu1", 10, 1, "x", False, 5.5),
+                Delivered(1, "eu1", 10, 3, "z", False, 40.25),
             ],
         },
         phases=[Phase("cut", 10.0, 30.0, 31.0, 0.5, None), Phase("loss", 31.0, 45.0, 50.0, 0.0)],
@@ -61,7 +61,7 @@ BROKEN = {
         "us1 is missing 1 accepted messages: eu1/10/3",
     ),
     "duplicate": (
-        lambda record: record.logs["us1"].append(Got(1, "eu1", 10, 3, "z")),
+        lambda record: record.logs["us1"].append(Delivered(1, "eu1", 10, 3, "z")),
         "us1 received eu1/10/3 twice in generation 1",
     ),
     "healthy_during_the_partition": (
@@ -83,7 +83,7 @@ BROKEN = {
     "nothing_published": (
         lambda record: (
             remove_entries(record, "eu1", Accepted),
-            remove_entries(record, "us1", Got),
+            remove_entries(record, "us1", Delivered),
         ),
         "no message was accepted",
     ),
@@ -123,7 +123,7 @@ def test_delivery_is_not_required_unless_the_publisher_waited_for_it(seen):
 def test_restarted_node_may_miss_earlier_messages():
     record = clean_record()
     record.logs["us1"].pop()
-    record.logs["us1"].append(Life(2, 12, 45.0))
+    record.logs["us1"].append(Started(2, 12, 45.0))
     assert broken_rules(record) == []
 
 
@@ -139,7 +139,7 @@ def test_in_flight_counts_optional_messages_since_the_last_restart():
     record = clean_record()
     assert record.in_flight(24.0) == 0
     assert record.in_flight(26.0) == 1
-    record.logs["us1"].append(Life(2, 12, 30.0))
+    record.logs["us1"].append(Started(2, 12, 30.0))
     assert record.in_flight(26.0) == 0
 
 

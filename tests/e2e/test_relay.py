@@ -10,7 +10,7 @@ import pytest
 
 from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from tests.rigs.relay import Faults, Relay, RelayProcess, free_port
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
 NODES = 4
@@ -25,7 +25,7 @@ async def relayed(*, seed, preset="default", faults=None, nodes=NODES):
     ):
         addresses = []
         for number in range(nodes):
-            real = f"{ASIDE}:{free_port(ASIDE)}"
+            real = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
             addresses.append(relay.add(f"n{number}", real))
             await cluster.spawn(f"n{number}", listen=real, advertise=addresses[-1])
         for worker in cluster.workers:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.rigs.log_checker import broken_rules
 from tests.rigs.rolling import Plan, run
-from tests.rigs.verdict import broken_rules
 
 
 @pytest.mark.slow

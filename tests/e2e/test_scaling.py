@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.rigs.log_checker import Member, broken_rules
 from tests.rigs.scaling import Plan, run
-from tests.rigs.verdict import Member, broken_rules
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@
 import pytest
 
 from tests.rigs.fifty import Plan, run
-from tests.rigs.verdict import Member, broken_rules
+from tests.rigs.log_checker import Member, broken_rules
 
 # Two rings give each node up to six links, instead of the eleven of a full mesh.
 FEW_LINKS = {"eager_fanout": 2, "lazy_fanout": 2, "max_peers": 6}

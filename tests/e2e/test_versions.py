@@ -7,7 +7,7 @@ from plumtree_quic import wire
 from plumtree_quic.cli.main import run
 from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
 
-NEWER = [sys.executable, "-m", "tests.rigs.newer"]
+NEWER = [sys.executable, "-m", "tests.rigs.future_version"]
 
 
 def test_processes_with_different_wire_versions_form_one_cluster(files, capsys):

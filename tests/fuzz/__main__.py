@@ -13,7 +13,7 @@ from pathlib import Path
 import atheris
 
 with atheris.instrument_imports(include=["plumtree_quic", "aioquic"]):
-    from tests.fuzz.corpus import FOLDER, made
+    from tests.fuzz.corpus import FOLDER, seed_inputs
     from tests.fuzz.targets import TARGETS
 
 CORPUS_FILES_MAX = 60
@@ -38,7 +38,7 @@ def main(target: str, *rest: str) -> None:
     seconds, seed = rest[0], rest[1] if len(rest) > 1 else "1"
     with tempfile.TemporaryDirectory() as folder:
         found = Path(folder)
-        for number, data in enumerate(made(target)):
+        for number, data in enumerate(seed_inputs(target)):
             (found / f"made{number}").write_bytes(data)
         options = [f"-max_total_time={seconds}", f"-seed={seed}", "-rss_limit_mb=2048",
                    "-max_len=8192", "-timeout=10", "-print_final_stats=1"]  # fmt: skip

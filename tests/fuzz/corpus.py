@@ -8,7 +8,7 @@ from tests.rigs.handshakes import PKI
 from tests.rigs.wire_examples import (
     BARE_BUNDLE,
     BUNDLE,
-    PIECE,
+    CHUNK_BUNDLE,
     RECORD,
     ZSTD_BUNDLE,
     golden,
@@ -18,7 +18,7 @@ from tests.rigs.wire_examples import (
 FOLDER = Path(__file__).parent / "corpus"
 
 
-def made(target: str) -> list[bytes]:
+def seed_inputs(target: str) -> list[bytes]:
     """Return well-formed inputs for a target."""
     bodies = [body for each in golden().values() for body in each]
     match target:
@@ -39,7 +39,7 @@ def made(target: str) -> list[bytes]:
                 if len(body) < 4_096
             ]
         case "bundle":
-            return [each.raw for each in (BUNDLE, BARE_BUNDLE, ZSTD_BUNDLE, PIECE)]
+            return [each.raw for each in (BUNDLE, BARE_BUNDLE, ZSTD_BUNDLE, CHUNK_BUNDLE)]
         case "record":
             return [RECORD.raw, *(body[1:] for body in bodies if body[0] in (1, 4, 7, 0x46))]
         case "digest":
@@ -54,7 +54,7 @@ def made(target: str) -> list[bytes]:
     raise AssertionError(target)
 
 
-def kept(target: str) -> list[bytes]:
+def saved_inputs(target: str) -> list[bytes]:
     """Return the inputs saved by earlier runs."""
     folder = FOLDER / target
     if not folder.is_dir():

@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.fuzz.corpus import FOLDER, kept, made
+from tests.fuzz.corpus import FOLDER, saved_inputs, seed_inputs
 from tests.fuzz.targets import TARGETS
-from tests.rigs.fuzz import damage
+from tests.rigs.fuzz import mutate
 from tests.rigs.marks import rest_slow
 
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_corpus_raises_nothing(target):
-    inputs = made(target) + kept(target)
+    inputs = seed_inputs(target) + saved_inputs(target)
     assert inputs
     for data in inputs:
         TARGETS[target](data)
@@ -24,11 +24,11 @@ def test_corpus_raises_nothing(target):
 @pytest.mark.parametrize("target", TARGETS)
 def test_mutated_corpus_raises_nothing(target, seed):
     rng = Random(f"{target}{seed}")
-    inputs = made(target) + kept(target)
+    inputs = seed_inputs(target) + saved_inputs(target)
     for _ in range(500 if target != "tls" else 100):
         data = bytearray(rng.choice(inputs))
         for _ in range(rng.choice((1, 1, 2, 8))):
-            damage(rng, data, inputs)
+            mutate(rng, data, inputs)
         TARGETS[target](bytes(data[:70_000]))
 
 

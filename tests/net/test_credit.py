@@ -52,7 +52,7 @@ def test_redundant_credit_and_goodbye_frames_are_limited(established):
     """The link consumes these frames itself, so the peer's quota never sees them."""
     control = 3 + 4 * Lane.CONTROL
     receive(established, control, bytes((Lane.CONTROL,)))
-    out = inside.lane_out(established, Lane.GOSSIP)
+    out = inside.outgoing_lane(established, Lane.GOSSIP)
     out.sent = 1_000_000
 
     def receive_control(message):

@@ -298,7 +298,7 @@ def test_turn_does_not_iterate_over_desired_links():
     for number in range(100):
         peer = NodeId(f"spiffe://test/node/{number}")
         a.endpoint.maintain_link(peer, [("192.0.2.99", 1)], net.now + 1.0 + number)
-    inside.wishes(a.endpoint)._desired = Untouched(inside.wishes(a.endpoint)._desired)
+    inside.reconnector(a.endpoint)._desired = Untouched(inside.reconnector(a.endpoint)._desired)
     for _ in range(3):
         a.endpoint.next_deadline()
         a.endpoint.advance(net.now)
@@ -348,7 +348,7 @@ def test_closing_duplicate_links_emits_one_link_down():
     a.want(b)
     net.run(0.2)
     b.dial(a)
-    assert net.until(lambda: inside.pairs(a.endpoint)[b.id].candidates, 1.0, step_s=0.002)
+    assert net.until(lambda: inside.peer_links(a.endpoint)[b.id].candidates, 1.0, step_s=0.002)
     a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(3.0)
@@ -724,7 +724,7 @@ def test_links_per_identity_are_bounded(monkeypatch):
         for _ in range(40):
             net.run(0.002)
             for one, other in ((a, b), (b, a)):
-                pair = inside.pairs(one.endpoint).get(other.id)
+                pair = inside.peer_links(one.endpoint).get(other.id)
                 assert pair is None or len(pair.links()) <= 4
     over = [one.endpoint.counters.links_over_pair for one in (a, b)]
     assert sum(over) > 0

@@ -112,8 +112,8 @@ def check_event_order(node):
 def check_dials(node):
     """Assert that the timer fires no later than any scheduled dial."""
     endpoint = node.endpoint
-    for peer, desired in inside.wishes(endpoint)._desired.items():
-        if desired.pending_dial is None and peer not in inside.pairs(endpoint):
+    for peer, desired in inside.reconnector(endpoint)._desired.items():
+        if desired.pending_dial is None and peer not in inside.peer_links(endpoint):
             assert endpoint.next_deadline() <= desired.dial_at
 
 

@@ -38,7 +38,7 @@ UNLIMITED = NetSettings(rate_limits=False)
 def write(node, other, lane, data):
     """Write arbitrary bytes to one of `node`'s lanes, as a malicious peer could."""
     link = node.link(other)
-    link.engine.send_stream_data(inside.lane_out(link, lane).stream_id, data)
+    link.engine.send_stream_data(inside.outgoing_lane(link, lane).stream_id, data)
     node.pump()
 
 
@@ -48,7 +48,7 @@ def framed(message):
 
 def end_lane(link, lane, data=b""):
     """Finish a lane's stream after `data`, which a correct peer never does."""
-    engine, stream_id = link.engine, inside.lane_out(link, lane).stream_id
+    engine, stream_id = link.engine, inside.outgoing_lane(link, lane).stream_id
     if engine.name == "aioquic":
         engine._streams[stream_id].sender.write(data, end_stream=True)
     else:
@@ -62,7 +62,7 @@ def closed_with(node):
 
 
 def change_hello(node, **changes):
-    exchange = inside.greeter(node.endpoint)
+    exchange = inside.hello_exchange(node.endpoint)
     node.endpoint._hello = SimpleNamespace(
         build=lambda link: attrs.evolve(exchange.build(link), **changes), accept=exchange.accept
     )
@@ -163,7 +163,7 @@ def test_hello_with_another_nodes_record_is_an_identity_mismatch(side):
 def test_second_hello_closes_the_link():
     net = Net()
     a, b = net.linked()
-    write(a, b, Lane.CONTROL, framed(inside.greeter(a.endpoint).build(a.link(b))))
+    write(a, b, Lane.CONTROL, framed(inside.hello_exchange(a.endpoint).build(a.link(b))))
     net.run(1.0)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
@@ -188,7 +188,7 @@ def test_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
 def test_frame_before_hello_closes_the_link(monkeypatch):
     def patched_send_hello(link, hello):
         link.engine.send_stream_data(
-            inside.lane_out(link, 0).stream_id, b"\x00" + framed(LinkWanted(True))
+            inside.outgoing_lane(link, 0).stream_id, b"\x00" + framed(LinkWanted(True))
         )
 
     monkeypatch.setattr(Link, "send_hello", patched_send_hello)
@@ -207,7 +207,7 @@ def withhold_hello(monkeypatch, data):
         if link.dialed:
             original(link, hello)
             return
-        stream = inside.lane_out(link, Lane.DIRECT).stream_id
+        stream = inside.outgoing_lane(link, Lane.DIRECT).stream_id
         link.engine.send_stream_data(stream, bytes((Lane.DIRECT,)) + data)
         link.test_hello = hello
 
@@ -224,7 +224,7 @@ def test_frames_that_overtake_the_hello_are_buffered(monkeypatch):
     assert a.of(FrameReceived) == []
     (theirs,) = b.endpoint._links
     theirs.engine.send_stream_data(
-        inside.lane_out(theirs, 0).stream_id, b"\x00" + framed(theirs.test_hello)
+        inside.outgoing_lane(theirs, 0).stream_id, b"\x00" + framed(theirs.test_hello)
     )
     b.endpoint._dirty[theirs] = None
     b.pump()
@@ -608,9 +608,9 @@ def test_reset_or_stopped_lane_closes_the_link(how):
     a, b = net.linked()
     ours, theirs = a.link(b), b.link(a)
     if how == "reset":
-        frames = reset_frame(inside.lane_out(ours, Lane.GOSSIP).stream_id, final=1)
+        frames = reset_frame(inside.outgoing_lane(ours, Lane.GOSSIP).stream_id, final=1)
     else:
-        frames = stop_frame(inside.lane_out(theirs, Lane.GOSSIP).stream_id)
+        frames = stop_frame(inside.outgoing_lane(theirs, Lane.GOSSIP).stream_id)
     b.deliver(Evil.packet(ours.engine, frames), a.address)
     b.send(a, direct(1))
     b.pump()
@@ -690,7 +690,7 @@ def test_stalled_receiver_stops_the_sender_with_constant_memory():
     ours, theirs = a.link(b), b.link(a)
     theirs.withhold_credit(Lane.GOSSIP, True)
     theirs.withhold_credit(Lane.DIRECT, True)
-    window = inside.lane_out(ours, Lane.DIRECT).window
+    window = inside.outgoing_lane(ours, Lane.DIRECT).window
     sent = 0
     while ours.send_capacity(Lane.DIRECT) > 0:
         a.send(b, direct(sent, 2_000))
@@ -702,7 +702,7 @@ def test_stalled_receiver_stops_the_sender_with_constant_memory():
         net.run(1.0)
         got = len(b.messages())
         levels.append((got, ours.backlog(Lane.DIRECT), ours.engine.unacknowledged_bytes()))
-        assert inside.lane_out(ours, Lane.DIRECT).sent <= window
+        assert inside.outgoing_lane(ours, Lane.DIRECT).sent <= window
         assert sum(each.reader.buffered for each in theirs._receiving._lanes.values()) <= 4_096
     assert len(set(levels)) == 1
     assert ours.send_capacity(Lane.DIRECT) <= 0
@@ -812,7 +812,7 @@ def test_unacknowledged_control_lane_is_limited_to_1_mib():
         rounds += 1
     assert a.downs[0].code == CloseCode.LIMIT_EXCEEDED
     assert link.close_reason == "control backlog"
-    control = inside.lane_out(link, Lane.CONTROL)
+    control = inside.outgoing_lane(link, Lane.CONTROL)
     assert lanes.CONTROL_BACKLOG_BYTES_MAX < control.sent <= lanes.CONTROL_BACKLOG_BYTES_MAX + 8_192
 
 
@@ -822,7 +822,7 @@ def test_credit_without_acks_cannot_grow_the_send_buffer(monkeypatch):
     a, b = net.linked()
     link = a.link(b)
     b.crash()
-    out = inside.lane_out(link, Lane.DIRECT)
+    out = inside.outgoing_lane(link, Lane.DIRECT)
     for number in range(200):
         link.send(direct(number, 20_000))
         out.consumed = out.sent  # The effect of forged Credit frames.

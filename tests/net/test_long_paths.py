@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane
-from tests.net.test_replacement import Talk, one_link
+from tests.net.test_replacement import Traffic, assert_one_link
 from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net
 
@@ -13,13 +13,13 @@ pytestmark = pytest.mark.aioquic
 
 def assert_converges(net, a, b, dials):
     """Run the (delay, dialer) pairs in `dials` under traffic, and assert that one link remains."""
-    talk = Talk(net, (a, b), every_s=0.1)
+    talk = Traffic(net, (a, b), every_s=0.1)
     for seconds, dialer in dials:
         net.at(net.now + seconds, dialer.dial, b if dialer is a else a)
     net.run(7.0)
     talk.on = False
     net.run(12.0)
-    one_link(a, b)
+    assert_one_link(a, b)
     assert (a.downs, b.downs) == ([], [])
     talk.check()
 

@@ -7,7 +7,7 @@ closed if the peer is no longer trusted.
 import attrs
 import pytest
 
-from tests.net.test_replacement import one_link
+from tests.net.test_replacement import assert_one_link
 from tests.rigs import inside
 from tests.rigs.pki import Pki
 from tests.rigs.virtual_net import PKI, Net, credentials_of, direct
@@ -44,11 +44,11 @@ def test_link_established_with_old_credentials_is_replaced(renewing, dialing):
     net.run(5.0)
     assert len(a.ups) == len(b.ups) == 1
     assert (a.downs, b.downs) == ([], [])
-    one_link(a, b)
+    assert_one_link(a, b)
     serial = renewed.creds.leaf.serial_number
     assert renewed.link(other).policy.credentials.link_generation == 2
     assert other.link(renewed).engine.peer_certificates[0].serial_number == serial
-    assert len(inside.trust(renewed.endpoint)._outdated) == 0
+    assert len(inside.revalidator(renewed.endpoint)._outdated) == 0
 
 
 def test_peer_distrusted_during_the_handshake_is_closed_and_logged():
@@ -99,7 +99,7 @@ def test_outdated_winner_of_simultaneous_dials_is_replaced():
     renew(a)
     net.run(8.0)
     assert (a.downs, b.downs) == ([], [])
-    one_link(a, b)
+    assert_one_link(a, b)
     assert a.link(b).policy.credentials.link_generation == 2
     assert a.send(b, direct(1))
     a.pump()

@@ -40,7 +40,7 @@ def live_count(monkeypatch):
 def write_at(link, lane, offset):
     """Send one byte at `offset` of a lane, ignoring the peer's flow-control limits."""
     engine = link.engine
-    stream = engine._streams[inside.lane_out(link, lane).stream_id]
+    stream = engine._streams[inside.outgoing_lane(link, lane).stream_id]
     stream.max_stream_data_remote = engine._remote_max_data = 1 << 30
     sender = stream.sender
     sender._buffer, sender._buffer_start, sender._buffer_stop = bytearray(b"x"), offset, offset + 1
@@ -110,7 +110,7 @@ def lane_reset(net):
     link = b.link(a)
     engine = link.engine
     (engine if engine.name == "aioquic" else engine._core).reset_stream(
-        inside.lane_out(link, Lane.GOSSIP).stream_id, 1
+        inside.outgoing_lane(link, Lane.GOSSIP).stream_id, 1
     )
     engine.ping(9)
     touch(b, link)
@@ -121,7 +121,7 @@ def half_open(net):
     a, b = net.pair()
     a.dial(b)
     net.run(0.017)
-    assert inside.strangers(b.endpoint)._half_open
+    assert inside.acceptor(b.endpoint)._half_open
     vanish(a)
 
 

@@ -57,7 +57,7 @@ def lane_and_number(message):
     return None
 
 
-class Talk:
+class Traffic:
     """Sends numbered messages on all lanes in both directions while the nodes have a link."""
 
     def __init__(self, net, nodes, *, every_s=0.02, size=40):
@@ -94,7 +94,7 @@ class Talk:
             assert all(numbers == sorted(numbers) for numbers in orders.values())
 
 
-def one_link(a, b):
+def assert_one_link(a, b):
     """Assert that both ends have exactly one link, the same one, and return it."""
     (ours,), (theirs,) = a.open_links(), b.open_links()
     assert ours.state is theirs.state is LinkState.UP
@@ -113,14 +113,14 @@ def one_link(a, b):
 def test_simultaneous_dials_leave_one_link_and_deliver_exactly_once(seed, jitter_s, apart_s):
     net = Net(f"{seed} {apart_s}", jitter_s=jitter_s)
     a, b = net.pair()
-    talk = Talk(net, (a, b), every_s=0.04)
+    talk = Traffic(net, (a, b), every_s=0.04)
     first, second = (a, b) if seed % 2 else (b, a)
     net.at(net.now, first.dial, second)
     net.at(net.now + apart_s, second.dial, first)
     net.run(0.25)
     talk.on = False
     net.run(0.5)
-    link = one_link(a, b)
+    link = assert_one_link(a, b)
     # The smaller NodeId's dial wins, unless the dials did not overlap.
     assert link.dialed or not a.replaced
     assert (a.downs, b.downs) == ([], [])
@@ -132,13 +132,13 @@ def test_simultaneous_dials_leave_one_link_and_deliver_exactly_once(seed, jitter
 def test_simultaneous_dials_converge_under_packet_loss(seed):
     net = Net(seed, jitter_s=0.01, loss=0.1)
     a, b = net.pair()
-    talk = Talk(net, (a, b), every_s=0.1)
+    talk = Traffic(net, (a, b), every_s=0.1)
     net.at(net.now, a.dial, b)
     net.at(net.now, b.dial, a)
     net.run(1.5)
     talk.on = False
     net.run(6.0)
-    one_link(a, b)
+    assert_one_link(a, b)
     # While two links exist, one that is silent for a second may be dropped, with a LinkDown.
     if not (a.downs or b.downs):
         talk.check()
@@ -149,13 +149,13 @@ def test_concurrent_dials_from_one_side_converge_on_both_ends(seed):
     net = Net(seed, jitter_s=0.03)
     a, b = net.pair()
     dialer, other = (a, b) if seed % 2 else (b, a)
-    talk = Talk(net, (a, b))
+    talk = Traffic(net, (a, b))
     for _ in range(3):
         dialer.dial(other)
     net.run(1.0)
     talk.on = False
     net.run(7.0)
-    one_link(a, b)
+    assert_one_link(a, b)
     assert (a.downs, b.downs) == ([], [])
     talk.check()
 
@@ -166,7 +166,7 @@ def test_maintain_link_on_both_ends_dials_once():
     a.want(b)
     b.want(a)
     net.run(5.0)
-    one_link(a, b)
+    assert_one_link(a, b)
     assert a.endpoint.counters.dialled + b.endpoint.counters.dialled == 1
 
 
@@ -178,7 +178,7 @@ def test_losing_link_is_closed_as_duplicate():
     net.run(3.0)
     assert loser.close_code == CloseCode.DUPLICATE_LINK
     assert loser.state is LinkState.CLOSED
-    assert one_link(a, b).dialed
+    assert assert_one_link(a, b).dialed
 
 
 # --- restarts ---
@@ -205,7 +205,7 @@ def test_newer_epoch_wins_immediately():
         LinkUp,
     ]
     assert a.downs[0].link is old
-    assert one_link(a, b).hello.record.epoch == EPOCH + 1
+    assert assert_one_link(a, b).hello.record.epoch == EPOCH + 1
 
 
 def test_older_epoch_is_rejected_and_changes_nothing():
@@ -248,7 +248,7 @@ def test_silent_incumbent_is_replaced_within_a_second():
     assert net.now - dialed_at <= 1.2
     assert a.downs[0].link is incumbent
     net.run(2.0)
-    one_link(a, b)
+    assert_one_link(a, b)
 
 
 def test_candidate_frames_are_emitted_only_after_it_replaces_a_dead_link():
@@ -278,7 +278,7 @@ def test_responsive_incumbent_is_not_replaced():
     b.dial(a)
     net.run(3.0)
     assert (a.downs, b.downs, a.replaced, b.replaced) == ([], [], [], [])
-    assert one_link(a, b).dialed
+    assert assert_one_link(a, b).dialed
 
 
 def test_any_new_ack_confirms_liveness():
@@ -311,7 +311,7 @@ def test_candidate_takes_over_when_the_active_link_closes():
     incumbent = a.link(b)
     b.dial(a)
     assert net.until(
-        lambda: len(a.open_links()) == 2 and inside.pairs(a.endpoint)[b.id].candidates, 1.0
+        lambda: len(a.open_links()) == 2 and inside.peer_links(a.endpoint)[b.id].candidates, 1.0
     )
     incumbent.close(CloseCode.GOING_AWAY, "test", net.now)
     assert a.link(b) is incumbent  # The lookup marks the link dirty.
@@ -332,7 +332,7 @@ def test_candidate_takes_over_when_the_active_link_closes():
 def test_replacement_under_load_delivers_exactly_once(seed):
     net = Net(seed, jitter_s=0.01)
     a, b = net.linked()
-    talk = Talk(net, (a, b), every_s=0.01, size=600)
+    talk = Traffic(net, (a, b), every_s=0.01, size=600)
     net.run(0.3)
     before = a.link(b)
     side, other = (a, b) if seed % 2 else (b, a)
@@ -341,7 +341,7 @@ def test_replacement_under_load_delivers_exactly_once(seed):
     net.run(0.7)
     talk.on = False
     net.run(2.0)
-    assert one_link(a, b) is not before
+    assert assert_one_link(a, b) is not before
     assert (len(a.replaced), len(b.replaced)) == (1, 1)
     assert (a.downs, b.downs) == ([], [])
     assert before.close_code == CloseCode.DUPLICATE_LINK
@@ -353,7 +353,7 @@ def test_both_ends_can_replace_simultaneously(seed):
     net = Net(seed, jitter_s=0.02)
     a, b = net.linked()
     before = a.link(b)
-    talk = Talk(net, (a, b))
+    talk = Traffic(net, (a, b))
     a.endpoint.replace(b.id, net.now)
     b.endpoint.replace(a.id, net.now)
     a.pump()
@@ -361,7 +361,7 @@ def test_both_ends_can_replace_simultaneously(seed):
     net.run(1.0)
     talk.on = False
     net.run(7.0)
-    assert one_link(a, b) is not before
+    assert assert_one_link(a, b) is not before
     assert (a.downs, b.downs) == ([], [])
     talk.check()
 
@@ -375,7 +375,7 @@ def test_failed_replacement_keeps_the_existing_link():
     link.replaces = before.link_id
     a.pump()
     net.run(8.0)
-    assert one_link(a, b) is before
+    assert assert_one_link(a, b) is before
     assert (a.downs, a.failures) == ([], [])
 
 
@@ -392,7 +392,7 @@ def test_unknown_link_id_replaces_nothing():
     before = a.link(b)
     b.dial(a).replaces = bytes(16)
     net.run(3.0)
-    assert one_link(a, b) is before
+    assert assert_one_link(a, b) is before
 
 
 def test_blocked_senders_are_woken_by_the_replacement_link():

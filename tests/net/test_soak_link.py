@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.link import WINDOW_BYTES, End, MemoryWire, certificates
+from benchmarks.link import WINDOW_BYTES, LinkSide, MemoryWire, certificates
 from plumtree_quic.messages.link import Lane
 
 pytestmark = pytest.mark.aioquic
@@ -49,7 +49,7 @@ BOUNDS = {
 def test_saturated_link_keeps_order_and_bounded_memory():
     with certificates() as keys:
         a, b = (
-            End(keys.credentials[name], 1_452, lanes=LANES, seed=number)
+            LinkSide(keys.credentials[name], 1_452, lanes=LANES, seed=number)
             for number, name in enumerate(("a", "b"))
         )
         a.payload = b.payload = bytes(4_000)

@@ -105,8 +105,8 @@ async def test_invalid_argument_is_rejected_by_name_and_changes_nothing(pki, sil
                 with pytest.raises(ConfigError, match=rf"\b{name}\b"):
                     await invoke(call, a, value)
         assert a.stats()["messages_accepted"] == 0
-        assert not [*inside.readers(a)]
-        assert inside.dialler(a).seeds == []
+        assert not [*inside.subscriptions(a)]
+        assert inside.dialer(a).seeds == []
 
 
 async def test_covered_requires_a_count_or_a_fraction(pki):

@@ -23,7 +23,7 @@ from plumtree_quic import (
 )
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.node.node import loop_of
-from tests.rigs.nodes import Watch, node, quic
+from tests.rigs.nodes import RecordingDelegate, node, quic
 from tests.rigs.waiting import WAIT_S, until
 
 # The methods of Node that BlockingNode lacks, and why.
@@ -313,7 +313,7 @@ async def test_call_on_a_foreign_loop_suggests_node_blocking(pki, name):
 async def test_ctrl_c_interrupts_a_call_and_the_node_leaves_at_exit(pki, tmp_path):
     pki.node("b").write(tmp_path, "b")
     (tmp_path / "ca.crt").write_bytes(pki.ca_pem)
-    watch = Watch()
+    watch = RecordingDelegate()
     async with node(pki, delegate=watch) as a:
         command = [sys.executable, "-c", SCRIPT, a.address]
         done = await asyncio.to_thread(

@@ -13,7 +13,7 @@ from tests.rigs.cancelling import cancel_at
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE
+from tests.rigs.waiting import SPARE_HOST
 
 STORED = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
 
@@ -33,7 +33,7 @@ class Host:
 
     def __init__(self, pki, folder, seeds=()):
         self.folder, self.seeds = folder, seeds
-        self.listen = f"{ASIDE}:{free_port(ASIDE)}"
+        self.listen = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
         self._pki = pki
 
     def make(self):

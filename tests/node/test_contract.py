@@ -85,7 +85,7 @@ async def test_drain_returns_once_peers_have_all_accepted_messages(pki):
         for number in range(300):
             await a.broadcast(b"%d" % number * 50)
         await a.drain()
-        assert inside.farewell(a).unsent_bytes() == 0
+        assert inside.drain(a).unsent_bytes() == 0
         assert all(link.unacknowledged() == 0 for link in inside.links(a))
         with pytest.raises(NodeClosed, match="draining"):
             await a.broadcast(b"more")

@@ -23,9 +23,9 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.issuers import Signature
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, running
+from tests.rigs.nodes import RecordingDelegate, running
 from tests.rigs.pki import Cert, crl
-from tests.rigs.site import Site, peers
+from tests.rigs.site import Site, peer_names
 from tests.rigs.waiting import WAIT_S, until
 
 
@@ -65,11 +65,11 @@ async def test_renewed_crl_keeps_links_and_the_member_record(tmp_path):
             await until(
                 lambda rotations=rotations: (
                     len(site.watches["a"].of("credentials.rotated")) > rotations
-                    and inside.renewal(a).generation == inside.renewal(b).generation
+                    and inside.reloader(a).generation == inside.reloader(b).generation
                 )
             )
         assert (links(a), links(b), inside.core(a).record) == before
-        assert len(inside.trust(inside.endpoint(a))._outdated) == 0
+        assert len(inside.revalidator(inside.endpoint(a))._outdated) == 0
 
 
 async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path):
@@ -92,7 +92,7 @@ async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
     nodes = [site.node(name, crl_on_stale=on_stale) for name in "abc"]
     async with running(*nodes) as (a, b, c):
         site.ca.revoke("c")
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         # c also finds itself in its own CRL.
         await until(lambda: site.watches["c"].of("credentials.revoked"))
         assert site.watches["c"].of("credentials.revoked") == [{"node_id": c.id}]
@@ -105,7 +105,7 @@ async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
         await until(lambda: site.watches["a"].of("crl.unusable"))
         rejected = a.stats()["net_rejected"]
         await until(lambda: a.stats()["net_rejected"] > rejected)
-        assert peers(a) == {"b"}
+        assert peer_names(a) == {"b"}
         # Other files are still reloaded.
         site.ca.issue("a", force=True)
         await until(lambda: inside.quic(a).credentials.link_generation == 2)
@@ -122,10 +122,10 @@ async def test_stale_crl_is_reported_and_closes_all_links_in_closed_mode(tmp_pat
         for name in "ab":
             await until(lambda name=name: site.watches[name].of("crl.unusable"))
             assert "stale since" in site.watches[name].of("crl.unusable")[0]["reason"]
-        await until(lambda: not peers(a))
+        await until(lambda: not peer_names(a))
         # A fresh CRL restores the link.
         write_crl(site, 3600)
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
 
 
 @pytest.mark.slow
@@ -134,14 +134,14 @@ async def test_crl_becomes_stale_without_a_file_change(tmp_path):
     write_crl(site, 3600)
     async with running(*(site.node(name, "closed") for name in "ab")) as (a, b):
         write_crl(site, 2)
-        await until(lambda: inside.renewal(a).generation == inside.renewal(b).generation == 2)
-        await until(lambda: not peers(a) and not peers(b))
+        await until(lambda: inside.reloader(a).generation == inside.reloader(b).generation == 2)
+        await until(lambda: not peer_names(a) and not peer_names(b))
         assert site.watches["a"].of("revoked.closed") or site.watches["b"].of("revoked.closed")
         # A node may be disconnected by the other before it checks its own CRL.
         await until(lambda: all(site.watches[name].of("crl.unusable") for name in "ab"))
         for name in "ab":
             assert len(site.watches[name].of("crl.unusable")) == 1
-        assert inside.renewal(a).generation == inside.renewal(b).generation == 2
+        assert inside.reloader(a).generation == inside.reloader(b).generation == 2
         assert "revoked" in "".join(a.readiness())
 
 
@@ -152,10 +152,10 @@ async def test_revocation_applies_while_the_nodes_key_file_is_broken(tmp_path, k
     async with running(site.node("a"), site.node("b")) as (a, _):
         (path,) = tmp_path.rglob("a.key")
         path.unlink() if key is None else path.write_bytes(key)
-        await until(lambda: inside.renewal(a).disk_error)
+        await until(lambda: inside.reloader(a).disk_error)
         site.ca.revoke("b")
         await until(lambda: site.watches["a"].of("revoked.closed"))
-        assert "a.key" in inside.renewal(a).disk_error
+        assert "a.key" in inside.reloader(a).disk_error
 
 
 def test_closed_mode_requires_crl_path(tmp_path):
@@ -188,7 +188,7 @@ def two_level_node(folder, pki, intermediate, name, *, trusted=(), crls=(), **op
         options["crl_path"] = home / "crls.pem"
     leaf = pki.node(name, issuer=intermediate)
     files = (Cert(leaf.cert, leaf.key) if trusted else leaf).write(home, name)
-    watch = Watch()
+    watch = RecordingDelegate()
     quic = QuicConfig(*files, home / "ca.crt", **options)
     return Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", delegate=watch), watch
 
@@ -234,5 +234,5 @@ async def test_new_crl_is_parsed_and_verified_once_off_the_event_loop(tmp_path, 
         (tmp_path / "new").write_bytes(crl(pki) + crl(pki, ca=intermediate))
         (tmp_path / "new").rename(tmp_path / "a/crls.pem")
         await until(lambda: watch.of("credentials.rotated"))
-        assert len(peers(a)) == 3
+        assert len(peer_names(a)) == 3
     assert calls == [("__init__", "crl-reader")] * 2 + [("_verify", "crl-reader")] * 2

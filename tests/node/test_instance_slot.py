@@ -12,7 +12,7 @@ from plumtree_quic.node import instance
 from tests.rigs.forks import idle_child, in_child
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, linked
+from tests.rigs.waiting import SPARE_HOST, linked
 
 STORED = attrs.evolve(PlumtreeConfig.lan(), storage=StorageConfig(enabled=True))
 
@@ -34,7 +34,7 @@ def epochs(directory):
 @pytest.fixture
 def listen():
     """An address with a free port."""
-    return f"{ASIDE}:{free_port(ASIDE)}"
+    return f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
 
 
 # --- ports --------------------------------------------------------------------------------------
@@ -48,7 +48,7 @@ async def test_four_workers_with_the_same_settings_form_a_cluster(pki, listen):
         ports = {port_of(each) for each in workers}
         assert len(ports) == 4
         assert ports <= set(instance.next_ports(port_of(workers[0])))
-        assert {each.id.instance for each in workers} == {f"{ASIDE}-{port}" for port in ports}
+        assert {each.id.instance for each in workers} == {f"{SPARE_HOST}-{port}" for port in ports}
 
 
 async def test_port_of_a_stopped_worker_is_reused(pki, listen):
@@ -114,7 +114,7 @@ async def test_node_created_before_fork_picks_its_port_in_the_child(pki, listen)
     async with worker(pki, listen) as first:
         name = in_child(lambda: asyncio.run(start()))
         ports = list(instance.next_ports(port_of(first)))[1:]
-        assert name in {f"{ASIDE}-{port}" for port in ports}
+        assert name in {f"{SPARE_HOST}-{port}" for port in ports}
 
 
 # --- directories --------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ async def test_worker_on_port_0_takes_the_first_free_directory(pki, tmp_path):
 async def test_script_on_port_0_does_not_take_the_services_directory(pki, listen, tmp_path):
     async with (
         worker(pki, listen, state_dir=tmp_path),
-        worker(pki, f"{ASIDE}:0", state_dir=tmp_path),
+        worker(pki, f"{SPARE_HOST}:0", state_dir=tmp_path),
     ):
         assert epochs(tmp_path) == [".", "worker-2"]
 
@@ -202,7 +202,7 @@ async def test_failed_start_releases_its_port_and_directory(pki, listen, tmp_pat
     with pytest.raises(StoreError):
         await failing.start()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
-        other.bind((ASIDE, int(listen.rpartition(":")[2])))
+        other.bind((SPARE_HOST, int(listen.rpartition(":")[2])))
         # The same node can start again, and gets another slot.
         async with failing:
             assert epochs(tmp_path) == [str(port_of(failing))]

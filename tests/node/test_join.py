@@ -25,7 +25,7 @@ from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster, collect, node, silent_address
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked, until
 
 
 @pytest.fixture(autouse=True)
@@ -60,7 +60,7 @@ async def test_short_lived_publisher_loses_no_messages(pki):
 
 
 async def test_early_broadcasts_reach_a_late_seed_in_order(pki):
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "b", seeds=[seed]) as b:
         receipts = [await b.broadcast(b"%d" % number) for number in range(20)]
         receipts.append(await b.broadcast_many([b"20", b"21"], topic="more"))
@@ -88,7 +88,7 @@ async def test_early_broadcast_is_not_covered_before_it_is_sent(pki, silent):
 async def test_broadcast_that_cannot_be_buffered_waits_for_the_join(pki, tmp_path, kind):
     config = PlumtreeConfig.lan(message_cache_max_size=2, max_message_size=100_000)
     store = SqliteStore(tmp_path / "store") if kind == "durable" else MemoryStore()
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "b", config, seeds=[seed], store=store) as b:
         if kind == "too many":
             await b.broadcast_many([b"1", b"2"])
@@ -125,7 +125,7 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
     async with node(pki, "b") as b:
         async with node(pki, "a", seeds=[b.address]) as a:
             await a.ready()
-            epoch = inside.author(a).epoch
+            epoch = inside.signer(a).epoch
         again = node(pki, "a", seeds=[b.address])
         monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with b.subscribe() as messages, again:
@@ -168,7 +168,7 @@ async def test_ready_node_receives_broadcasts(pki):
 
 
 async def test_first_of_three_seeds_becomes_ready_alone(pki, silent, short_seed_timeout):
-    own = f"{ASIDE}:{free_port(ASIDE)}"
+    own = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     with silent_address() as other:
         async with node(pki, "a", listen=own, seeds=[own, silent, other]) as a:
             assert "no seed has answered yet" in a.readiness()[0]
@@ -177,7 +177,7 @@ async def test_first_of_three_seeds_becomes_ready_alone(pki, silent, short_seed_
 
 
 async def test_ready_timeout_gives_the_reason_and_the_join_continues(pki):
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "b", seeds=[seed]) as b:
         with pytest.raises(TimedOut, match="no seed has answered yet"):
             await b.ready(timeout=0.1)
@@ -280,16 +280,16 @@ async def test_lost_messages_are_also_logged_after_a_failed_manual_join(pki, sil
 
 
 async def test_node_recognizes_itself_under_an_unadvertised_address(pki, caplog):
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "a", listen=seed, advertise="localhost", seeds=[seed]) as a:
-        await until(lambda: inside.dialler(a).own_seeds == {seed})
+        await until(lambda: inside.dialer(a).own_seeds == {seed})
         assert await a.join([seed], timeout=WAIT_S) == 0
         await a.ready()
     assert not lines(caplog, "seeds.silent")
 
 
 async def test_node_that_is_its_only_seed_logs_no_lost_messages(pki, caplog):
-    address = f"{ASIDE}:{free_port(ASIDE)}"
+    address = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "a", listen=address, seeds=[address]) as a:
         await a.broadcast(b"x")
     assert not lines(caplog, "node.unsent")

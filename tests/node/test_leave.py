@@ -7,14 +7,17 @@ import pytest
 from plumtree_quic import MemberState
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import behind, cluster, joined, node, running
+from tests.rigs.nodes import behind_relay, cluster, joined, node, running
 from tests.rigs.relay import Faults, Relay
 from tests.rigs.waiting import until
 
 
 @pytest.mark.parametrize("names", rest_slow(["abc", "ab"]))
 async def test_messages_accepted_during_a_partition_survive_leave(pki, names):
-    async with Relay(seed=1) as relay, running(*behind(relay, pki, names)) as (sender, *others):
+    async with (
+        Relay(seed=1) as relay,
+        running(*behind_relay(relay, pki, names)) as (sender, *others),
+    ):
         subscriptions = [each.subscribe() for each in others]
         await sender.broadcast(b"first")
         await until(lambda: all(each.pending for each in subscriptions))
@@ -37,7 +40,7 @@ async def test_messages_accepted_during_a_partition_survive_leave(pki, names):
 
 @pytest.mark.slow
 async def test_messages_queued_on_a_broken_link_survive_leave(pki):
-    async with Relay(seed=1) as relay, running(*behind(relay, pki, "ab")) as (sender, other):
+    async with Relay(seed=1) as relay, running(*behind_relay(relay, pki, "ab")) as (sender, other):
         subscription = other.subscribe()
         await sender.broadcast(b"first")
         await until(lambda: subscription.pending)
@@ -59,7 +62,7 @@ async def test_messages_queued_on_a_broken_link_survive_leave(pki):
 
 @pytest.mark.slow
 async def test_more_messages_than_fit_in_one_coverage_query_survive_leave(pki):
-    async with Relay(seed=1) as relay, running(*behind(relay, pki, "ab")) as (sender, other):
+    async with Relay(seed=1) as relay, running(*behind_relay(relay, pki, "ab")) as (sender, other):
         subscription = other.subscribe()
         await sender.broadcast(b"first")
         await until(lambda: subscription.pending)

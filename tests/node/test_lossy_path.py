@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.rigs.nodes import behind, running
+from tests.rigs.nodes import behind_relay, running
 from tests.rigs.relay import Faults, Relay
 from tests.rigs.waiting import WAIT_S
 
@@ -12,7 +12,7 @@ def lossless_score(peer):
 
 
 async def test_lossy_peer_scores_lower_than_its_round_trip_time_implies(pki):
-    async with Relay(seed=1) as relay, running(*behind(relay, pki, "ab")) as (a, _):
+    async with Relay(seed=1) as relay, running(*behind_relay(relay, pki, "ab")) as (a, _):
         relay.faults = Faults(loss=0.25, delay_s=0.002)
         async with asyncio.timeout(WAIT_S):
             (peer,) = a.peers()

@@ -44,7 +44,7 @@ async def test_loop_runs_between_bursts_and_the_last_seed_is_reached(pki, silent
 async def test_no_queued_seed_is_dialed_after_shutdown(pki, silent):
     async with node(pki, "a") as a:
         counters = inside.endpoint(a).counters
-        inside.dialler(a).dial_seeds(silent)
+        inside.dialer(a).dial_seeds(silent)
     dialed = counters.dialled
     await asyncio.sleep(0.1)
     assert counters.dialled == dialed < len(silent)
@@ -57,8 +57,8 @@ async def test_repeated_joins_evict_the_oldest_unconfigured_seeds(pki, silent, m
         for seed in (first, second, first, third):
             with pytest.raises(JoinError):
                 await a.join([seed], timeout=0.01)
-        assert inside.dialler(a).seeds == [configured, first, third]
-        assert second not in inside.dialler(a).seed_addresses
+        assert inside.dialer(a).seeds == [configured, first, third]
+        assert second not in inside.dialer(a).seed_addresses
         assert second not in inside.core(a).seeds._seeds
 
 

@@ -24,9 +24,9 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, cluster, collect, node, quic
+from tests.rigs.nodes import RecordingDelegate, cluster, collect, node, quic
 from tests.rigs.pki import Pki
-from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked, until
 
 # For tests whose subject does not depend on the packet engine.
 one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
@@ -92,7 +92,7 @@ async def test_largest_message_arrives(pki):
 
 
 async def test_leave_is_seen_as_left_not_as_failed(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with node(pki, "a", delegate=watch) as a:
         async with node(pki, "b") as b:
             await b.join([a.address])
@@ -194,7 +194,7 @@ async def test_requests_to_a_failed_member_fail(pki, monkeypatch):
         monkeypatch.setattr(type(inside.direct(b)), "_on_request", lambda *_: arrived.set())
         waiting = asyncio.create_task(a.request(b.id, b"?", timeout=WAIT_S))
         await arrived.wait()
-        inside.tell(a, MemberFailed(b.id))
+        inside.emit(a, MemberFailed(b.id))
         with pytest.raises(ReplyLost):
             await waiting
         monkeypatch.setattr(inside.core(a).table, "state_of", lambda _key: MemberState.DEAD)
@@ -266,7 +266,7 @@ async def test_saved_epoch_that_is_days_ahead_is_discarded(pki, tmp_path):
 
 async def test_restarted_member_receives_messages(pki):
     async with node(pki, "a") as a:
-        async with node(pki, "b", listen=f"{ASIDE}:0") as b:
+        async with node(pki, "b", listen=f"{SPARE_HOST}:0") as b:
             await b.join([a.address])
             await a.wait_for_peers(1)
             address = b.address
@@ -344,7 +344,7 @@ async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
         await b.join([a.address])
         await until(lambda: not a.unsettled() and not b.unsettled())
         assert b.seeds() == {a.id}
-        inside.deafen(b)
+        inside.stop_receiving(b)
         await until(lambda: f"1 suspected: {b.id}" in a.unsettled())
         await until(lambda: "all other members have failed since " in "".join(a.unsettled()))
         assert a.unsettled()[0].endswith(f" UDP to and from them is blocked: {b.id}")
@@ -375,7 +375,7 @@ async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, 
         await until(lambda: events().count("members.lost") >= 2)
         for each in ids:
             record = inside.core(a).table.record_of(member_key(each))
-            inside.tell(a, MemberJoined(record))
+            inside.emit(a, MemberJoined(record))
         assert a.stats()["members_missing"] == 0
         await until(lambda: "members.returned" in events())
 
@@ -441,7 +441,7 @@ async def test_seed_counts_even_if_already_known_or_advertising_a_name(pki):
 async def test_addresses_learned_from_peers_are_never_kept_as_seeds(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         # Neighbors from a previous run are dialed like seeds, and so are dead members.
-        inside.dialler(b).remember([(a.id, [a.address])])
+        inside.dialer(b).remember([(a.id, [a.address])])
         await linked([a, b])
         assert b.seeds() == set()
-        assert inside.dialler(b).seed_addresses == {}
+        assert inside.dialer(b).seed_addresses == {}

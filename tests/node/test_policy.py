@@ -13,7 +13,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
-from tests.rigs.site import ALL, Site, peers
+from tests.rigs.site import ALLOW_ALL, Site, peer_names
 from tests.rigs.waiting import until
 
 
@@ -33,7 +33,7 @@ async def test_denied_identity_is_rejected_in_the_handshake(tmp_path):
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
         # The handshake continues after the timeout, and the next join reports how it ended.
-        await until(lambda: "access_denied" in str(inside.dialler(b).last_seed_error))
+        await until(lambda: "access_denied" in str(inside.dialer(b).last_seed_error))
         with pytest.raises(JoinError, match="access_denied"):
             await b.join([a.address], timeout=0.1)
         assert a.peer_count() == 0
@@ -43,7 +43,7 @@ async def test_denied_identity_is_rejected_in_the_handshake(tmp_path):
 async def test_node_rejected_by_one_member_is_unsettled_with_the_reason(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     own = tmp_path / "own.toml"
-    own.write_text(ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
+    own.write_text(ALLOW_ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
     async with site.node("a") as a, site.node("c", policy=own) as c, site.node("b") as b:
         await c.join([a.address])
         await b.join([a.address])
@@ -58,7 +58,7 @@ async def test_node_rejected_by_one_member_is_unsettled_with_the_reason(tmp_path
 async def test_rejecting_seed_is_not_counted_though_another_member_accepts(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     own = tmp_path / "own.toml"
-    own.write_text(ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
+    own.write_text(ALLOW_ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
     async with site.node("a") as a, site.node("c", policy=own) as c, site.node("b") as b:
         await a.join([c.address])
         with pytest.raises(JoinError):
@@ -67,7 +67,7 @@ async def test_rejecting_seed_is_not_counted_though_another_member_accepts(tmp_p
         await until(lambda: b.peer_count() == 2)
         assert await b.join([c.address]) == 0
         assert await b.join([a.address]) == 1
-        own.write_text(ALL)
+        own.write_text(ALLOW_ALL)
         await until(lambda: site.watches["c"].of("policy.changed"))
         assert await b.join([c.address]) == 1
 
@@ -76,12 +76,12 @@ async def test_policy_change_closes_and_restores_links(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         site.rule('[[deny]]\nidentities = ["/node/c"]\nmay = ["join"]\n')
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         assert site.watches["a"].of("policy.changed")
         # The new policy denies c itself, so c rejects it and keeps the old one.
         await until(lambda: site.watches["c"].of("policy.refused"))
         site.rule("")
-        await until(lambda: len(peers(a)) == len(peers(b)) == len(peers(c)) == 2)
+        await until(lambda: len(peer_names(a)) == len(peer_names(b)) == len(peer_names(c)) == 2)
 
 
 async def test_invalid_policy_changes_nothing_and_is_reported_once(tmp_path):
@@ -92,7 +92,7 @@ async def test_invalid_policy_changes_nothing_and_is_reported_once(tmp_path):
         await asyncio.sleep(0.3)
         assert len(site.watches["a"].of("policy.refused")) == 1
         assert "did you mean allow" in site.watches["a"].of("policy.refused")[0]["reason"]
-        assert peers(a) == {"b"}
+        assert peer_names(a) == {"b"}
 
 
 def test_missing_policy_file_is_named_at_construction(tmp_path):
@@ -117,7 +117,7 @@ async def test_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, 
     vault = Node(site.quic("vault"), config, policy=site.policy, **options)
     async with running(hub, vault, old):
         site.rule(rule)
-        await until(lambda: peers(vault) == {"hub"})
+        await until(lambda: peer_names(vault) == {"hub"})
         subscription = vault.subscribe()
         await old.broadcast(b"open the door")
         await until(lambda: vault.stats()["copies_gossip"] + vault.stats()["copies_repair"])
@@ -128,7 +128,7 @@ async def test_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, 
 async def test_policy_digest_in_members_follows_a_rollout(tmp_path):
     site = Site(tmp_path, "a", "b")
     own = tmp_path / "own.toml"
-    own.write_text(f"# The same rules.\n{ALL}")
+    own.write_text(f"# The same rules.\n{ALLOW_ALL}")
     async with running(site.node("a"), site.node("b", policy=own)) as (a, _):
 
         def digests():
@@ -153,7 +153,7 @@ async def test_forbidden_topic_is_rejected_by_the_origin_and_every_hop(
     tmp_path,
 ):
     site = Site(tmp_path, "a", "b", "c")
-    everything = Policy.from_toml(ALL, "none", site.quic("a").node_id)
+    everything = Policy.from_toml(ALLOW_ALL, "none", site.quic("a").node_id)
     site.rule('[[deny]]\nidentities = ["/node/a"]\nmay = ["publish"]\ntopics = ["orders"]\n')
     nodes = [site.node("a", policy=everything), site.node("b"), site.node("c")]
     async with running(*nodes) as (a, b, c):
@@ -181,7 +181,7 @@ async def test_forbidden_topic_is_rejected_by_the_origin_and_every_hop(
 async def test_peer_that_may_not_relay_can_send_only_its_own_messages(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     site.rule('[[deny]]\nidentities = ["/node/b"]\nmay = ["relay"]\n')
-    everything = Policy.from_toml(ALL, "none", site.quic("b").node_id)
+    everything = Policy.from_toml(ALLOW_ALL, "none", site.quic("b").node_id)
     nodes = [site.node("a"), site.node("b", policy=everything), site.node("c")]
     async with running(*nodes) as (a, b, c):
         subscription = c.subscribe()
@@ -261,7 +261,7 @@ async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path
                 site.rule(f'[deny_certificates]\nsha256 = ["{leaf}"]\n')
             case "identity":
                 site.rule(f'[deny_certificates]\nidentities = ["{c.id}"]\n')
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         for name in "ab":
             assert {each["peer"] for each in site.watches[name].of("revoked.closed")} == {c.id}
         # Its new connections are rejected too.
@@ -278,13 +278,13 @@ async def test_message_signed_with_a_revoked_key_is_rejected_from_any_relay(tmp_
         await until(lambda: a.stats()["messages_delivered"] == b.stats()["messages_delivered"] == 1)
         later = wire.build_bundle(
             origin=inside.core(c).key,
-            epoch=inside.author(c).epoch,
+            epoch=inside.signer(c).epoch,
             first=2,
             messages=[("", b"after")],
-            **inside.author(c).signing_args(SignatureKind.BUNDLE),
+            **inside.signer(c).signing_args(SignatureKind.BUNDLE),
         )
         site.ca.revoke("c")
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         inside.send(b, a.id, Gossip(2, later))
         await until(lambda: site.watches["a"].of("signature.refused"))
         event = site.watches["a"].of("signature.refused")[-1]

@@ -8,9 +8,9 @@ import pytest
 from plumtree_quic import HealthStatus, JoinError, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs import inside
-from tests.rigs.nodes import Watch, node
+from tests.rigs.nodes import RecordingDelegate, node
 from tests.rigs.pki import Pki
-from tests.rigs.waiting import ASIDE, until
+from tests.rigs.waiting import SPARE_HOST, until
 
 
 def foreign_node(pki, other, kind):
@@ -60,7 +60,7 @@ async def test_node_rejected_by_its_seed_is_degraded_with_the_reason(pki, caplog
 
 
 async def test_security_log_has_the_address_of_a_node_from_another_cluster(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with node(pki, "a", delegate=watch) as a, foreign_node(pki, pki, "cluster") as b:
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
@@ -87,8 +87,8 @@ async def test_join_error_explains_that_the_seed_denies_the_instance(pki, tmp_pa
 
 async def test_rejection_does_not_degrade_a_node_that_is_still_joining(pki):
     async with node(pki, "a") as a, foreign_node(pki, Pki("test"), "untrusted seed") as b:
-        inside.dialler(b).dial_seeds([a.address])
-        await until(inside.dialler(b).seed_rejection)
+        inside.dialer(b).dial_seeds([a.address])
+        await until(inside.dialer(b).seed_rejection)
         assert b.health().status is HealthStatus.HEALTHY
 
 
@@ -103,11 +103,11 @@ async def test_node_with_silent_or_unresolvable_seeds_is_healthy(pki, monkeypatc
     def getaddrinfo(_host, port, **_):
         if not known:
             raise OSError("no such name")
-        return [(2, 2, 17, "", (ASIDE, port))]
+        return [(2, 2, 17, "", (SPARE_HOST, port))]
 
     async with foreign_node(pki, Pki("test"), "untrusted seed") as b:
         monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
-        async with node(pki, "a", listen=f"{ASIDE}:0") as a:
+        async with node(pki, "a", listen=f"{SPARE_HOST}:0") as a:
             with pytest.raises(JoinError):
                 await b.join([f"seed.test:{a.address.rpartition(':')[2]}"], timeout=0.1)
             await until(lambda: b.health().status is HealthStatus.DEGRADED)

@@ -19,10 +19,10 @@ from plumtree_quic.observe.windows import WINDOW_S, CounterWindow
 from plumtree_quic.proto import core
 from plumtree_quic.proto.effects import Connect, Deliver, Disconnect, Shed, Strike
 from tests.rigs import inside
-from tests.rigs.byzantine import build_spoiled
+from tests.rigs.byzantine import build_malformed
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, cluster, collect, joined, node, quic, silent_address
-from tests.rigs.waiting import ASIDE, WAIT_S, until
+from tests.rigs.nodes import RecordingDelegate, cluster, collect, joined, node, quic, silent_address
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -48,10 +48,10 @@ async def shut_down(nodes):
 
 
 async def test_malformed_body_is_forwarded_counted_and_never_delivered(pki, monkeypatch):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with cluster(pki, "abc", delegates={"b": watch}) as (a, b, c):
         real = wire.build_bundle
-        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_spoiled(real, options))
+        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_malformed(real, options))
         readers = [each.subscribe() for each in (b, c)]
         for _ in range(5):
             await a.broadcast(b"spoiled")
@@ -75,7 +75,7 @@ async def test_body_that_validate_cannot_open_is_rejected(pki, monkeypatch):
 
     async with cluster(pki, "ab", delegates={"b": Validator()}) as (a, b):
         real = wire.build_bundle
-        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_spoiled(real, options))
+        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_malformed(real, options))
         await a.broadcast(b"spoiled")
         await until(lambda: inside.core(b).bundles_rejected == 1)
         assert b.stats()["bundles_delivered"] == 0
@@ -108,7 +108,7 @@ async def test_disconnected_peer_is_banned_until_the_cooldown_ends(pki, monkeypa
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
-    watch = Watch()
+    watch = RecordingDelegate()
     async with cluster(pki, "ab", delegates={"a": watch}) as (a, b):
         inside.perform(a, [Strike(b.id, "bad")] * 3)
         inside.turn(a)
@@ -116,7 +116,7 @@ async def test_disconnected_peer_is_banned_until_the_cooldown_ends(pki, monkeypa
         await until(lambda: 12 in [each["step"] for each in watch.of("handshake.rejected")])
         # The ban is the whole penalty, so its strikes are cleared. End it explicitly, because on a
         # busy machine a dial may outlast any fixed duration.
-        inside.pardon(a)
+        inside.lift_bans(a)
         await until(lambda: inside.link(a, b.id) is not None)
         inside.perform(a, [Strike(b.id, "bad")])
         await b.broadcast(b"sorry")
@@ -128,17 +128,19 @@ async def test_protocol_violations_count_as_strikes_across_links(pki, monkeypatc
     async with cluster(pki, "ab") as (a, b):
         bad = 0
         # Three suffice, but a frame sent on a link that is being replaced may never arrive.
-        while inside.may_return(a, b) and bad < 9:
+        while inside.may_connect(a, b) and bad < 9:
             bad += 1
             await until(lambda: inside.link(b, a.id) is not None)
             link = inside.link(b, a.id)
             # A frame type that is invalid on every lane.
-            link.engine.send_stream_data(inside.lane_out(link, Lane.GOSSIP).stream_id, b"\x01\xff")
+            link.engine.send_stream_data(
+                inside.outgoing_lane(link, Lane.GOSSIP).stream_id, b"\x01\xff"
+            )
             inside.endpoint(b)._dirty[link] = None
             inside.turn(b)
             await until(lambda link=link: inside.link(b, a.id) is not link)
         assert bad >= 3
-        await until(lambda: not inside.may_return(a, b))
+        await until(lambda: not inside.may_connect(a, b))
 
 
 # --- internal errors ------------------------------------------------------------------------------
@@ -226,7 +228,7 @@ async def test_second_shutdown_waits_for_the_first(pki):
 async def test_cancelled_shutdown_still_frees_the_address(pki):
     async with cluster(pki, "ab") as (a, b):
         address = a.address
-        inside.deafen(b)
+        inside.stop_receiving(b)
         closing = asyncio.create_task(a.shutdown())
         await asyncio.sleep(0)
         closing.cancel()
@@ -284,7 +286,7 @@ async def test_timed_out_waits_leave_no_waiters_behind(pki):
 
 
 async def test_exception_in_the_block_leaves_and_frees_the_address(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with node(pki, "a", delegate=watch) as a:
         b = node(pki, "b")
 
@@ -307,7 +309,7 @@ async def test_leave_does_not_wait_when_no_peers_remain(pki):
             await a.wait_for_peers(1)
         await until(lambda: not a.peers())
         waits = []
-        idle = inside.farewell(a).wait
+        idle = inside.drain(a).wait
 
         async def timed(timeout_s):
             turns_before = inside.driver(a).counters.turns
@@ -315,23 +317,23 @@ async def test_leave_does_not_wait_when_no_peers_remain(pki):
             waits.append((done, inside.driver(a).counters.turns - turns_before))
             return done
 
-        inside.farewell(a).wait = timed
+        inside.drain(a).wait = timed
         await a.leave()
         assert [done for done, _ in waits] == [True, True]
 
 
 async def test_drain_does_not_wait_for_a_dead_peer(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
-        inside.deafen(b)
+        inside.stop_receiving(b)
         await a.broadcast(b"into the void")
-        assert not await inside.farewell(a).wait(0.2)
+        assert not await inside.drain(a).wait(0.2)
         real = inside.core(a).table.state_of
         monkeypatch.setattr(
             inside.core(a).table,
             "state_of",
             lambda key: MemberState.DEAD if key != inside.core(a).key else real(key),
         )
-        assert await inside.farewell(a).wait(0.2)
+        assert await inside.drain(a).wait(0.2)
         await shut_down([a, b])
 
 
@@ -386,7 +388,7 @@ async def test_subscription_can_be_closed_under_concurrent_readers(pki):
 
 
 async def test_failed_start_frees_the_address_and_can_be_retried(pki, monkeypatch):
-    async with node(pki, "a", listen=f"{ASIDE}:0") as a:
+    async with node(pki, "a", listen=f"{SPARE_HOST}:0") as a:
         address = a.address
     with pytest.raises(ConfigError, match="advertise"):
         Node(quic(pki, "b"), listen=address, advertise="no address")
@@ -418,7 +420,7 @@ async def test_large_direct_messages_apply_backpressure_and_none_is_lost(pki):
 
 async def test_blocked_direct_message_fails_when_the_link_closes(pki):
     async with cluster(pki, "ab") as (a, b):
-        inside.deafen(b)
+        inside.stop_receiving(b)
 
         async def flood():
             while True:
@@ -440,12 +442,12 @@ async def test_replaced_parent_link_stays_paused_until_released(pki):
     async with cluster(pki, "abc") as (a, b, c):
         old = inside.link(a, b.id)
         full = inside.link(a, c.id)
-        inside.pressure(a).on_full(full, Lane.GOSSIP, b.id, inside.now(a) + 60)
+        inside.backpressure(a).on_full(full, Lane.GOSSIP, b.id, inside.now(a) + 60)
         assert inside.endpoint(a).replace(b.id, inside.now(a))
         inside.turn(a)
         await until(lambda: inside.link(a, b.id) is not old)
         assert inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
-        inside.pressure(a).on_writable(c.id, Lane.GOSSIP)
+        inside.backpressure(a).on_writable(c.id, Lane.GOSSIP)
         assert not inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
 
 
@@ -460,7 +462,7 @@ async def test_nodes_can_join_each_other_by_name_simultaneously(pki):
             b.join([f"localhost:{ports[0]}"]),
         )
         assert joined == [1, 1]
-        await until(lambda: not inside.dialler(a).dials and not inside.dialler(b).dials)
+        await until(lambda: not inside.dialer(a).dials and not inside.dialer(b).dials)
 
 
 @pytest.mark.linux
@@ -469,16 +471,16 @@ async def test_join_by_name_succeeds_if_any_address_responds(pki, monkeypatch):
         port = int(a.address.rpartition(":")[2])
 
         def getaddrinfo(_host, port, **_):
-            return [(2, 2, 17, "", (each, port)) for each in (ASIDE, "127.0.0.1")]
+            return [(2, 2, 17, "", (each, port)) for each in (SPARE_HOST, "127.0.0.1")]
 
         monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
-        with silent_address(ASIDE, port):
+        with silent_address(SPARE_HOST, port):
             assert await b.join([f"cluster.test:{port}"]) == 1
-        assert not inside.dialler(b).dials
+        assert not inside.dialer(b).dials
 
 
 async def test_seed_name_that_resolves_to_the_node_itself_is_no_conflict(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with node(pki, "a", delegate=watch) as a:
         port = a.address.rpartition(":")[2]
         assert await a.join([f"localhost:{port}"]) == 0
@@ -492,7 +494,7 @@ async def test_late_dns_response_does_not_reconnect_an_unwanted_peer(pki, silent
         monkeypatch.setattr(inside.endpoint(a), "maintain_link", lambda *args: wanted.append(args))
         monkeypatch.setattr(inside.core(a).overlay, "wants", lambda peer: False)
         inside.perform(a, [Connect(b.id, (silent.replace("127.0.0.1", "localhost"),))])
-        await until(lambda: not inside.names_sought(a))
+        await until(lambda: not inside.pending_lookups(a))
         assert not wanted
 
 
@@ -507,7 +509,7 @@ async def test_own_current_record_in_a_hello_is_no_conflict(pki):
         await a.join([b.address])
         await a.wait_for_peers(1)
         assert a.health().status is not HealthStatus.UNHEALTHY
-        assert inside.author(a).epoch == record.epoch
+        assert inside.signer(a).epoch == record.epoch
 
 
 @pytest.mark.parametrize("instance", rest_slow([None, "one"]))
@@ -519,7 +521,7 @@ async def test_node_with_a_clock_set_back_advances_and_saves_its_epoch(
         async with node(pki, "a", instance=instance) as a:
             await a.join([b.address])
             await a.wait_for_peers(1)
-            epoch = inside.author(a).epoch
+            epoch = inside.signer(a).epoch
         again = node(pki, "a", state_dir=tmp_path, instance=instance)
         monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with again, b.subscribe() as messages:
@@ -624,7 +626,7 @@ async def test_peer_churn_leaks_no_task_timer_or_descriptor(pki):
             "timers": sum(not each.cancelled() for each in loop._scheduled),
             "links": len(endpoint._links),
             "connection ids": len(endpoint._by_cid),
-            "peers": len(inside.pairs(endpoint)),
+            "peers": len(inside.peer_links(endpoint)),
             "accounts": len(inside.accounts(a)._accounts),
         }
 

@@ -17,7 +17,7 @@ from plumtree_quic import (
 )
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, running
+from tests.rigs.nodes import RecordingDelegate, running
 from tests.rigs.pki import SERVER, Pki
 from tests.rigs.waiting import until
 
@@ -40,7 +40,7 @@ class Site:
     def __init__(self, folder, *names, identity=None):
         self.folder, self.names, self.identity = folder, names, identity
         self.pki = Pki("test")
-        self.watches = {name: Watch() for name in names}
+        self.watches = {name: RecordingDelegate() for name in names}
         for name in names:
             (folder / name).mkdir()
             self.write(name, "ca", self.pki.ca_pem)
@@ -77,7 +77,7 @@ class Site:
 def links_are_current(node):
     """Return whether all of the node's links use its current credentials and trust anchors."""
     endpoint = inside.endpoint(node)
-    return not any(inside.trust(endpoint).is_outdated(link) for link in endpoint.links())
+    return not any(inside.revalidator(endpoint).is_outdated(link) for link in endpoint.links())
 
 
 class Traffic:
@@ -136,7 +136,7 @@ async def test_new_certificate_replaces_links_without_losing_a_message(
         before = {node.id: inside.quic(node).credentials.leaf.serial_number for node in nodes}
         for name in site.names:
             site.issue(name)
-        await until(lambda: all(inside.renewal(node).generation == 2 for node in nodes))
+        await until(lambda: all(inside.reloader(node).generation == 2 for node in nodes))
         await until(lambda: all(links_are_current(node) for node in nodes))
         # A link that uses this node's new certificate may still use the peer's old one, until the
         # peer replaces it as well.
@@ -162,7 +162,7 @@ async def test_replicas_renew_at_different_times_without_losing_a_message(
     async with running(*site.nodes()) as nodes, Traffic(nodes):
         for name, node in zip(site.names, nodes, strict=True):
             site.issue(name, issuer=site.pki.authority(f"CA of {name}"), key_type="ed25519")
-            await until(lambda node=node: inside.renewal(node).generation == 2)
+            await until(lambda node=node: inside.reloader(node).generation == 2)
             await until(lambda: all(links_are_current(node) for node in nodes))
     for watch in site.watches.values():
         assert len(watch.of("credentials.rotated")) == 1
@@ -176,14 +176,14 @@ async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
     async with running(*site.nodes()) as nodes, Traffic(nodes):
         for name in site.names:
             site.write(name, "ca", site.pki.ca_pem + new.ca_pem)
-        await until(lambda: all(inside.renewal(node).generation == 2 for node in nodes))
+        await until(lambda: all(inside.reloader(node).generation == 2 for node in nodes))
         for name in site.names:
             site.issue(name, new)
-        await until(lambda: all(inside.renewal(node).generation == 3 for node in nodes))
+        await until(lambda: all(inside.reloader(node).generation == 3 for node in nodes))
         await until(lambda: all(links_are_current(node) for node in nodes))
         for name in site.names:
             site.write(name, "ca", new.ca_pem)
-        await until(lambda: all(inside.renewal(node).generation == 4 for node in nodes))
+        await until(lambda: all(inside.reloader(node).generation == 4 for node in nodes))
         await until(lambda: all(links_are_current(node) for node in nodes))
     for watch in site.watches.values():
         assert watch.failed == []
@@ -202,7 +202,7 @@ async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_pat
             site.issue(name, new)
         site.write("c", "ca", site.pki.ca_pem + new.ca_pem)
         # Until the nodes have reloaded their files, all links count as current.
-        await until(lambda: all(inside.renewal(node).generation == 2 for node in nodes))
+        await until(lambda: all(inside.reloader(node).generation == 2 for node in nodes))
         await until(lambda: all(links_are_current(node) for node in nodes))
         for name in ("a", "b"):
             site.write(name, "ca", new.ca_pem)
@@ -269,10 +269,10 @@ async def test_bad_new_credentials_are_rejected_and_reported_once(tmp_path, defe
         assert str(tmp_path / "a") in watch.of("credentials.refused")[-1]["reason"]
         with pytest.raises(CredentialsError):
             a.reload_credentials()
-        assert inside.renewal(a).generation == 1
+        assert inside.reloader(a).generation == 1
         assert [peer.node_id for peer in b.peers()] == [a.id]
         site.issue("a")
-        await until(lambda: inside.renewal(a).generation == 2 and links_are_current(a))
+        await until(lambda: inside.reloader(a).generation == 2 and links_are_current(a))
 
 
 @one_engine
@@ -316,7 +316,7 @@ async def test_broadcast_fails_while_the_certificate_is_expired(tmp_path):
         site.issue("a")
         a.reload_credentials()
         await a.broadcast(b"at once")
-        await until(lambda: inside.renewal(a).generation == 2 and a.peers())
+        await until(lambda: inside.reloader(a).generation == 2 and a.peers())
         async with b.subscribe("late") as messages:
             await a.broadcast(b"late", "late")
             assert (await anext(messages)).payload == b"late"
@@ -372,7 +372,7 @@ async def test_wall_clock_jump_is_reported_and_triggers_revalidation(tmp_path, m
         monkeypatch.setattr(
             verifier, "invalidate_revocation", lambda: revalidated.append("signatures")
         )
-        trust = inside.trust(inside.endpoint(a))
+        trust = inside.revalidator(inside.endpoint(a))
         wall = trust._wall_clock
         jump = datetime.timedelta(hours=1)
         monkeypatch.setattr(trust, "_wall_clock", lambda: wall() + jump)

@@ -10,7 +10,7 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
-from tests.rigs.nodes import Watch, node, running
+from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.relay import Relay
 from tests.rigs.waiting import WAIT_S, until
 
@@ -57,7 +57,7 @@ async def test_all_waiters_learn_that_another_process_took_over(pki, caplog):
 
 @pytest.mark.parametrize("initiator", ["older", "newer"])
 async def test_conflict_is_detected_without_a_third_node(pki, caplog, initiator):
-    watch = Watch()
+    watch = RecordingDelegate()
     first, second = node(pki, "a", delegate=watch), node(pki, "a")
     await first.start()
     await asyncio.sleep(0.002)  # epochs are milliseconds
@@ -83,8 +83,8 @@ async def test_one_of_two_nodes_that_dial_each_other_survives(pki):
     await first.start()
     await asyncio.sleep(0.002)
     await second.start()
-    inside.dialler(first).dial_seeds([second.address])
-    inside.dialler(second).dial_seeds([first.address])
+    inside.dialer(first).dial_seeds([second.address])
+    inside.dialer(second).dial_seeds([first.address])
     await stopped(first)
     await second.broadcast(b"still here")
     await second.shutdown()
@@ -147,12 +147,12 @@ async def test_instance_stops_if_another_process_signs_its_leave(pki, caplog):
         await victim.join([b.address])
         leave_update = wire.build_update(
             subject=member_key(victim.id),
-            epoch=inside.author(victim).epoch,
+            epoch=inside.signer(victim).epoch,
             incarnation=0,
             state=MemberState.LEFT,
             signer=member_key(victim.id),
             instance=victim.id.instance,
-            **inside.author(thief).signing_args(SignatureKind.STATE_UPDATE),
+            **inside.signer(thief).signing_args(SignatureKind.STATE_UPDATE),
         )
         inside.send(thief, b.id, StateUpdates((leave_update,)))
         error = await asyncio.wait_for(victim.wait_closed(), WAIT_S)

@@ -12,7 +12,7 @@ import pytest
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from tests.rigs import nodes
-from tests.rigs.outsiders import IS_ROOT, UID
+from tests.rigs.other_user import IS_ROOT, UID
 
 needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs root")
 

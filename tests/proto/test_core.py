@@ -37,7 +37,7 @@ from plumtree_quic.proto.effects import (
 )
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import bundle, key
-from tests.rigs.membership import WALL_MS, address, fact, hello, node_id, record
+from tests.rigs.membership import WALL_MS, address, hello, node_id, record, state_update
 
 
 def core(name="m"):
@@ -46,7 +46,7 @@ def core(name="m"):
         PlumtreeConfig.lan(),
         Random(1),
         make_record=lambda incarnation: record(name, incarnation=incarnation),
-        make_update=lambda subject, epoch, incarnation, state: fact(
+        make_update=lambda subject, epoch, incarnation, state: state_update(
             name, state, signer=name, epoch=epoch, incarnation=incarnation
         ),
         wall_ms=lambda: WALL_MS,

@@ -149,7 +149,7 @@ def altered(bundle: Bundle) -> Bundle:
     return wire.parse_bundle(bytes(raw))
 
 
-def build_spoiled(build, options):
+def build_malformed(build, options):
     """Build a correctly signed bundle whose body does not match its header."""
     valid = build(**options)
     header, body = valid.signed_parts[0], b"\xff" * valid.body_bytes

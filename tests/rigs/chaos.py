@@ -15,8 +15,8 @@ import attrs
 
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
+from tests.rigs.log_checker import ERROR_COUNTERS, Record
 from tests.rigs.soak import option
-from tests.rigs.verdict import NEVER, Record
 
 LOSS = 0.2
 DELAY_S = 0.1
@@ -65,7 +65,7 @@ class Kill:
 
 
 @attrs.frozen
-class Cut:
+class Partition:
     """Partition `group` from the other nodes, starting `at` seconds into the run."""
 
     at: float
@@ -73,7 +73,7 @@ class Cut:
     duration_s: float
 
 
-def weather_of(plan, names):
+def fault_schedule(plan, names):
     """Return the faults of a run in chronological order. The plan's seed determines them."""
     rng = random.Random(plan.seed)
     end = plan.duration_s * (1.0 - QUIET_END_FRACTION)
@@ -100,7 +100,7 @@ def weather_of(plan, names):
         some = rng.sample(names, rng.randint(1, len(names) - 1))
         # Log-uniform, so that each order of magnitude is equally likely.
         duration_s = math.exp(rng.uniform(math.log(PARTITION_S[0]), math.log(partition_max_s)))
-        faults.append(Cut(at, tuple(sorted(some)), duration_s))
+        faults.append(Partition(at, tuple(sorted(some)), duration_s))
         at += rng.expovariate(1 / PARTITION_INTERVAL_S)
     return sorted((each for each in faults if each.at < end), key=lambda each: each.at)
 
@@ -125,7 +125,7 @@ class _Chaos(Fleet):
         self.publish_all()
         self.report(f"faults: {plan.duration_s:g} s")
         self.partitions = []
-        await self.apply_faults(weather_of(plan, self.record.names))
+        await self.apply_faults(fault_schedule(plan, self.record.names))
         self.report("recovery: no faults, all nodes running, no publishing")
         await self.recover()
 
@@ -189,7 +189,9 @@ class _Chaos(Fleet):
 
 async def run(plan, report=lambda text: None, keep=None):
     """Run the plan until it finishes or fails, and return the record."""
-    record = Record(names=[f"n{number}" for number in range(plan.nodes)], zero_counters=NEVER)
+    record = Record(
+        names=[f"n{number}" for number in range(plan.nodes)], zero_counters=ERROR_COUNTERS
+    )
     return await run_fleet(_Chaos, plan, record, report, keep)
 
 

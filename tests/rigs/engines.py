@@ -23,7 +23,7 @@ def chooser():
 
 
 @contextlib.contextmanager
-def core():
+def use_qh3():
     """Use the qh3 engine for connections created inside the block."""
     global under_test
     before, under_test = under_test, "qh3"

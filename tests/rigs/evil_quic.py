@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hmac import HMAC
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-DIALLER, ACCEPTOR = ("192.0.2.1", 4001), ("192.0.2.2", 4002)
+DIALER, ACCEPTOR = ("192.0.2.1", 4001), ("192.0.2.2", 4002)
 ALPN = "plumtree-quic/1"
 CID_BYTES = 8
 
@@ -181,7 +181,7 @@ class Signer:
         return self._sign(data, *params)
 
 
-def lists(*ders):
+def sends_chain(*ders):
     """Return an `arm` hook that sends exactly these certificates."""
 
     def arm(context):
@@ -339,7 +339,7 @@ class Pair:
         self._on_wire = on_wire or (lambda from_dialer, datagram: [datagram])
         self._latency_s = latency_s
         self.now = 100.0
-        self.dialer_address = DIALLER
+        self.dialer_address = DIALER
         self.events = {"dialer": [], "acceptor": []}
         self.sent = {"dialer": [], "acceptor": []}
         dialer.connect(ACCEPTOR, self.now)

@@ -18,8 +18,8 @@ from plumtree_quic.proto.overlay.neighbors import MESH_MEMBERS_MAX
 from plumtree_quic.proto.overlay.rings import SPARE_DIALS_MAX
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
+from tests.rigs.log_checker import Member, Record
 from tests.rigs.soak import option
-from tests.rigs.verdict import Member, Record
 
 SEEDS = 3
 
@@ -47,7 +47,7 @@ class Plan(soak.Plan):
 
 
 @attrs.define(kw_only=True)
-class Survivors(Record):
+class FiftyRecord(Record):
     """The record of a run with kills and a partition.
 
     Attributes:
@@ -86,7 +86,7 @@ class Survivors(Record):
         return any({name, failure.origin} <= set(half) for half in self.halves)
 
 
-def links_at_rest(config, members):
+def steady_link_limit(config, members):
     """Return the most links that a node keeps in a stable cluster of `members` nodes."""
     if members <= (config.max_peers or MESH_MEMBERS_MAX):
         return members - 1
@@ -94,7 +94,7 @@ def links_at_rest(config, members):
     return min(limit, members - 1, config.max_peers or limit)
 
 
-def links_at_once(config, members):
+def peak_link_limit(config, members):
     """Return the most links at any moment: a failed neighbor overlaps with its replacements."""
     mesh = (config.max_peers or MESH_MEMBERS_MAX) - 1
     return min(members - 1, max(mesh, (1 + SPARE_DIALS_MAX) * (2 * _rings(config) + 2)))
@@ -115,7 +115,7 @@ class _Fifty(Fleet):
     def unconverged_reasons(self, status):
         """Check the link count instead of `unsettled`, because the killed nodes never return."""
         self.record.links_peak = max(self.record.links_peak, status["links"])
-        limit = links_at_rest(PlumtreeConfig.lan(**self.plan.settings), len(self.running))
+        limit = steady_link_limit(PlumtreeConfig.lan(**self.plan.settings), len(self.running))
         reasons = []
         if status["peers"] != len(self.running) - 1:
             reasons.append(f"it knows {status['peers']} live members")
@@ -166,8 +166,8 @@ class _Fifty(Fleet):
 
 async def run(plan, report=lambda text: None, keep=None):
     """Run the phases until all finish or one fails, and return the record."""
-    record = Survivors(names=[f"n{number}" for number in range(plan.nodes)])
-    record.links_max = links_at_once(PlumtreeConfig.lan(**plan.settings), plan.nodes)
+    record = FiftyRecord(names=[f"n{number}" for number in range(plan.nodes)])
+    record.links_max = peak_link_limit(PlumtreeConfig.lan(**plan.settings), plan.nodes)
     return await run_fleet(_Fifty, plan, record, report, keep)
 
 

@@ -16,17 +16,17 @@ from pathlib import Path
 
 from plumtree_quic.cli.bench.cluster import WorkerProcess, local_cluster
 from plumtree_quic.errors import PlumtreeError
-from tests.rigs.relay import RelayProcess, free_port
-from tests.rigs.verdict import (
+from tests.rigs.log_checker import (
     COUNTERS,
     Log,
     Phase,
     broken_rules,
-    figures_of,
-    lacking,
+    missing_messages,
     phase_figures,
+    run_figures,
 )
-from tests.rigs.waiting import ASIDE
+from tests.rigs.relay import RelayProcess, free_port
+from tests.rigs.waiting import SPARE_HOST
 
 ROOT = Path(__file__).parents[2]
 POLL_S = 1.0
@@ -58,10 +58,10 @@ class Fleet:
         used = set()
         for name in self.record.names:
             # The kernel may return the same port again until it is bound.
-            while (port := free_port(ASIDE)) in used:
+            while (port := free_port(SPARE_HOST)) in used:
                 pass
             used.add(port)
-            real = advertised = f"{ASIDE}:{port}"
+            real = advertised = f"{SPARE_HOST}:{port}"
             if self.relay is not None:
                 advertised = (await self.relay.call("add", name=name, real=real))["address"]
             self.prepare(name, real, advertised)
@@ -262,7 +262,7 @@ class Fleet:
         started = reported_at = time.monotonic()
         while True:
             self.read_logs()
-            missing = lacking(record)
+            missing = missing_messages(record)
             now = time.monotonic()
             if not missing or now - started > timeout_s:
                 break
@@ -306,7 +306,7 @@ class Fleet:
         self.read_logs()
         record.figures |= self.counts
         record.figures["torn_lines"] = sum(log.torn for log in self.logs.values())
-        record.figures |= figures_of(record)
+        record.figures |= run_figures(record)
         record.figures["phases"] = phase_figures(record)
         record.figures["seconds"] = round(time.monotonic() - started, 1)
         logged = defaultdict(list)

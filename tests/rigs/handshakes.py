@@ -22,7 +22,7 @@ A, B = credentials("a"), credentials("b")
 SETTINGS = EngineSettings()
 
 
-def our_dialler(creds=A, **options):
+def our_dialer(creds=A, **options):
     policy = HandshakePolicy(creds, **options)
     return engine.dial(policy, settings=SETTINGS, choose=engines.chooser())
 
@@ -42,7 +42,7 @@ def our_acceptor(creds=B, settings=SETTINGS, **options):
 
 def good_pair(**options):
     """Return two of our engines with the handshake confirmed on both sides."""
-    pair = Pair(our_dialler(), our_acceptor(), **options).step(10)
+    pair = Pair(our_dialer(), our_acceptor(), **options).step(10)
     assert pair.dialer.peer_id == B.node_id
     assert pair.acceptor.peer_id == A.node_id
     return pair
@@ -95,7 +95,7 @@ class Outcome:
         assert [each.step for each in self.ours.report if each.passed][-1] == 13
 
 
-def meet(cert, *, evil_is, ours=None, pair_options=None, **evil):
+def handshake_with(cert, *, evil_is, ours=None, pair_options=None, **evil):
     """Run a handshake with a malicious peer that presents `cert`.
 
     `evil_is` is its role, "dialer" or "acceptor", and `ours` are our credentials. `admit`,
@@ -112,7 +112,7 @@ def meet(cert, *, evil_is, ours=None, pair_options=None, **evil):
         pair.step(12)
         return Outcome(pair, pair.acceptor, pair.dialer)
     pair = Pair(
-        our_dialler(ours or A, expected=evil.pop("expected", None), **options),
+        our_dialer(ours or A, expected=evil.pop("expected", None), **options),
         lambda cid: Evil(cert, dials=False, original_cid=cid, **evil),
         **(pair_options or {}),
     )

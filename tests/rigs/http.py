@@ -7,7 +7,7 @@ import attrs
 
 
 @attrs.frozen
-class Answer:
+class Response:
     status: int
     headers: dict[str, str]
     body: bytes
@@ -16,7 +16,7 @@ class Answer:
         return json.loads(self.body)
 
 
-async def ask(address, path, method="GET", hosts=None, accept=""):
+async def http_request(address, path, method="GET", hosts=None, accept=""):
     """Send a request. `hosts` lists the Host headers; the default is `address`, as in a browser."""
     lines = [f"{method} {path} HTTP/1.1"]
     lines += [f"Host: {host}" for host in ([address] if hosts is None else hosts)]
@@ -39,4 +39,4 @@ def parse(raw):
     head, _, body = raw.partition(b"\r\n\r\n")
     status, *lines = head.decode().split("\r\n")
     headers = dict(line.split(": ", 1) for line in lines)
-    return Answer(int(status.split()[1]), headers, body)
+    return Response(int(status.split()[1]), headers, body)

@@ -35,7 +35,7 @@ def quic(node):
     return node._quic
 
 
-def renewal(node):
+def reloader(node):
     return node._lifecycle._reloader
 
 
@@ -43,11 +43,11 @@ def store(node):
     return node._lifecycle.state.store
 
 
-def readers(node):
+def subscriptions(node):
     return node._lifecycle.parts.delivery.subscriptions
 
 
-def reading(node):
+def delivery(node):
     return node._lifecycle.parts.delivery
 
 
@@ -83,11 +83,11 @@ def publisher(node):
     return driver(node).publisher
 
 
-def pressure(node):
+def backpressure(node):
     return driver(node)._backpressure
 
 
-def author(node):
+def signer(node):
     return driver(node).signer
 
 
@@ -100,12 +100,12 @@ def accounts(node):
     return driver(node).penalties.accounts
 
 
-def may_return(node, other):
+def may_connect(node, other):
     """Return whether the node would accept a new link from `other` now."""
     return accounts(node).may_connect(other.id.identity, keys(other).signer.key_id, now(node))
 
 
-def pardon(node):
+def lift_bans(node):
     """End all of the node's bans."""
     for record in accounts(node)._records.values():
         record.banned_until = now(node)
@@ -115,27 +115,27 @@ def policy(node):
     return driver(node).admission.policy
 
 
-def dialler(node):
+def dialer(node):
     return driver(node).dialer
 
 
-def names_sought(node):
+def pending_lookups(node):
     """Return the host names that the node is resolving."""
     return driver(node).dialer._resolver._callers
 
 
-def farewell(node):
+def drain(node):
     return driver(node).drain
 
 
-def reach(node):
+def reachability(node):
     return driver(node).reachability
 
 
 # --- endpoint components --------------------------------------------------------------------------
 
 
-def pairs(endpoint):
+def peer_links(endpoint):
     """Return the links to each peer, keyed by peer."""
     return endpoint._peer_links.by_peer
 
@@ -144,27 +144,27 @@ def connector(endpoint):
     return endpoint._connector
 
 
-def greeter(endpoint):
+def hello_exchange(endpoint):
     return endpoint._hello
 
 
-def wishes(endpoint):
+def reconnector(endpoint):
     return endpoint._reconnector
 
 
-def strangers(endpoint):
+def acceptor(endpoint):
     return endpoint._acceptor
 
 
-def trust(endpoint):
+def revalidator(endpoint):
     return endpoint._revalidator
 
 
-def relief(endpoint):
+def black_hole_detector(endpoint):
     return endpoint._black_holes
 
 
-def lane_out(link, lane):
+def outgoing_lane(link, lane):
     """Return the link's outgoing stream for `lane`."""
     return link._sending._lanes[lane]
 
@@ -181,12 +181,12 @@ def tree(core):
     return core.broadcasts
 
 
-def records_behind(core):
+def stale_records(core):
     """Return the members whose records are outdated and will be fetched."""
     return core.swim.fetcher._stale
 
 
-def accuse_nobody(core):
+def disable_suspicion(core):
     """Stop `core` from suspecting any member."""
     core.swim._states.suspect = lambda _key, _now: []
 
@@ -219,12 +219,12 @@ def perform(node, effects):
     driver(node).perform(effects, now(node))
 
 
-def tell(node, effect):
+def emit(node, effect):
     """Dispatch an event as if the core had emitted it."""
     driver(node).listener.on_core_event(effect)
 
 
-def deafen(node):
+def stop_receiving(node):
     """Stop the node from reading packets."""
     asyncio.get_running_loop().remove_reader(driver(node)._socket._socket.fileno())
 

@@ -27,7 +27,7 @@ def record(name, *, epoch=1, incarnation=0, addresses=None, valid_until=WALL_MS 
     )
 
 
-def fact(subject, state, *, signer=None, epoch=1, incarnation=0):
+def state_update(subject, state, *, signer=None, epoch=1, incarnation=0):
     return wire.build_update(
         subject=member_key(node_id(subject)),
         epoch=epoch,

@@ -87,7 +87,7 @@ LISTED_ONLY = {
         "tests/node/test_crl_reload.py",
         "tests/node/test_rotation.py",
     ),
-    "plumtree_quic/driver/auth/quota.py": ("tests/net/test_quota.py",),
+    "plumtree_quic/driver/auth/quota.py": ("tests/driver/auth/test_quota_rules.py",),
     "plumtree_quic/net/hello.py": (
         "tests/driver/auth/test_signing.py",
         "tests/config/effects/test_node_effects.py",

@@ -6,7 +6,7 @@ import socket
 
 from plumtree_quic import Delegate, Node, PlumtreeConfig, QuicConfig
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, WAIT_S, linked
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked
 
 
 def quic(pki, name="a", cert=None, **options):
@@ -21,9 +21,9 @@ def node(pki, name="a", config=None, delegate=None, listen="127.0.0.1:0", *, cer
     return Node(quic(pki, name, cert), config, listen=listen, delegate=delegate, **options)
 
 
-def behind(relay, pki, names, config=None):
+def behind_relay(relay, pki, names, config=None):
     """Create nodes that can reach each other only through `relay`, without starting them."""
-    real = {name: f"{ASIDE}:{free_port(ASIDE)}" for name in names}
+    real = {name: f"{SPARE_HOST}:{free_port(SPARE_HOST)}" for name in names}
     return [
         node(pki, name, config, listen=address, advertise=relay.add(name, address))
         for name, address in real.items()
@@ -62,7 +62,7 @@ async def collect(subscription, count):
     return received
 
 
-class Watch(Delegate):
+class RecordingDelegate(Delegate):
     """Records security events, and members that failed or left."""
 
     def __init__(self):

@@ -50,7 +50,7 @@ from plumtree_quic import Policy
 from plumtree_quic.config import Settings
 from plumtree_quic.ids import NodeId
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "deploy" / "README.md"]
@@ -248,8 +248,8 @@ class PageRunner:
     def _with_free_ports(self, text):
         for port in ADDRESS.findall(text):
             if port not in self._ports:
-                self._ports[port] = free_port(ASIDE)
-        return ADDRESS.sub(lambda match: f"{ASIDE}:{self._ports[match[1]]}", text)
+                self._ports[port] = free_port(SPARE_HOST)
+        return ADDRESS.sub(lambda match: f"{SPARE_HOST}:{self._ports[match[1]]}", text)
 
     @staticmethod
     def _commands(text):

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.rigs.http import ask
+from tests.rigs.http import http_request
 from tests.rigs.kustomize import build
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
@@ -133,7 +133,7 @@ class Pod:
         probe = self._cluster.container[kind]["httpGet"]
         address = f"{self.address}:{self._cluster.ports[probe['port']]}"
         try:
-            response = await ask(address, probe["path"])
+            response = await http_request(address, probe["path"])
         except OSError:
             return False
         return 200 <= response.status < 400
@@ -158,7 +158,7 @@ class Pod:
         )
 
 
-def met(pods):
+def all_joined(pods):
     """Return whether every pod has logged that every other pod joined."""
     return all(
         each.has_logged(f"+ {other.id} joined")

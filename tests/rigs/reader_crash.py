@@ -36,8 +36,8 @@ from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
 from tests.rigs.delegates import StoreSource
-from tests.rigs.store import TRUSTING, sqlite_store
-from tests.rigs.store_crash import Deadly, deadly
+from tests.rigs.store import TRUST_ALL_SIGNERS, sqlite_store
+from tests.rigs.store_crash import CrashingConnection, crash_hook
 from tests.rigs.waiting import WAIT_S
 
 ME, REMOTE = "me", "o"
@@ -100,7 +100,7 @@ class Run(StoreSource):
             acked.add(*run)
         cursor = Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head)
         chunks = ChunkBuffer(0, 0.0)
-        self.catch_up = CatchUp(self.store, self, cursor, node(ME), self, chunks, TRUSTING)
+        self.catch_up = CatchUp(self.store, self, cursor, node(ME), self, chunks, TRUST_ALL_SIGNERS)
         self.catch_up.pull()
 
     def find_own(self, stream):
@@ -172,7 +172,7 @@ class Run(StoreSource):
 
 def crash_and_restart(directory, report):
     """Run once until the crash point, then twice to completion. Return whether it crashed."""
-    connect = partial(sqlite3.connect, factory=Deadly)
+    connect = partial(sqlite3.connect, factory=CrashingConnection)
     read_fd, report_fd = os.pipe()
     child = os.fork()
     if not child:
@@ -207,8 +207,8 @@ def main():
         call += step
         for at in ("before", "after"):
             events = found[f"{call}-{at}"] = []
-            Deadly.hook = staticmethod(deadly)
-            Deadly.call, Deadly.at, Deadly.count = call, at, 0
+            CrashingConnection.hook = staticmethod(crash_hook)
+            CrashingConnection.call, CrashingConnection.at, CrashingConnection.count = call, at, 0
             (directory / f"{call}-{at}").mkdir()
             killed = crash_and_restart(directory / f"{call}-{at}", events.append)
     print(json.dumps(found))

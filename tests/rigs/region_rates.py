@@ -15,8 +15,8 @@ import attrs
 from rich.console import Console
 
 from tests.rigs.border import BorderError, lose
-from tests.rigs.regions import ROLLS, STAYS, Plan, RegionFleet, two_regions
-from tests.rigs.verdict import Got, Record
+from tests.rigs.log_checker import Delivered, Record
+from tests.rigs.regions import RESTARTED_REGION, STABLE_REGION, Plan, RegionFleet, two_regions
 
 ROUND_TRIPS_MS = (25, 100, 200)
 LOSSES = (0.0, 0.001, 0.01, 0.03)
@@ -42,7 +42,7 @@ class _Publisher(RegionFleet):
     async def execute(self, loss):
         await self.start()
         self.border.set_rules(lose(loss))
-        publisher = self.running[f"{STAYS}1"]
+        publisher = self.running[f"{STABLE_REGION}1"]
         publisher.send("publish", rate=UNLIMITED_RATE)
         await asyncio.sleep(WARMUP_S)
         started = time.monotonic()
@@ -52,10 +52,10 @@ class _Publisher(RegionFleet):
         self.read_logs()
         counts = [
             sum(
-                isinstance(each, Got) and started <= each.at < ended
+                isinstance(each, Delivered) and started <= each.at < ended
                 for each in self.record.logs[name]
             )
-            for name in self.plan.regions()[ROLLS]
+            for name in self.plan.regions()[RESTARTED_REGION]
         ]
         return {
             "messages_per_s": round(min(counts) / (ended - started)),

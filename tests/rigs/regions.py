@@ -18,10 +18,10 @@ from plumtree_quic.cli.bench.cluster import local_cluster
 from tests.rigs import soak
 from tests.rigs.border import Border, BorderError, cut, limit, lose
 from tests.rigs.fleet import Fleet
+from tests.rigs.log_checker import Record
 from tests.rigs.soak import option
-from tests.rigs.verdict import Record
 
-STAYS, ROLLS = "eu", "us"
+STABLE_REGION, RESTARTED_REGION = "eu", "us"
 DELAY_MS = 45
 JITTER_MS = 5
 LOSS = 0.03
@@ -50,11 +50,14 @@ class Plan(soak.Plan):
     def regions(self):
         """Return {region: names of its nodes}."""
         numbers = range(1, self.nodes // 2 + 1)
-        return {region: [f"{region}{number}" for number in numbers] for region in (STAYS, ROLLS)}
+        return {
+            region: [f"{region}{number}" for number in numbers]
+            for region in (STABLE_REGION, RESTARTED_REGION)
+        }
 
 
 @attrs.define(kw_only=True)
-class Crossing(Record):
+class RegionRecord(Record):
     """The record of a two-region run."""
 
     healthy_when_cut: list[str] = attrs.field(factory=list)
@@ -113,7 +116,9 @@ class _Regions(RegionFleet):
         await self.phase("cut", self.cut)
         await self.phase("loss", self.loss)
         await self.phase("slow", self.slow)
-        await self.phase("rolling", lambda: self.restart_each(self.plan.regions()[ROLLS]))
+        await self.phase(
+            "rolling", lambda: self.restart_each(self.plan.regions()[RESTARTED_REGION])
+        )
         self.report("draining: publishing has stopped")
         await self.stop_publishing()
         await self.wait_for_delivery()
@@ -158,7 +163,7 @@ class _Regions(RegionFleet):
 async def run(plan, report=lambda text: None, keep=None):
     """Run the phases until all finish or one fails, and return the record."""
     regions = plan.regions()
-    record = Crossing(names=[name for nodes in regions.values() for name in nodes])
+    record = RegionRecord(names=[name for nodes in regions.values() for name in nodes])
     async with two_regions(regions, DELAY_MS, JITTER_MS) as (border, cluster):
         await _Regions(plan, cluster, border, record, report).finish(plan.limit_s, keep)
     return record

@@ -12,8 +12,8 @@ import attrs
 
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
+from tests.rigs.log_checker import Health, Record
 from tests.rigs.soak import option
-from tests.rigs.verdict import Health, Record
 
 
 @attrs.frozen(kw_only=True)
@@ -22,7 +22,7 @@ class Plan(soak.Plan):
     rounds: int = option(1, "restarts per node")
 
 
-class Update(Record):
+class RollingRecord(Record):
     def broken_scenario_rules(self):
         joined, broken = set(), []
         for name, each in self.each(Health):
@@ -51,7 +51,7 @@ class Rolling(Fleet):
 
 
 async def run(plan, report=lambda text: None, keep=None):
-    record = Update(names=[f"n{number}" for number in range(plan.nodes)])
+    record = RollingRecord(names=[f"n{number}" for number in range(plan.nodes)])
     return await run_fleet(Rolling, plan, record, report, keep, relayed=False)
 
 

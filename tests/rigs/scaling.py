@@ -11,8 +11,8 @@ import attrs
 
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
+from tests.rigs.log_checker import Record
 from tests.rigs.soak import option
-from tests.rigs.verdict import Record
 
 IDENTITY = "shop"
 

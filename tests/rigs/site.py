@@ -2,9 +2,9 @@
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.nodes import Watch
+from tests.rigs.nodes import RecordingDelegate
 
-ALL = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
+ALLOW_ALL = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
 
 
 class Site:
@@ -15,15 +15,15 @@ class Site:
         self.ca = DevCa.create(folder, trust_domain="test")
         self.crl = self.ca.revoke()
         self.policy = folder / "policy.toml"
-        self.policy.write_text(ALL)
-        self.watches = {name: Watch() for name in names}
+        self.policy.write_text(ALLOW_ALL)
+        self.watches = {name: RecordingDelegate() for name in names}
         for name in names:
             self.ca.issue(name)
 
     def rule(self, text):
         """Replace the policy with one that allows everything, followed by the rules in `text`."""
         new = self.policy.with_suffix(".new")
-        new.write_text(ALL + text)
+        new.write_text(ALLOW_ALL + text)
         new.rename(self.policy)
 
     def quic(self, name, crl_on_stale="open"):
@@ -40,5 +40,5 @@ class Site:
         )
 
 
-def peers(node):
+def peer_names(node):
     return {peer.node_id.name for peer in node.peers()}

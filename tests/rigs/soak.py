@@ -10,7 +10,7 @@ import attrs
 from rich.console import Console
 from rich.table import Table
 
-from tests.rigs.verdict import COUNTERS, broken_rules, lacking
+from tests.rigs.log_checker import COUNTERS, broken_rules, missing_messages
 
 PRINTED_RULES_MAX = 20
 
@@ -45,7 +45,7 @@ def summary(plan, record):
     return {
         "plan": attrs.asdict(plan),
         "broken_rules": broken_rules(record),
-        "missing": sum(len(ids) for _, ids in lacking(record)),
+        "missing": sum(len(ids) for _, ids in missing_messages(record)),
         "counters": {
             name: sum(each.get(name, 0) for each in record.counters.values()) for name in COUNTERS
         },

@@ -16,7 +16,9 @@ from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
-TRUSTING = StoredSigners(lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None)
+TRUST_ALL_SIGNERS = StoredSigners(
+    lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None
+)
 UNUSED_STREAM = (key("unused"), 1)
 LIMITS = {"retention_s": 1_000.0, "messages_max": 12, "bytes_max": 1 << 20}
 
@@ -86,7 +88,7 @@ def opened(store, now_ms=0):
         store.close()
 
 
-def shown(page):
+def page_entries(page):
     return [(k.at, k.bundle.raw, k.hop, k.origin, k.history) for k in page.kept]
 
 
@@ -103,7 +105,7 @@ def state(driven, recovered, readers=("r", "s")):
         streams(recovered),
         recovered.chains,
         recovered.joined,
-        shown(page),
+        page_entries(page),
         driven.store.head,
         [driven.store.reader(name) for name in readers],
     )
@@ -175,7 +177,7 @@ def sqlite_store(directory, **options):
     return SqliteStore(directory / "store.db", **{**LIMITS, "synchronous": "normal", **options})
 
 
-class Faulty(sqlite3.Connection):
+class FaultyConnection(sqlite3.Connection):
     """A connection that calls `Faulty.hook` before and after each statement and commit."""
 
     hook = staticmethod(lambda when, statement: None)

@@ -16,10 +16,10 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from tests.rigs.store import Driven, Faulty, run_script, sqlite_store
+from tests.rigs.store import Driven, FaultyConnection, run_script, sqlite_store
 
 
-class Deadly(Faulty):
+class CrashingConnection(FaultyConnection):
     """Kills its process before or after call number `call`."""
 
     call = 0
@@ -27,17 +27,17 @@ class Deadly(Faulty):
     count = 0
 
 
-def deadly(when, statement):
+def crash_hook(when, statement):
     if when == "before":
-        Deadly.count += 1
-    if Deadly.count == Deadly.call and when == Deadly.at:
+        CrashingConnection.count += 1
+    if CrashingConnection.count == CrashingConnection.call and when == CrashingConnection.at:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 def run(directory, report_fd):
     """Run the whole script, writing one byte per committed batch to the descriptor `report_fd`."""
-    Deadly.hook = staticmethod(deadly)
-    store = sqlite_store(directory, connect=partial(sqlite3.connect, factory=Deadly))
+    CrashingConnection.hook = staticmethod(crash_hook)
+    store = sqlite_store(directory, connect=partial(sqlite3.connect, factory=CrashingConnection))
     run_script(Driven(store), on_commit=lambda number: os.write(report_fd, bytes([number])))
     store.close()
 
@@ -50,7 +50,7 @@ def crash(directory, call, at):
     if not child:
         try:
             os.close(read_fd)
-            Deadly.call, Deadly.at = call, at
+            CrashingConnection.call, CrashingConnection.at = call, at
             run(directory, report_fd)
             os._exit(0)
         finally:

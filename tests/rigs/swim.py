@@ -13,7 +13,7 @@ from plumtree_quic.proto.membership.swim import Swim
 from tests.rigs.membership import DAY_MS, WALL_MS, hello, node_id, record
 
 # With the LAN preset, a suspect has this long to refute before the application is notified.
-ANSWER_S = 0.25
+REPORT_DELAY_S = 0.25
 ALIVE, SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 DEAD, LEFT = MemberState.DEAD, MemberState.LEFT
 
@@ -112,7 +112,7 @@ def sent(effects, kind, peer=None):
     ]
 
 
-def facts_to(effects, peer):
+def updates_to(effects, peer):
     return [
         (one.subject, one.state, one.incarnation)
         for message in sent(effects, StateUpdates, peer)
@@ -120,7 +120,7 @@ def facts_to(effects, peer):
     ]
 
 
-def rows(*names):
+def member_entries(*names):
     return MemberEntries((), tuple(MemberEntry(key(name), 1, 0, ALIVE) for name in names), False)
 
 

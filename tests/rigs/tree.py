@@ -90,7 +90,7 @@ def pruned(links, *, seed=0):
     return me
 
 
-def ask(*ranges, promote=False, origin="o", epoch=1):
+def graft_for(*ranges, promote=False, origin="o", epoch=1):
     return Graft((GraftEntry(key(origin), epoch, tuple(ranges), promote),))
 
 
@@ -98,5 +98,5 @@ def repairs(effects):
     return [(peer, m.bundle.first) for peer, m in sent(effects, Repair)]
 
 
-def refusals(effects):
+def rejections(effects):
     return [(m.reason, m.ranges) for _, m in sent(effects, GraftRefused)]

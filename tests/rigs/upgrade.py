@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.rigs.fleet import run_fleet
-from tests.rigs.rolling import Rolling, Update
+from tests.rigs.rolling import Rolling, RollingRecord
 
 
 class _Upgrade(Rolling):
@@ -31,5 +31,5 @@ class _Upgrade(Rolling):
 
 async def run(plan, released, report=lambda text: None, keep=None):
     """Run `plan`, which should have two rounds."""
-    record = Update(names=[f"n{number}" for number in range(plan.nodes)])
+    record = RollingRecord(names=[f"n{number}" for number in range(plan.nodes)])
     return await run_fleet(partial(_Upgrade, released), plan, record, report, keep, relayed=False)

@@ -186,9 +186,9 @@ class Node:
         return {
             "cids": len(endpoint._by_cid),
             "links": len(endpoint._links),
-            "half_open": len(inside.strangers(endpoint)._half_open),
-            "per_address": len(inside.strangers(endpoint)._per_host),
-            "peers": len(inside.pairs(endpoint)),
+            "half_open": len(inside.acceptor(endpoint)._half_open),
+            "per_address": len(inside.acceptor(endpoint)._per_host),
+            "peers": len(inside.peer_links(endpoint)),
             "dirty": len(endpoint._dirty),
             "timers": len(endpoint._timers._heap),
             "outgoing": len(endpoint._outgoing),

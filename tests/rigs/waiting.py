@@ -11,7 +11,7 @@ WAIT_S = 60.0
 # The host for ports that a test releases and later binds or dials again. On 127.0.0.1, the kernel
 # could assign such a port to another socket in between. Only Linux has more than one loopback
 # address by default.
-ASIDE = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
+SPARE_HOST = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
 
 
 async def until(condition):

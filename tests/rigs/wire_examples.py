@@ -114,7 +114,7 @@ ZSTD_BUNDLE = build_bundle(
     origin=KEY_A, epoch=EPOCH, first=44, messages=[("log", b"again " * 100)], zstd_level=3, **SIGNED
 )
 
-PIECE = build_bundle(
+CHUNK_BUNDLE = build_bundle(
     origin=KEY_A,
     epoch=EPOCH,
     first=46,
@@ -213,8 +213,8 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
     "gossip zstd": (Gossip(255, ZSTD_BUNDLE),),
     "gossip of an instance": (Gossip(1, INSTANCE_BUNDLE),),
     "repair": (Repair(3, BUNDLE),),
-    "chunk": (Chunk(2, PIECE),),
-    "repair of a chunk": (Repair(4, PIECE),),
+    "chunk": (Chunk(2, CHUNK_BUNDLE),),
+    "repair of a chunk": (Repair(4, CHUNK_BUNDLE),),
     "digest": (
         Digest(
             (

@@ -12,7 +12,7 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.identity import CheckFailed, check_chain
 from plumtree_quic.security.signatures import key_id_of
-from tests.rigs.handshakes import B, meet
+from tests.rigs.handshakes import B, handshake_with
 from tests.rigs.pki import ANY, CLIENT, SERVER, Pki, utc
 
 MAIL = x509.ExtendedKeyUsageOID.EMAIL_PROTECTION
@@ -212,9 +212,9 @@ def accepting_validators(pki, leaf, folder):
     cert, _ = leaf.write(folder, "a")
     (folder / "ca.crt").write_bytes(pki.ca_pem)
     accepted = set()
-    if meet(leaf, evil_is="acceptor", ours=ours).ours.peer_id is not None:
+    if handshake_with(leaf, evil_is="acceptor", ours=ours).ours.peer_id is not None:
         accepted.add("dialer")
-    if meet(leaf, evil_is="dialer", ours=ours).ours.peer_id is not None:
+    if handshake_with(leaf, evil_is="dialer", ours=ours).ours.peer_id is not None:
         accepted.add("acceptor")
     chain = (leaf.der, *leaf.chain_der)
     for validator in ("cache", "next cache"):

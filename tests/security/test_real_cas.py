@@ -15,9 +15,9 @@ from cryptography import x509
 
 from plumtree_quic import HealthStatus, JoinError, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.security.revocation import RevocationStatus
-from tests.rigs.nodes import Watch, collect, running
+from tests.rigs.nodes import RecordingDelegate, collect, running
 from tests.rigs.pages import ROOT, blocks
-from tests.rigs.site import peers
+from tests.rigs.site import peer_names
 from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
@@ -75,7 +75,7 @@ def fast_reload(monkeypatch):
 
 async def check_cluster_and_revocation(ca):
     """Three nodes exchange a message. Then one is revoked, loses its links and cannot return."""
-    watch, config = Watch(), PlumtreeConfig.lan()
+    watch, config = RecordingDelegate(), PlumtreeConfig.lan()
     nodes = [Node(ca.quic(name), config, listen="127.0.0.1:0", delegate=watch) for name in "abc"]
     async with running(*nodes) as (a, b, c):
         subscription = a.subscribe()
@@ -83,7 +83,7 @@ async def check_cluster_and_revocation(ca):
         assert (await collect(subscription, 1))[0].origin == "spiffe://prod/node/c"
         assert watch.of("crl.unusable") == []
         ca.revoke("c")
-        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         await until(lambda: "revoked" in "".join(c.health().reasons))
         assert c.health().status is HealthStatus.UNHEALTHY
         await c.shutdown()
@@ -93,7 +93,7 @@ async def check_cluster_and_revocation(ca):
             with pytest.raises(JoinError):
                 await returning.join([a.address], timeout=0.1)
             await until(lambda: a.stats()["net_refused_revoked"] > rejected)
-        assert peers(a) == {"b"}
+        assert peer_names(a) == {"b"}
 
 
 @needs("openssl")

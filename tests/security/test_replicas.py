@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from plumtree_quic import PlumtreeConfig
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, collect, node, running
-from tests.rigs.site import ALL
+from tests.rigs.nodes import RecordingDelegate, collect, node, running
+from tests.rigs.site import ALLOW_ALL
 from tests.rigs.waiting import until
 
 KEY_TYPES = ("p256", "p384", "p521", "ed25519")
@@ -28,7 +28,7 @@ class Shop:
 
     def __init__(self, pki, folder):
         self.policy = folder / "policy.toml"
-        self.policy.write_text(ALL)
+        self.policy.write_text(ALLOW_ALL)
         self.certs = [
             pki.node("api", key_type=each, issuer=pki.authority(f"CA for {each}"))
             for each in KEY_TYPES
@@ -41,14 +41,14 @@ class Shop:
         ]
 
     def node(self, pki, cert, **options):
-        config, watch = PlumtreeConfig.lan(shutdown_timeout=0.4), Watch()
+        config, watch = PlumtreeConfig.lan(shutdown_timeout=0.4), RecordingDelegate()
         replica = node(pki, cert=cert, config=config, delegate=watch, policy=self.policy, **options)
         self.watches[replica] = watch
         return replica
 
     def deny(self, text):
         new = self.policy.with_suffix(".new")
-        new.write_text(f"{ALL}[deny_certificates]\n{text}\n")
+        new.write_text(f"{ALLOW_ALL}[deny_certificates]\n{text}\n")
         new.rename(self.policy)
 
 

@@ -10,7 +10,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs import inside
 from tests.rigs.byzantine import ByzantineNode, sim_id
-from tests.rigs.surround import surround
+from tests.rigs.eclipse import surround
 
 RINGS = 2
 # Few links and probes, because 220 nodes are slow to simulate.
@@ -46,7 +46,7 @@ def surrounded():
     attackers = [ByzantineNode(cluster, name) for name in names]
     for attacker in attackers:
         attacker.intercept(forward_nothing)
-        inside.accuse_nobody(attacker.host.core)
+        inside.disable_suspicion(attacker.host.core)
     return cluster, attackers
 
 

@@ -24,7 +24,7 @@ def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
             end._encoder = newer.Encoder()
 
     def pack_longer(fields):
-        longer = newer.longer_signed(fields)
+        longer = newer.extend_signed_header(fields)
         if longer is not fields and isinstance(fields[0], str):
             if not is_newer(fields[0]):
                 return pack(fields)

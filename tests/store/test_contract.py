@@ -16,7 +16,7 @@ from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.marks import rest_slow
-from tests.rigs.store import Driven, shown, signed, streams
+from tests.rigs.store import Driven, page_entries, signed, streams
 
 O1 = (key("o"), 1)
 
@@ -224,7 +224,7 @@ def test_forgotten_epoch_can_be_stored_again(harness):
     store.store.forget(O1)
     store.put(signed(2))
     store.settle()
-    assert shown(store.read(O1, 1, 9)) == [(3, signed(2).raw, 1, node("o"), False)]
+    assert page_entries(store.read(O1, 1, 9)) == [(3, signed(2).raw, 1, node("o"), False)]
 
 
 def test_certificates_are_retained_while_a_stored_bundle_needs_them(harness):
@@ -431,7 +431,7 @@ class Pair:
             lambda driven: driven.read_from(1),
         ):
             a, b = query(memory), query(sqlite)
-            assert (shown(a), a.more) == (shown(b), b.more)
+            assert (page_entries(a), a.more) == (page_entries(b), b.more)
         assert memory.evicted == sqlite.evicted
         ours, theirs = self.both(lambda store: store.stats())
         for name in ("bundles", "messages", "bytes"):

@@ -21,7 +21,7 @@ from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
-from tests.rigs.store import Driven, Faulty, opened, signed, sqlite_store, streams
+from tests.rigs.store import Driven, FaultyConnection, opened, signed, sqlite_store, streams
 from tests.rigs.waiting import WAIT_S
 
 ROOT = Path(__file__).parents[2]
@@ -394,7 +394,7 @@ class FailingDisk:
         self.on = False
         self.times = None
         self.failed = threading.Semaphore(0)
-        monkeypatch.setattr(Faulty, "hook", staticmethod(self))
+        monkeypatch.setattr(FaultyConnection, "hook", staticmethod(self))
         monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
 
     def __call__(self, when, statement):
@@ -411,7 +411,9 @@ class FailingDisk:
 
 
 def faulty_store(directory, **options):
-    return sqlite_store(directory, connect=partial(sqlite3.connect, factory=Faulty), **options)
+    return sqlite_store(
+        directory, connect=partial(sqlite3.connect, factory=FaultyConnection), **options
+    )
 
 
 def events(caplog):
@@ -471,7 +473,7 @@ def test_writes_resume_after_a_real_disk_full_error(tmp_path, monkeypatch):
     connections = []
 
     def connect(*arguments, **options):
-        connections.append(sqlite3.connect(*arguments, factory=Faulty, **options))
+        connections.append(sqlite3.connect(*arguments, factory=FaultyConnection, **options))
         return connections[0]
 
     def hook(when, statement):
@@ -482,7 +484,7 @@ def test_writes_resume_after_a_real_disk_full_error(tmp_path, monkeypatch):
         if statement == "ROLLBACK" and when == "before":
             rolled_back.release()
 
-    monkeypatch.setattr(Faulty, "hook", staticmethod(hook))
+    monkeypatch.setattr(FaultyConnection, "hook", staticmethod(hook))
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
     with opened(sqlite_store(tmp_path, connect=connect)) as store:
         store.put(signed(1))

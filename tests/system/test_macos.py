@@ -11,7 +11,7 @@ import pytest
 
 from plumtree_quic import system
 from plumtree_quic.admin import peercred
-from tests.rigs.outsiders import IS_ROOT
+from tests.rigs.other_user import IS_ROOT
 from tests.rigs.systems import MACOS, ROOT, python
 from tests.rigs.terminals import address_of, identity, started
 

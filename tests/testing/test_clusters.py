@@ -11,7 +11,7 @@ import pytest
 from plumtree_quic import ConfigError, MemoryStore, Node, TimedOut
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch
+from tests.rigs.nodes import RecordingDelegate
 from tests.rigs.pages import ROOT
 from tests.rigs.waiting import until
 
@@ -92,7 +92,7 @@ async def test_cluster_tolerates_packet_loss_and_delay():
 @ON_BOTH_CLOCKS
 def test_crashed_node_is_reported_as_failed_and_can_be_replaced(run):
     async def scenario():
-        watch = Watch()
+        watch = RecordingDelegate()
         async with cluster(2) as net, net.node("c", delegate=watch) as c:
             await c.wait_for_peers(2)
             net.crash("b")

@@ -15,7 +15,7 @@ from plumtree_quic.errors import ConfigError
 from tests.rigs.pki import Pki
 from tests.rigs.relay import free_port
 from tests.rigs.terminals import identity
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 NAMES = ("a", "b", "c")
 
@@ -26,7 +26,7 @@ def outputs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("members")
     pki = Pki("test")
     (folder / "ca.crt").write_bytes(pki.ca_pem)
-    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     started = []
     for name in NAMES:
         pki.node(name).write(folder, name)

@@ -151,12 +151,12 @@ async def test_engine_selects_the_local_quic_implementation(pki, engine):
 async def test_leave_waits_shutdown_timeout_for_an_unresponsive_peer(pki):
     async with pair(pki, {"shutdown_timeout": 0.2}, {"shutdown_timeout": 0.2}) as (a, b):
         # b stops reading, so nothing that a sends is acknowledged.
-        inside.deafen(b)
+        inside.stop_receiving(b)
         await a.broadcast(b"unacknowledged")
         async with asyncio.timeout(WAIT_S):
             await a.leave()
     async with pair(pki, {"shutdown_timeout": 300.0}, {"shutdown_timeout": 0.2}) as (a, b):
-        inside.deafen(b)
+        inside.stop_receiving(b)
         await a.broadcast(b"unacknowledged")
         leaving = asyncio.create_task(a.leave())
         _, pending = await asyncio.wait([leaving], timeout=1)
@@ -181,7 +181,7 @@ async def test_sign_controls_signatures_and_must_match_across_the_cluster(pki):
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
         # The handshake continues in the background, and the next join reports its result.
-        await until(lambda: "`sign`" in str(inside.dialler(b).last_seed_error))
+        await until(lambda: "`sign`" in str(inside.dialer(b).last_seed_error))
         with pytest.raises(JoinError, match="give all nodes the same `sign`"):
             await b.join([a.address], timeout=0.1)
 

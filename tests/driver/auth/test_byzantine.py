@@ -12,7 +12,7 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import Ping, Records, StateUpdates
 from plumtree_quic.security.signatures import SignatureKind, update_kind
 from tests.rigs import inside
-from tests.rigs.nodes import Watch, node, running
+from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.waiting import until
 
 ALIVE, LEFT = MemberState.ALIVE, MemberState.LEFT
@@ -25,15 +25,15 @@ class Scene:
     a: Node
     b: Node
     evil: Node
-    watch: Watch
+    watch: RecordingDelegate
 
     def forged_update(self, state, *, key_of=None):
         """Return an update from b that evil signed. `key_of` makes it claim that node's key ID."""
-        signed = inside.author(self.evil).signing_args(update_kind(state))
+        signed = inside.signer(self.evil).signing_args(update_kind(state))
         if key_of is not None:
             signed["key_id"] = inside.keys(key_of).signer.key_id
         b = member_key(self.b.id)
-        epoch = inside.author(self.b).epoch
+        epoch = inside.signer(self.b).epoch
         return wire.build_update(
             subject=b, epoch=epoch, incarnation=0, state=state, signer=b, **signed
         )
@@ -48,7 +48,7 @@ class Scene:
 
 @pytest.fixture
 async def scene(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     nodes = [node(pki, "a", delegate=watch), node(pki, "b"), node(pki, "evil")]
     async with running(*nodes):
         yield Scene(*nodes, watch)
@@ -80,19 +80,19 @@ async def test_forged_update_on_a_probe_is_dropped_and_the_probe_answered(scene)
 async def test_claiming_another_members_address_does_not_affect_that_member(scene):
     moved = wire.build_record(
         node_id=scene.evil.id,
-        epoch=inside.author(scene.evil).epoch,
+        epoch=inside.signer(scene.evil).epoch,
         incarnation=3,
         addresses=(scene.b.address,),
         valid_until=inside.core(scene.evil).record.valid_until,
         chain=inside.keys(scene.evil).signer.chain,
-        **inside.author(scene.evil).signing_args(SignatureKind.RECORD),
+        **inside.signer(scene.evil).signing_args(SignatureKind.RECORD),
     )
     inside.send(scene.evil, scene.a.id, Records((moved,)))
     record_of_member = inside.core(scene.a).table.record_of
     await until(lambda: record_of_member(member_key(scene.evil.id)).addresses == (scene.b.address,))
     # a redials evil at the claimed address, where b answers with an unexpected identity.
     inside.link(scene.a, scene.evil.id).close(0x10, "again", inside.now(scene.a))
-    inside.dialler(scene.a).dial_member(scene.evil.id)
+    inside.dialer(scene.a).dial_member(scene.evil.id)
     await scene.b.broadcast(b"still here")
     await until(lambda: scene.a.stats()["messages_delivered"] == 1)
     assert scene.member().state is ALIVE

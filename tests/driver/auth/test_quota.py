@@ -10,7 +10,7 @@ from plumtree_quic.messages.membership import BucketHashes, StateUpdates
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.proto.effects import Strike
 from tests.rigs import inside
-from tests.rigs.nodes import Watch, cluster, joined, node, running
+from tests.rigs.nodes import RecordingDelegate, cluster, joined, node, running
 from tests.rigs.waiting import until
 
 
@@ -19,7 +19,7 @@ async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(
 ):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 1.0)
-    watch, log = Watch(), tmp_path / "security.jsonl"
+    watch, log = RecordingDelegate(), tmp_path / "security.jsonl"
     async with running(
         node(pki, "a", delegate=watch, security_log=log), node(pki, "b"), node(pki, "evil")
     ) as (a, b, evil):
@@ -64,7 +64,7 @@ async def test_quotas_do_not_throttle_honest_traffic(pki):
 
 async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
     """Both belong to the peer, not to its link."""
-    watch = Watch()
+    watch = RecordingDelegate()
     async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
         link = inside.link(evil, a.id)
         for _ in range(4_100):
@@ -88,7 +88,7 @@ async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypa
     monkeypatch.setattr("plumtree_quic.driver.dialer.REJECTED_BACKOFF_S_MIN", 0.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
-    watch, stolen = Watch(), pki.node("api")
+    watch, stolen = RecordingDelegate(), pki.node("api")
     async with node(pki, "a", delegate=watch) as a:
         async with node(pki, cert=stolen, instance="first") as first:
             await joined(a, first)
@@ -103,7 +103,7 @@ async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypa
             # A replica with its own certificate is not banned.
             async with node(pki, cert=pki.node("api"), instance="third") as third:
                 await joined(a, third)
-            inside.pardon(a)
+            inside.lift_bans(a)
             await until(lambda: second.id in [each.node_id for each in a.peers()])
 
 
@@ -131,7 +131,7 @@ async def test_requests_over_the_quota_are_slowed_but_all_answered(pki, monkeypa
 
 async def test_paused_peer_cannot_send_more_than_its_window(pki, monkeypatch):
     monkeypatch.setitem(LIMITS, Direct, (0.001, 1.0))
-    got, watch = [], Watch()
+    got, watch = [], RecordingDelegate()
     watch.on_direct = lambda _sender, payload: got.append(payload)
     async with cluster(pki, "ab", delegates={"b": watch}) as (a, b):
         sent = 0

@@ -8,7 +8,7 @@ from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.byzantine import altered
-from tests.rigs.nodes import Watch, node, running
+from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.pki import make_key
 from tests.rigs.waiting import until
 
@@ -28,7 +28,7 @@ async def test_all_four_key_types_interoperate(pki):
 
 
 async def test_forged_bundles_are_rejected_and_three_disconnect_the_relay(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     a, evil, c = nodes = [node(pki, "a"), node(pki, "evil"), node(pki, "c", delegate=watch)]
     async with running(*nodes):
         await a.broadcast(b"true")
@@ -46,7 +46,7 @@ async def test_forged_bundles_are_rejected_and_three_disconnect_the_relay(pki):
                 first=first,
                 messages=[("", b"false")],
                 **{
-                    **inside.author(evil).signing_args(SignatureKind.BUNDLE),
+                    **inside.signer(evil).signing_args(SignatureKind.BUNDLE),
                     "key_id": held.key_id,
                 },
             )
@@ -65,7 +65,7 @@ async def test_forged_bundles_are_rejected_and_three_disconnect_the_relay(pki):
 
 
 async def test_altered_copy_of_a_cached_bundle_is_rejected(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     a, b = nodes = [node(pki, "a"), node(pki, "b", delegate=watch)]
     async with running(*nodes):
         await a.broadcast(b"true")
@@ -81,17 +81,17 @@ async def test_altered_copy_of_a_cached_bundle_is_rejected(pki):
 
 
 async def test_equivocation_is_reported_with_both_signatures(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     a, b = nodes = [node(pki, "a"), node(pki, "b", delegate=watch)]
     async with running(*nodes):
         await a.broadcast(b"first version")
         await until(lambda: delivered([b]) == [1])
         other = wire.build_bundle(
             origin=member_key(a.id),
-            epoch=inside.author(a).epoch,
+            epoch=inside.signer(a).epoch,
             first=1,
             messages=[("", b"second version")],
-            **inside.author(a).signing_args(SignatureKind.BUNDLE),
+            **inside.signer(a).signing_args(SignatureKind.BUNDLE),
         )
         inside.send(a, b.id, Gossip(1, other))
         await until(lambda: watch.of("origin.equivocated"))
@@ -117,15 +117,15 @@ async def test_unknown_certificate_is_fetched_from_the_relaying_peer(pki):
 
 @pytest.mark.parametrize("unsigned", [True, False])
 async def test_hello_with_an_invalid_record_signature_is_rejected(pki, unsigned):
-    watch = Watch()
+    watch = RecordingDelegate()
     a, evil = node(pki, "a", delegate=watch), node(pki, "evil")
     async with a, evil:
         signed = (
-            {} if unsigned else {**inside.author(evil).signing_args(SignatureKind.STATE_UPDATE)}
+            {} if unsigned else {**inside.signer(evil).signing_args(SignatureKind.STATE_UPDATE)}
         )
         record = wire.build_record(
             node_id=evil.id,
-            epoch=inside.author(evil).epoch,
+            epoch=inside.signer(evil).epoch,
             incarnation=0,
             addresses=(evil.address,),
             valid_until=1 << 47,
@@ -133,7 +133,7 @@ async def test_hello_with_an_invalid_record_signature_is_rejected(pki, unsigned)
             **signed,
         )
         inside.driver(evil).admission.local_record = lambda: record
-        inside.dialler(evil).dial_seeds([a.address])
+        inside.dialer(evil).dial_seeds([a.address])
         await until(lambda: watch.of("signature.refused"))
         assert watch.of("signature.refused")[0]["what"] == "hello"
         assert a.peer_count() == 0

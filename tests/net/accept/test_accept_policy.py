@@ -11,7 +11,12 @@ import attrs
 import pytest
 
 from plumtree_quic.net.settings import NetSettings
-from tests.net.accept.test_floods import STRANGER, initial_to, live_and_well, proved
+from tests.net.accept.test_floods import (
+    UNKNOWN_ADDRESS,
+    assert_link_works,
+    obtain_token,
+    send_initial,
+)
 from tests.rigs import inside
 from tests.rigs.evil_quic import Initials, crypto_frame
 from tests.rigs.virtual_net import Net
@@ -39,7 +44,7 @@ class UnauthenticatedPeer:
             size=1200,
         )
 
-    def send(self, data, source=STRANGER):
+    def send(self, data, source=UNKNOWN_ADDRESS):
         """Deliver one datagram, and return the number of immediate replies."""
         self.target.endpoint.receive(data, source, self.net.now)
         return len(self.target.endpoint.transmit(self.net.now))
@@ -50,9 +55,9 @@ def retried(net, target):
 
 
 def rejected(net, target):
-    cid, token = proved(net, target, STRANGER)
+    cid, token = obtain_token(net, target, UNKNOWN_ADDRESS)
     peer = UnauthenticatedPeer(net, target, token=token, cid=cid)
-    inside.strangers(target.endpoint)._settings = attrs.evolve(target.settings, links_max=0)
+    inside.acceptor(target.endpoint)._settings = attrs.evolve(target.settings, links_max=0)
     return peer, 0
 
 
@@ -61,22 +66,22 @@ def dropped(net, target):
 
 
 def accepted(net, target):
-    cid, token = proved(net, target, STRANGER)
+    cid, token = obtain_token(net, target, UNKNOWN_ADDRESS)
     return UnauthenticatedPeer(net, target, token=token, cid=cid), 1
 
 
 STATES = (retried, rejected, dropped, accepted)
 FOLLOW_UPS = {
-    "duplicate Initial": lambda s: (s.first, STRANGER),
-    "late Initial": lambda s: (s.packet(7), STRANGER),
+    "duplicate Initial": lambda s: (s.first, UNKNOWN_ADDRESS),
+    "late Initial": lambda s: (s.packet(7), UNKNOWN_ADDRESS),
     "replayed token": lambda s: (
-        UnauthenticatedPeer(s.net, s.target, token=s.token, cid=s.cid).packet(0), STRANGER,
+        UnauthenticatedPeer(s.net, s.target, token=s.token, cid=s.cid).packet(0), UNKNOWN_ADDRESS,
     ),
     "replayed token for another connection": lambda s: (
-        UnauthenticatedPeer(s.net, s.target, token=s.token).first, STRANGER,
+        UnauthenticatedPeer(s.net, s.target, token=s.token).first, UNKNOWN_ADDRESS,
     ),
     "token from another address": lambda s: (s.packet(0), ELSEWHERE),
-    "Initial without its token": lambda s: (s.packet(1, token=b""), STRANGER),
+    "Initial without its token": lambda s: (s.packet(1, token=b""), UNKNOWN_ADDRESS),
 }  # fmt: skip
 
 
@@ -110,14 +115,14 @@ def test_follow_up_packets_get_at_most_one_reply_and_no_state(live, state, follo
     for _ in range(5):
         assert peer.send(data, source) <= 1
     assert b.tables()["links"] == before["links"]
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_token_rejected_by_a_limit_is_not_spent(live):
     net, _, b = live
     peer, _ = rejected(net, b)
     peer.send(peer.first)
-    inside.strangers(b.endpoint)._settings = b.settings
+    inside.acceptor(b.endpoint)._settings = b.settings
     accepted_before = b.endpoint.counters.accepted
     peer.send(peer.packet(1))
     assert b.endpoint.counters.accepted == accepted_before + 1
@@ -129,9 +134,9 @@ def test_one_address_holds_at_most_half_of_the_half_open_connections():
     half = b.settings.half_open_max // 2
     for number in range(half + 5):
         source = ("198.51.100.7", 1000 + number)
-        cid, token = proved(net, b, source)
-        initial_to(b, token, source=source, cid=cid)
-    assert len(inside.strangers(b.endpoint)._half_open) == half
+        cid, token = obtain_token(net, b, source)
+        send_initial(b, token, source=source, cid=cid)
+    assert len(inside.acceptor(b.endpoint)._half_open) == half
     assert b.endpoint.counters.over_budget == 5
     c = net.node("c")
     c.dial(b)
@@ -164,7 +169,7 @@ def test_64_simultaneous_dials_from_one_host_all_succeed():
 def test_closing_endpoint_sends_no_replies():
     net = Net(7)
     b = net.node("b")
-    cid, token = proved(net, b, STRANGER)
+    cid, token = obtain_token(net, b, UNKNOWN_ADDRESS)
     b.endpoint.close(net.now, 0, "bye")
     before = b.tables()
     for peer in (UnauthenticatedPeer(net, b), UnauthenticatedPeer(net, b, token=token, cid=cid)):
@@ -178,6 +183,6 @@ def test_per_address_half_open_limit_does_not_apply_on_loopback():
     b = net.node("b", settings=NetSettings(loopback=True))
     for number in range(b.settings.half_open_max):
         source = ("127.0.0.1", 1000 + number)
-        cid, token = proved(net, b, source)
-        initial_to(b, token, source=source, cid=cid)
-    assert len(inside.strangers(b.endpoint)._half_open) == b.settings.half_open_max
+        cid, token = obtain_token(net, b, source)
+        send_initial(b, token, source=source, cid=cid)
+    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.half_open_max

@@ -11,9 +11,9 @@ from aioquic.quic.packet import QuicPacketType
 from cryptography import x509
 
 from plumtree_quic.net.settings import NetSettings
-from tests.net.accept.test_floods import STRANGER, EvilNode, initial_to, proved
+from tests.net.accept.test_floods import UNKNOWN_ADDRESS, EvilNode, obtain_token, send_initial
 from tests.net.engine.test_key_exchange import RETRY_GROUPS, offers
-from tests.rigs.evil_quic import ACCEPTOR, DIALLER, Evil, Pair, header_of
+from tests.rigs.evil_quic import ACCEPTOR, DIALER, Evil, Pair, header_of
 from tests.rigs.handshakes import credentials, our_acceptor
 from tests.rigs.virtual_net import PKI, Net
 
@@ -26,7 +26,7 @@ ORDERS = [(0, 1), (1, 0), (0,), (1,), (), (0, 0, 1, 1), (1, 1, 0, 1, 0)]
 class Dialer:
     """A stock QUIC client at `address` whose datagrams a test delivers by hand."""
 
-    def __init__(self, target, address=STRANGER, **options):
+    def __init__(self, target, address=UNKNOWN_ADDRESS, **options):
         self.target, self.address = target, address
         self.quic = Evil(CERT, dials=True, **options)
         self.quic.connect(target.address, target.net.now)
@@ -119,7 +119,7 @@ def test_second_retry_does_not_make_a_long_path_look_short():
 def test_fragments_over_the_half_open_limit_spend_no_handshake_budget():
     net = Net()
     b = net.node("b", settings=NetSettings(half_open_max=2))
-    first, second = (Dialer(b, (STRANGER[0], port)) for port in (1, 2))
+    first, second = (Dialer(b, (UNKNOWN_ADDRESS[0], port)) for port in (1, 2))
     first.send(first.exchange())
     hello = second.exchange()
     assert second.send(hello * 100) == []
@@ -158,9 +158,9 @@ def test_no_hello_retry_request_is_sent_before_the_address_is_validated():
 def test_undersized_initial_gets_no_reply_and_no_state(has_token):
     net = Net()
     b = net.node("b")
-    cid, token = proved(net, b, STRANGER) if has_token else (None, b"")
+    cid, token = obtain_token(net, b, UNKNOWN_ADDRESS) if has_token else (None, b"")
     before = b.tables()
-    initial_to(b, token, cid=cid, size=1_199)
+    send_initial(b, token, cid=cid, size=1_199)
     assert b.endpoint.transmit(net.now) == []
     assert b.tables() == before
 
@@ -176,7 +176,7 @@ def test_client_hello_cannot_be_completed_from_another_address(arm):
     dialer.send([start])
     assert dialer.send([end, start, end], victim) == []
     (link,) = b.open_links()
-    assert (link.address, link.engine.key_exchange) == (STRANGER, "")
+    assert (link.address, link.engine.key_exchange) == (UNKNOWN_ADDRESS, "")
     dialer.send([end])
     assert link.engine.key_exchange == "X25519MLKEM768"
 
@@ -193,7 +193,7 @@ def test_engine_without_a_retry_obeys_the_amplification_limit(arm):
             pair.dialer.receive_datagram(data, ACCEPTOR, now)
         for data, _ in pair.dialer.datagrams_to_send(now):
             received.append(data)
-            pair.deliver(data, to="acceptor", source=DIALLER)
+            pair.deliver(data, to="acceptor", source=DIALER)
         sent += [data for data, _ in pair.acceptor.datagrams_to_send(now)]
     while not pair.acceptor.ended:
         now = pair.acceptor.get_timer() + 1e-6

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from plumtree_quic.net.accept.filter import DatagramType, classify
 from plumtree_quic.net.accept.retry import RetryTokens
 from tests.rigs.evil_quic import Pair
-from tests.rigs.handshakes import credentials, our_acceptor, our_dialler
+from tests.rigs.handshakes import credentials, our_acceptor, our_dialer
 
 pytestmark = pytest.mark.aioquic
 
@@ -69,7 +69,7 @@ def recorded(key_type, loss, seed):
         return [] if rng.random() < loss else [datagram]
 
     pair = Pair(
-        our_dialler(credentials("a", key_type=key_type)),
+        our_dialer(credentials("a", key_type=key_type)),
         our_acceptor(credentials("b", key_type=key_type)),
         on_wire=on_wire,
     )

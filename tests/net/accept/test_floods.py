@@ -37,7 +37,7 @@ from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, PKI, Net, direct
 
 SCALE = int(os.environ.get("PLUMTREE_FLOOD_SCALE", "1"))
-STRANGER = ("198.51.100.9", 4433)
+UNKNOWN_ADDRESS = ("198.51.100.9", 4433)
 RATE_LIMITED = NetSettings()
 SPOOFED = Initials(b"spoofed!", from_dialer=True).packet(
     crypto_frame(b"\x01"), to=b"spoofed!", source=b"attacker", number=0
@@ -51,7 +51,7 @@ def live():
     return (net, *net.linked())
 
 
-def live_and_well(net, a, b):
+def assert_link_works(net, a, b):
     got = len(b.messages())
     a.send(b, direct(got))
     a.pump()
@@ -128,7 +128,7 @@ class EvilNode:
         )
 
 
-def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, cid=None):
+def send_initial(target, token=b"", *, source=UNKNOWN_ADDRESS, frames=None, size=1200, cid=None):
     """Send an unauthenticated Initial, and return its keys for further packets."""
     cid = cid if cid is not None else os.urandom(8)
     keys = Initials(cid, from_dialer=True)
@@ -144,12 +144,12 @@ def initial_to(target, token=b"", *, source=STRANGER, frames=None, size=1200, ci
     return keys
 
 
-def proved(net, target, source):
+def obtain_token(net, target, source):
     """Complete a Retry from `source`, and return (cid, token)."""
     out = []
     original = net.carry
     net.carry = lambda node, data, address: out.append(data) if address == source else None
-    initial_to(target, source=source)
+    send_initial(target, source=source)
     target.pump()
     net.carry = original
     header = header_of(out[-1])
@@ -170,7 +170,7 @@ def test_spoofed_initials_cause_only_rate_limited_retries(live):
     for number in range(8_000):
         data_source = (f"10.{number % 200}.{number // 200}.1", number + 1)
         if number % 8 == 0:
-            initial_to(b, source=data_source)
+            send_initial(b, source=data_source)
         else:
             # Building an Initial costs more than answering it, so reuse the same bytes.
             b.endpoint.receive(SPOOFED, data_source, net.now)
@@ -178,25 +178,25 @@ def test_spoofed_initials_cause_only_rate_limited_retries(live):
     assert b.endpoint.counters.retries - retries == 5_000
     assert b.endpoint.counters.accepted == 1
     assert b.tables() == before
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_half_open_connections_are_limited_to_64_and_expire_in_5_s(live):
     net, a, b = live
     for number in range(100):
         source = (f"198.51.100.{number % 10}", 1000 + number)
-        cid, token = proved(net, b, source)
-        initial_to(b, token, source=source, cid=cid)
-    assert len(inside.strangers(b.endpoint)._half_open) == b.settings.half_open_max
+        cid, token = obtain_token(net, b, source)
+        send_initial(b, token, source=source, cid=cid)
+    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.half_open_max
     assert b.endpoint.counters.over_budget == 100 - b.settings.half_open_max
     assert len(b.endpoint._links) <= b.settings.half_open_max + 1
     b.pump()
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
     net.run(b.settings.handshake_s + b.settings.close_s + 0.5)
     assert b.tables()["half_open"] == 0
     assert b.tables()["links"] == 1
     assert set(b.endpoint._by_cid.values()) == set(b.endpoint._links)
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
     c = net.node("c")
     c.dial(b)
     net.run(0.5)
@@ -211,10 +211,10 @@ def test_coalesced_garbage_reaches_no_engine(live, size):
     data = b"".join(tiny + rng.randbytes(21) for _ in range(size // 44 + 1))[:size]
     before, filtered = b.tables(), b.endpoint.counters.filtered
     for _ in range(5_000):
-        b.endpoint.receive(data, STRANGER, net.now)
+        b.endpoint.receive(data, UNKNOWN_ADDRESS, net.now)
     assert b.endpoint.counters.filtered == filtered + 5_000
     assert b.tables() == before
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def cpu_s(work, times=300):
@@ -246,19 +246,19 @@ def test_garbage_costs_less_than_half_a_signature_check(live, size):
     net, _, b = live
     tiny = bytes([0xC3, 0, 0, 0, 1, 8]) + b"garbage!" + b"\x08sourceid\0\x15"
     data = (tiny + os.urandom(21)) * (size // 44)
-    cost = cpu_s(lambda: b.endpoint.receive(data, STRANGER, net.now))
+    cost = cpu_s(lambda: b.endpoint.receive(data, UNKNOWN_ADDRESS, net.now))
     assert cost < signature_check_s() / 2
 
 
 def test_bad_token_costs_less_than_a_quarter_of_a_signature_check(live):
     """Measured: 5 us."""
     net, _, b = live
-    cid, token = proved(net, b, STRANGER)
+    cid, token = obtain_token(net, b, UNKNOWN_ADDRESS)
     data = Initials(cid, from_dialer=True).packet(
         crypto_frame(b"\x01"), to=cid, source=b"attacker", number=0, token=os.urandom(len(token))
     )
     bad = b.endpoint.counters.bad_tokens
-    cost = cpu_s(lambda: b.endpoint.receive(data, STRANGER, net.now))
+    cost = cpu_s(lambda: b.endpoint.receive(data, UNKNOWN_ADDRESS, net.now))
     assert b.endpoint.counters.bad_tokens > bad
     assert cost < signature_check_s() / 4
 
@@ -279,31 +279,31 @@ def test_version_negotiation_and_other_versions_get_no_reply(live):
             datagrams.append((head + bytes(size))[:size])
     sent = b.endpoint.counters.datagrams_out
     for data in datagrams:
-        b.endpoint.receive(data, STRANGER, net.now)
+        b.endpoint.receive(data, UNKNOWN_ADDRESS, net.now)
         b.endpoint.receive(data, a.address, net.now)
     assert b.endpoint.transmit(net.now) == []
     assert b.endpoint.counters.datagrams_out == sent
     assert b.tables() == before
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_slowloris_handshake_is_closed_after_five_seconds(live):
     net, a, b = live
-    cid, token = proved(net, b, STRANGER)
-    keys = initial_to(b, token, source=STRANGER, cid=cid, frames=crypto_frame(b"\x01"))
-    link = next(each for each in b.endpoint._links if each.initial_host == STRANGER[0])
+    cid, token = obtain_token(net, b, UNKNOWN_ADDRESS)
+    keys = send_initial(b, token, source=UNKNOWN_ADDRESS, cid=cid, frames=crypto_frame(b"\x01"))
+    link = next(each for each in b.endpoint._links if each.initial_host == UNKNOWN_ADDRESS[0])
     for number in range(1, 140):
         packet = keys.packet(
             crypto_frame(b"\0", number), to=cid, source=b"attacker", number=number, token=token
         )
-        b.deliver(packet, STRANGER)
+        b.deliver(packet, UNKNOWN_ADDRESS)
         net.run(0.05)
     assert link not in b.endpoint._links
     # The token is valid for ten seconds, so the attacker can start one more five-second handshake.
     net.run(7.0)
     assert b.tables()["half_open"] == 0
     assert b.tables()["links"] == 1
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_connections_that_raise_are_dropped_with_bounded_logging(live, monkeypatch, caplog):
@@ -323,8 +323,8 @@ def test_connections_that_raise_are_dropped_with_bounded_logging(live, monkeypat
     with caplog.at_level(logging.DEBUG):
         for number in range(count):
             source = (f"198.51.100.{number % 200}", 1000 + number % 60_000)
-            cid, token = proved(net, b, source)
-            initial_to(b, token, source=source, cid=cid)
+            cid, token = obtain_token(net, b, source)
+            send_initial(b, token, source=source, cid=cid)
             b.pump()
             if number % 1_000 == 999:
                 # Stay below the Retry rate limit.
@@ -335,7 +335,7 @@ def test_connections_that_raise_are_dropped_with_bounded_logging(live, monkeypat
     assert set(b.endpoint._by_cid.values()) == set(b.endpoint._links)
     assert len([each for each in caplog.records if each.name == "plumtree_quic"]) <= 10
     assert not any(each.name.startswith("quic") for each in caplog.records)
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_node_joins_during_a_flood_of_spoofed_initials():
@@ -357,7 +357,7 @@ def test_forged_retry_does_not_affect_an_established_link(live):
     for cid in b.link(a).engine.connection_ids:
         head = b"\xf0\0\0\0\1" + bytes([len(cid)]) + cid + b"\x08" + os.urandom(8)
         b.deliver(head + os.urandom(80), a.address)
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_random_unauthenticated_frames_leave_no_state(live, caplog):
@@ -366,14 +366,14 @@ def test_random_unauthenticated_frames_leave_no_state(live, caplog):
     rng = random.Random(8)
     for number in range(1, 61):
         source = (f"198.51.100.{number}", 4001)
-        cid, token = proved(net, b, source)
+        cid, token = obtain_token(net, b, source)
         keys = Initials(cid, from_dialer=True)
         for each in range(10):
             frames = random_frames(rng)
             packet = keys.packet(frames, to=cid, source=b"attacker", number=each, token=token)
             b.deliver(packet, source)
     assert len(caplog.records) <= 10
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
     net.run(8.0)
     assert b.tables() | {"timers": 0} == before | {"timers": 0}
 
@@ -406,7 +406,7 @@ def test_address_churn_closes_the_link_without_amplification(live):
     changes = b.security("link.address_changed")
     assert 1 <= len(changes) <= 8
     assert b.tables()["links"] == 1
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_handshake_packet_does_not_validate_another_address(live):
@@ -428,7 +428,7 @@ def test_handshake_packet_does_not_validate_another_address(live):
     b.deliver(packet, victim)
     net.run(8.0)
     assert len(sent) <= 3 * len(packet)
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_random_frames_from_members_affect_only_their_own_links(live, caplog):
@@ -441,7 +441,7 @@ def test_random_frames_from_members_affect_only_their_own_links(live, caplog):
         for _ in range(40):
             evil.send(random_frames(rng))
     assert len(caplog.records) <= 10
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
     net.run(20.0)
     assert b.tables() | {"timers": 0} == before | {"timers": 0}
 
@@ -481,7 +481,7 @@ def test_control_frame_floods_are_bounded_or_end_the_link(live, frame):
     net.run(20.0)
     assert b.tables()["links"] == 1
     assert set(b.endpoint._by_cid.values()) == set(b.endpoint._links)
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_slowloris_hello_is_closed_after_five_seconds(live):
@@ -498,33 +498,33 @@ def test_slowloris_hello_is_closed_after_five_seconds(live):
     assert net.now - started <= b.settings.hello_timeout_s + 1.0
     net.run(2.0)
     assert link not in b.endpoint._links
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_junk_expired_and_foreign_tokens_are_dropped_silently(live):
     net, a, b = live
-    cid, token = proved(net, b, STRANGER)
-    _, foreign = proved(net, a, STRANGER)
+    cid, token = obtain_token(net, b, UNKNOWN_ADDRESS)
+    _, foreign = obtain_token(net, a, UNKNOWN_ADDRESS)
     before = b.tables()
     bad = b.endpoint.counters.bad_tokens
-    tries = [(os.urandom(size), STRANGER, cid) for size in (1, 20, 36, len(token), 200, 256)]
+    tries = [(os.urandom(size), UNKNOWN_ADDRESS, cid) for size in (1, 20, 36, len(token), 200, 256)]
     tries += [
-        (foreign, STRANGER, cid),
-        (token, ("198.51.100.10", STRANGER[1]), cid),
-        (token, (STRANGER[0], 1), cid),
-        (token, STRANGER, b"another!"),
+        (foreign, UNKNOWN_ADDRESS, cid),
+        (token, ("198.51.100.10", UNKNOWN_ADDRESS[1]), cid),
+        (token, (UNKNOWN_ADDRESS[0], 1), cid),
+        (token, UNKNOWN_ADDRESS, b"another!"),
     ]
     for junk, source, destination in tries:
-        initial_to(b, junk, source=source, cid=destination)
+        send_initial(b, junk, source=source, cid=destination)
     assert b.endpoint.transmit(net.now) == []
     assert b.endpoint.counters.bad_tokens == bad + len(tries)
     net.run(11.0)
-    initial_to(b, token, source=STRANGER, cid=cid)
+    send_initial(b, token, source=UNKNOWN_ADDRESS, cid=cid)
     net.run(60.0)
-    initial_to(b, token, source=STRANGER, cid=cid)
+    send_initial(b, token, source=UNKNOWN_ADDRESS, cid=cid)
     assert b.endpoint.counters.bad_tokens == bad + len(tries) + 2
     assert b.tables()["links"] == before["links"]
-    live_and_well(net, a, b)
+    assert_link_works(net, a, b)
 
 
 def test_rejection_logs_are_rate_limited_and_escaped(live, caplog):

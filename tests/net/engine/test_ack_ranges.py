@@ -7,7 +7,7 @@ from aioquic.quic.recovery import MAX_ACK_RANGES, QuicPacketSpace
 
 from plumtree_quic.net.engine.aioquic.ack_ranges import PacketTracker
 from tests.rigs.evil_quic import stream_frame
-from tests.rigs.handshakes import PKI, meet
+from tests.rigs.handshakes import PKI, handshake_with
 
 pytestmark = pytest.mark.aioquic
 
@@ -68,7 +68,7 @@ def test_tables_match_aioquic_under_reordering_and_duplication(seed):
 
 @pytest.mark.parametrize("other_path", [False, True])
 def test_duplicate_packet_changes_nothing(other_path):
-    link = meet(PKI.node("evil"), evil_is="dialer")
+    link = handshake_with(PKI.node("evil"), evil_is="dialer")
     deliver = link.pair.deliver
     deliver(link.evil.packet(stream_frame(2, b"a")), to="acceptor")
     again = link.evil.packet(stream_frame(2, b"b", 1))

@@ -3,8 +3,8 @@
 import pytest
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME as OURS
+from tests.rigs.bottleneck import Bottleneck, Flow, throughputs
 from tests.rigs.marks import rest_slow
-from tests.rigs.one_line import Flow, Line, rates
 
 pytestmark = pytest.mark.aioquic
 
@@ -17,55 +17,55 @@ FULL = WINDOW / 0.1
 
 @pytest.mark.parametrize("loss", rest_slow([0.01, 0.001, 0.03, 0.05]))
 def test_random_loss_keeps_most_throughput_on_an_uncongested_path(loss):
-    line = Line(loss=loss)
-    assert rates(line, [Flow(line, OURS, window_bytes=WINDOW)], 5, after_s=5)[0] > 0.7 * FULL
+    line = Bottleneck(loss=loss)
+    assert throughputs(line, [Flow(line, OURS, window_bytes=WINDOW)], 5, after_s=5)[0] > 0.7 * FULL
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("window", [100_000, WINDOW])
 def test_rtt_jitter_is_not_mistaken_for_queueing(window):
     """With several jittery hops, the minimum RTT is far below the typical RTT."""
-    line = Line(loss=0.01, jitter_s=0.02, hops=4, seed=2)
+    line = Bottleneck(loss=0.01, jitter_s=0.02, hops=4, seed=2)
     flow = Flow(line, OURS, window_bytes=window)
-    assert rates(line, [flow], 10, after_s=6)[0] > 0.8 * window / 0.12
+    assert throughputs(line, [flow], 10, after_s=6)[0] > 0.8 * window / 0.12
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.001, 0.01])
 def test_random_loss_keeps_half_of_a_saturated_bottleneck(loss):
-    line = Line(rate=MBIT_20, queue=250_000, loss=loss)
-    assert rates(line, [Flow(line, OURS)], 10, after_s=5)[0] > 0.5 * MBIT_20
+    line = Bottleneck(rate=MBIT_20, queue=250_000, loss=loss)
+    assert throughputs(line, [Flow(line, OURS)], 10, after_s=5)[0] > 0.5 * MBIT_20
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", [50_000, 125_000, 250_000])
 def test_competing_reno_flow_keeps_its_share(queue):
     """Measured over a minute, because a window takes over ten seconds to recover."""
-    line = Line(rate=MBIT_20, queue=queue)
-    reno, ours = rates(line, [Flow(line, RENO), Flow(line, OURS)], 60, after_s=15)
+    line = Bottleneck(rate=MBIT_20, queue=queue)
+    reno, ours = throughputs(line, [Flow(line, RENO), Flow(line, OURS)], 60, after_s=15)
     assert reno + ours > 0.85 * MBIT_20
     assert reno / 2 < ours < 1.5 * reno
 
 
 @pytest.mark.slow
 def test_reno_flow_is_not_starved_behind_a_shallow_queue():
-    line = Line(rate=MBIT_20, queue=20_000)
-    reno, ours = rates(line, [Flow(line, RENO), Flow(line, OURS)], 25, after_s=10)
+    line = Bottleneck(rate=MBIT_20, queue=20_000)
+    reno, ours = throughputs(line, [Flow(line, RENO), Flow(line, OURS)], 25, after_s=10)
     assert ours < 5 * reno
 
 
 @pytest.mark.slow
 def test_two_of_our_flows_share_a_bottleneck_fairly():
-    line = Line(rate=MBIT_20, queue=125_000)
+    line = Bottleneck(rate=MBIT_20, queue=125_000)
     first = Flow(line, OURS)
     line.run(5)
-    a, b = rates(line, [first, Flow(line, OURS)], 15, after_s=15)
+    a, b = throughputs(line, [first, Flow(line, OURS)], 15, after_s=15)
     assert 0.5 < a / b < 2
 
 
 @pytest.mark.slow
 def test_full_queue_counts_as_congestion_and_few_packets_drop():
-    line = Line(rate=MBIT_20, queue=125_000)
+    line = Bottleneck(rate=MBIT_20, queue=125_000)
     flow = Flow(line, OURS)
     line.run(5)
     sent, dropped = flow.sent, line.dropped
@@ -75,7 +75,7 @@ def test_full_queue_counts_as_congestion_and_few_packets_drop():
 
 @pytest.mark.slow
 def test_standing_queue_is_drained():
-    line = Line(rate=MBIT_20, queue=10_000_000)
+    line = Bottleneck(rate=MBIT_20, queue=10_000_000)
     flow = Flow(line, OURS)
     line.run(60)
     before, waits = flow.delivered, []
@@ -89,38 +89,38 @@ def test_standing_queue_is_drained():
 @pytest.mark.slow
 @pytest.mark.parametrize(("before_s", "after_s"), [(0.05, 0.1), (0.1, 0.03)])
 def test_throughput_recovers_within_seconds_of_an_rtt_change(before_s, after_s):
-    line = Line(rate=MBIT_20, queue=250_000, loss=0.01, latency_s=before_s)
+    line = Bottleneck(rate=MBIT_20, queue=250_000, loss=0.01, latency_s=before_s)
     flow = Flow(line, OURS)
     line.run(20)
     line.latency_s = after_s
-    assert rates(line, [flow], 10, after_s=10)[0] > 0.4 * MBIT_20
+    assert throughputs(line, [flow], 10, after_s=10)[0] > 0.4 * MBIT_20
 
 
 @pytest.mark.slow
 def test_flow_recovers_after_an_outage():
-    line = Line(loss=0.01)
+    line = Bottleneck(loss=0.01)
     flow = Flow(line, OURS, window_bytes=WINDOW)
     line.run(5)
     line.loss = 1.0
     line.run(5)
     line.loss = 0.01
-    assert rates(line, [flow], 5, after_s=12)[0] > 0.7 * FULL
+    assert throughputs(line, [flow], 5, after_s=12)[0] > 0.7 * FULL
 
 
 def test_loss_above_the_baseline_counts_as_congestion_without_a_queue():
     """The bottleneck drops excess traffic almost immediately, like a policer."""
-    line = Line(rate=MBIT_20, queue=12_000)
+    line = Bottleneck(rate=MBIT_20, queue=12_000)
     flow = Flow(line, OURS)
     line.run(5)
     sent, dropped = flow.sent, line.dropped
-    assert rates(line, [flow], 10)[0] > 0.25 * MBIT_20
+    assert throughputs(line, [flow], 10)[0] > 0.25 * MBIT_20
     assert (line.dropped - dropped) / (flow.sent - sent) < 0.01
 
 
 @pytest.mark.slow
 def test_window_matches_new_reno_on_a_short_path():
     def windows(algorithm):
-        line = Line(rate=12_500_000, queue=60_000, latency_s=0.000_5, loss=0.001)
+        line = Bottleneck(rate=12_500_000, queue=60_000, latency_s=0.000_5, loss=0.001)
         flow = Flow(line, algorithm)
         found = []
         for _ in range(200):

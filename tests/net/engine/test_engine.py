@@ -17,8 +17,8 @@ from plumtree_quic.net.engine import (
     limits,
 )
 from plumtree_quic.net.engine.aioquic import accept, recovery
-from tests.rigs.evil_quic import ACCEPTOR, DIALLER, Pair, header_of
-from tests.rigs.handshakes import A, B, good_pair, our_acceptor, our_dialler
+from tests.rigs.evil_quic import ACCEPTOR, DIALER, Pair, header_of
+from tests.rigs.handshakes import A, B, good_pair, our_acceptor, our_dialer
 from tests.rigs.marks import rest_slow
 
 
@@ -53,7 +53,7 @@ def test_lower_stream_ids_are_sent_first():
 
 @pytest.mark.aioquic
 def test_lower_stream_ids_are_sent_first_on_the_slow_path():
-    pair = Pair(our_dialler(), our_acceptor()).step(1)
+    pair = Pair(our_dialer(), our_acceptor()).step(1)
     pair._transmit("dialer")
     assert pair.acceptor.peer_id == A.node_id
     assert not all(each.was_sent for each in pair.acceptor._host_cids)
@@ -219,7 +219,7 @@ def test_few_packets_wait_for_the_ack_delay():
 def small_windows(stream_bytes, link_bytes=1 << 20, **rest):
     """Return a pair whose acceptor has the given flow-control windows."""
     settings = EngineSettings(stream_window_bytes=stream_bytes, link_window_bytes=link_bytes)
-    pair = Pair(our_dialler(), our_acceptor(settings=settings), **rest)
+    pair = Pair(our_dialer(), our_acceptor(settings=settings), **rest)
     return pair.step(10)
 
 
@@ -347,7 +347,7 @@ def test_ping_is_acknowledged_with_its_uid():
 def test_handshake_uses_packets_of_1200_bytes():
     pair = good_pair()
     assert max(map(len, pair.sent["dialer"] + pair.sent["acceptor"])) == 1200
-    dialer = our_dialler()
+    dialer = our_dialer()
     with pytest.raises(LocalProtocolError):
         dialer.set_packet_size(1400)
 
@@ -468,7 +468,7 @@ def test_windows_and_limits_follow_the_settings():
     settings = EngineSettings(
         stream_window_bytes=50_000, link_window_bytes=80_000, streams_max=3, idle_timeout_s=4.0
     )
-    pair = Pair(our_dialler(), our_acceptor(settings=settings)).step(10)
+    pair = Pair(our_dialer(), our_acceptor(settings=settings)).step(10)
     pair.dialer.send_stream_data(2, bytes(300_000))
     for _ in range(30):
         pair.step()
@@ -501,14 +501,14 @@ def test_close_codes_and_reasons_reach_the_other_side():
 
 
 def test_nothing_is_sent_before_connect():
-    assert our_dialler().datagrams_to_send(1.0) == []
+    assert our_dialer().datagrams_to_send(1.0) == []
 
 
 # --- Retry ---
 
 
 def test_retry_validates_the_address():
-    dialer = our_dialler()
+    dialer = our_dialer()
     dialer.connect(ACCEPTOR, 1.0)
     first = header_of(dialer.datagrams_to_send(1.0)[0][0])
     new_cid = bytes(range(8))
@@ -531,7 +531,7 @@ def test_retry_validates_the_address():
     )
     for datagram, _ in dialer.datagrams_to_send(1.02):
         assert header_of(datagram).token == b"token"
-        acceptor.receive_datagram(datagram, DIALLER, 1.02)
+        acceptor.receive_datagram(datagram, DIALER, 1.02)
     assert acceptor._network_paths[0].is_validated
     now = 1.02
     for _ in range(6):
@@ -539,13 +539,13 @@ def test_retry_validates_the_address():
         for datagram, _ in acceptor.datagrams_to_send(now):
             dialer.receive_datagram(datagram, ACCEPTOR, now)
         for datagram, _ in dialer.datagrams_to_send(now):
-            acceptor.receive_datagram(datagram, DIALLER, now)
+            acceptor.receive_datagram(datagram, DIALER, now)
     assert acceptor.peer_id == A.node_id
     assert dialer.peer_id == B.node_id
 
 
 def test_address_is_unvalidated_without_a_retry():
-    pair = Pair(our_dialler(), our_acceptor())
+    pair = Pair(our_dialer(), our_acceptor())
     pair.step()
     assert not pair.acceptor._network_paths[0].is_validated
 

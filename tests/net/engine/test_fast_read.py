@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic.net.engine.aioquic import engine
 from tests.rigs.evil_quic import ack_frame, stream_frame
-from tests.rigs.handshakes import PKI, meet
+from tests.rigs.handshakes import PKI, handshake_with
 from tests.rigs.marks import rest_slow
 
 pytestmark = pytest.mark.aioquic
@@ -72,7 +72,7 @@ def state(link):
 @pytest.mark.parametrize("seed", rest_slow(range(25), quick=5))
 def test_fast_path_processes_payloads_like_aioquic(seed, monkeypatch):
     read = engine.read_frames
-    links = [meet(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
+    links = [handshake_with(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
     stock = links[1].ours
     monkeypatch.setattr(
         engine, "read_frames", lambda on, *rest: (0, False) if on is stock else read(on, *rest)
@@ -92,7 +92,7 @@ def test_fast_path_processes_payloads_like_aioquic(seed, monkeypatch):
 
 
 def test_consecutive_stream_data_is_coalesced_in_order():
-    link = meet(PKI.node("evil"), evil_is="dialer")
+    link = handshake_with(PKI.node("evil"), evil_is="dialer")
     link.pair.deliver(
         link.evil.packet(stream_frame(2, b"-") + stream_frame(6, b"-")), to="acceptor"
     )
@@ -112,7 +112,7 @@ def test_consecutive_stream_data_is_coalesced_in_order():
 
 @pytest.mark.parametrize("seed", rest_slow(range(10), quick=3))
 def test_batch_leaves_the_same_state_as_single_packets(seed):
-    links = [meet(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
+    links = [handshake_with(PKI.node("evil"), evil_is="dialer") for _ in range(2)]
     rng, offsets = random.Random(seed), {}
     received = [b"", b""]
     for turn in range(12):
@@ -143,7 +143,7 @@ def test_batch_leaves_the_same_state_as_single_packets(seed):
 
 @pytest.mark.parametrize("size", [1, 9, 28])
 def test_truncated_packet_at_the_end_of_a_batch_is_harmless(size):
-    link = meet(PKI.node("evil"), evil_is="dialer")
+    link = handshake_with(PKI.node("evil"), evil_is="dialer")
     whole = [link.evil.packet(stream_frame(2, b"x", at)) for at in range(3)]
     run = b"".join(whole) + whole[0][:size]
     assert not link.ours.receive_batch(run, len(whole[0]), link.pair.now)

@@ -28,7 +28,7 @@ from plumtree_quic.net.engine.aioquic.engine import ACK_ONLY_PACKETS_PER_PING
 from plumtree_quic.net.interface import DialFailed
 from tests.rigs.evil_quic import (
     ACCEPTOR,
-    DIALLER,
+    DIALER,
     Evil,
     Initials,
     Pair,
@@ -49,9 +49,9 @@ from tests.rigs.handshakes import (
     B,
     good_pair,
     handshake_of,
-    meet,
+    handshake_with,
     our_acceptor,
-    our_dialler,
+    our_dialer,
 )
 from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net
@@ -62,7 +62,7 @@ CRYPTO_BUFFER, PARAMETERS = 0x0D, 0x08
 
 def evil_link(evil_is="dialer", **evil):
     """Connect to a malicious peer. Return (outcome, send), where `send` delivers raw frames."""
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, **evil)
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, **evil)
     outcome.assert_up()
     ours = "acceptor" if evil_is == "dialer" else "dialer"
 
@@ -85,7 +85,7 @@ def unauthenticated_acceptor():
         packet = keys.packet(
             frames, to=cid, source=source, number=next(numbers) if number is None else number
         )
-        acceptor.receive_datagram(packet, DIALLER, now)
+        acceptor.receive_datagram(packet, DIALER, now)
 
     return acceptor, send
 
@@ -104,7 +104,7 @@ def test_aioquic_exceptions_become_engine_failed(monkeypatch):
     # Queue something, or the engine skips the call into aioquic.
     pair.acceptor.ping(1)
     for name, call in (
-        ("receive_datagram", lambda: pair.acceptor.receive_datagram(b"x" * 30, DIALLER, pair.now)),
+        ("receive_datagram", lambda: pair.acceptor.receive_datagram(b"x" * 30, DIALER, pair.now)),
         ("datagrams_to_send", lambda: pair.acceptor.datagrams_to_send(pair.now)),
         ("handle_timer", lambda: pair.acceptor.handle_timer(pair.now)),
     ):
@@ -117,7 +117,7 @@ def test_aioquic_exceptions_become_engine_failed(monkeypatch):
 def test_junk_before_the_first_initial_is_dropped():
     acceptor = our_acceptor()(os.urandom(8))
     for first in (0x40, 0xD0, 0xE0, 0xC0):
-        acceptor.receive_datagram(bytes([first]) + bytes(1199), DIALLER, 1.0)
+        acceptor.receive_datagram(bytes([first]) + bytes(1199), DIALER, 1.0)
         assert acceptor.datagrams_to_send(1.0) == []
 
 
@@ -127,7 +127,7 @@ def test_junk_of_any_length_is_dropped_on_a_live_connection(length):
     ours = outcome.ours
     cid = ours.connection_ids[0]
     for head in (b"", b"\x40" + cid, b"\x00" + cid, b"\xc0\0\0\0\1"):
-        ours.receive_datagram((head + bytes(length))[:length], DIALLER, outcome.pair.now)
+        ours.receive_datagram((head + bytes(length))[:length], DIALER, outcome.pair.now)
     assert not ours.ended
     assert ours.datagrams_to_send(outcome.pair.now) == []
 
@@ -207,7 +207,9 @@ def test_largest_datagram_passes():
 @pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 @pytest.mark.parametrize("size", [None, 0, 1199])
 def test_peer_without_datagram_support_is_rejected(evil_is, size):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_datagram_frame_size=size))
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is=evil_is, arm=parameters(max_datagram_frame_size=size)
+    )
     assert outcome.evil.close_code == PARAMETERS
     assert outcome.step == 2
     assert outcome.ours.peer_id is None
@@ -215,7 +217,7 @@ def test_peer_without_datagram_support_is_rejected(evil_is, size):
 
 def test_peer_with_a_1200_byte_datagram_limit_is_accepted():
     arm = parameters(max_datagram_frame_size=1200)
-    meet(PKI.node("evil"), evil_is="dialer", arm=arm).assert_up()
+    handshake_with(PKI.node("evil"), evil_is="dialer", arm=arm).assert_up()
 
 
 @pytest.mark.parametrize("offset", [33 * 1024, 512 * 1024, 1 << 40])
@@ -260,7 +262,7 @@ def test_handshake_buffers_at_most_64_kib():
 @pytest.mark.parametrize(("total", "up"), [(1000, False), (5000, True)])
 def test_total_handshake_size_is_bounded(total, up, monkeypatch):
     monkeypatch.setattr(connection, "CRYPTO_BYTES_MAX", total)
-    outcome = meet(PKI.node("evil"), evil_is="dialer")
+    outcome = handshake_with(PKI.node("evil"), evil_is="dialer")
     if up:
         outcome.assert_up()
     else:
@@ -560,7 +562,7 @@ def test_mtu_probe_is_not_sent_to_an_unvalidated_address():
     ours.probe_packet_size(1_452, 1)
     assert max(len(data) for data, _ in ours.datagrams_to_send(now)) <= 1_200
     send(b"\x01")
-    assert ours.get_peer_address() == DIALLER
+    assert ours.get_peer_address() == DIALER
     assert 1_452 in [len(data) for data, _ in ours.datagrams_to_send(now)]
 
 
@@ -589,10 +591,10 @@ def test_long_lived_stream_keeps_no_state_per_message():
 
 @pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 def test_excessive_max_ack_delay_is_rejected(evil_is):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=101))
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=101))
     assert outcome.evil.close_code == PARAMETERS
     assert outcome.step == 2
-    meet(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=100)).assert_up()
+    handshake_with(PKI.node("evil"), evil_is=evil_is, arm=parameters(max_ack_delay=100)).assert_up()
 
 
 def test_end_of_stream_is_reported_once():
@@ -663,7 +665,7 @@ def test_preferred_address_is_ignored():
         connection_id=os.urandom(8),
         stateless_reset_token=bytes(16),
     )
-    outcome = meet(
+    outcome = handshake_with(
         PKI.node("evil"), evil_is="acceptor", arm=parameters(preferred_address=elsewhere)
     )
     outcome.assert_up()
@@ -672,7 +674,7 @@ def test_preferred_address_is_ignored():
 
 def retried(token):
     """Answer a dial with a Retry carrying `token`. Return (dialer, its next datagrams)."""
-    dialer = our_dialler()
+    dialer = our_dialer()
     dialer.connect(ACCEPTOR, 1.0)
     header = header_of(dialer.datagrams_to_send(1.0)[0][0])
     retry = encode_quic_retry(
@@ -789,17 +791,17 @@ def test_acceptor_always_requests_a_client_certificate():
         requests.append(request)
         return request
 
-    meet(PKI.node("evil"), evil_is="dialer", patches={"pull_certificate_request": see})
+    handshake_with(PKI.node("evil"), evil_is="dialer", patches={"pull_certificate_request": see})
     assert len(requests) == 1
 
 
 def half_open_acceptor():
     """Return an acceptor that has replied but not yet received the dialer's certificate."""
-    return Pair(our_dialler(), our_acceptor()).step(1).acceptor
+    return Pair(our_dialer(), our_acceptor()).step(1).acceptor
 
 
 def test_nothing_can_be_queued_before_the_handshake_is_complete():
-    dialer = our_dialler()
+    dialer = our_dialer()
     acceptor = half_open_acceptor()
     assert acceptor.tls.state is tls.State.SERVER_EXPECT_CERTIFICATE
     for side, stream in ((dialer, 2), (acceptor, 3)):
@@ -810,7 +812,7 @@ def test_nothing_can_be_queued_before_the_handshake_is_complete():
 
 
 def test_dialer_without_a_certificate_receives_no_data():
-    outcome = meet(None, evil_is="dialer")
+    outcome = handshake_with(None, evil_is="dialer")
     assert {"StreamDataReceived", "DatagramFrameReceived"}.isdisjoint(outcome.pair.kinds("dialer"))
 
 

@@ -42,10 +42,19 @@ from tests.rigs.evil_quic import (
     header_of,
     huge_rsa,
     junk_signer,
-    lists,
+    sends_chain,
     signs_with,
 )
-from tests.rigs.handshakes import PKI, A, B, credentials, good_pair, meet, our_acceptor, our_dialler
+from tests.rigs.handshakes import (
+    PKI,
+    A,
+    B,
+    credentials,
+    good_pair,
+    handshake_with,
+    our_acceptor,
+    our_dialer,
+)
 from tests.rigs.pki import ANY, CLIENT, SERVER, Pki, make_key, utc
 
 NO_CERTIFICATE, BAD, UNSUPPORTED, REVOKED, EXPIRED = 116, 42, 43, 44, 45
@@ -62,7 +71,7 @@ both_roles = pytest.mark.parametrize("evil_is", ["dialer", "acceptor"])
 @pytest.mark.parametrize("key_type", ["p256", "p384", "p521", "ed25519", "rsa"])
 def test_all_supported_keys_connect_in_both_roles(key_type):
     one, other = credentials("one", key_type=key_type), credentials("other", key_type=key_type)
-    pair = Pair(our_dialler(one), our_acceptor(other)).step(10)
+    pair = Pair(our_dialer(one), our_acceptor(other)).step(10)
     assert (pair.dialer.peer_id, pair.acceptor.peer_id) == (other.node_id, one.node_id)
 
 
@@ -77,11 +86,11 @@ def test_report_names_every_step_once_and_in_order():
 
 @both_roles
 def test_stock_peer_with_a_valid_certificate_connects(evil_is):
-    meet(PKI.node("evil"), evil_is=evil_is).assert_up()
+    handshake_with(PKI.node("evil"), evil_is=evil_is).assert_up()
 
 
 def test_peer_id_is_set_only_after_the_handshake():
-    pair = Pair(our_dialler(), our_acceptor())
+    pair = Pair(our_dialer(), our_acceptor())
     assert pair.dialer.peer_id is None
     pair.step(1)
     assert pair.acceptor.peer_id is None
@@ -149,7 +158,7 @@ def test_aioquic_version_with_a_suffix_is_accepted(version, monkeypatch):
 
 
 def test_dialer_without_a_certificate_is_rejected():
-    outcome = meet(None, evil_is="dialer")
+    outcome = handshake_with(None, evil_is="dialer")
     outcome.assert_rejected(NO_CERTIFICATE, step=4)
     # The stock dialer considers itself connected, but never receives data.
     assert "StreamDataReceived" not in outcome.pair.kinds("dialer")
@@ -160,12 +169,14 @@ def test_acceptor_without_a_certificate_is_rejected():
         certificate.certificates = []
         original(buf, certificate)
 
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_certificate": send_none})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="acceptor", patches={"push_certificate": send_none}
+    )
     outcome.assert_rejected(NO_CERTIFICATE, step=4)
 
 
 def test_acceptor_without_a_certificate_request_is_rejected():
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", asks=False)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", asks=False)
     outcome.assert_rejected(FAILURE, step=3)
 
 
@@ -174,7 +185,7 @@ def test_acceptor_without_a_common_signature_scheme_is_rejected():
         request.signature_algorithms = [SCHEMES["pss256"]]
         original(buf, request)
 
-    outcome = meet(
+    outcome = handshake_with(
         PKI.node("evil"), evil_is="acceptor", patches={"push_certificate_request": only_rsa}
     )
     outcome.assert_rejected(FAILURE, step=3)
@@ -185,25 +196,27 @@ def test_acceptor_without_a_common_signature_scheme_is_rejected():
 
 @both_roles
 def test_certificate_of_another_ca_is_rejected_on_the_wire(evil_is):
-    meet(OTHER_PKI.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
+    handshake_with(OTHER_PKI.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
 @both_roles
 def test_identity_of_another_trust_domain_is_rejected(evil_is):
     cert = PKI.node("evil", uris=["spiffe://elsewhere/node/evil"])
-    meet(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
+    handshake_with(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
 
 
 @both_roles
 def test_self_signed_certificate_is_rejected_on_the_wire(evil_is):
-    meet(PKI.node("evil", issuer="self"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
+    handshake_with(PKI.node("evil", issuer="self"), evil_is=evil_is).assert_rejected(
+        UNKNOWN_CA, step=9
+    )
 
 
 @both_roles
 def test_ca_of_the_same_name_with_another_key_is_rejected(evil_is):
     lookalike = Pki("test", common_name="test CA")
     assert lookalike.ca.cert.subject == PKI.ca.cert.subject
-    meet(lookalike.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
+    handshake_with(lookalike.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
 # --- validity period ------------------------------------------------------------------------------
@@ -213,7 +226,7 @@ def test_ca_of_the_same_name_with_another_key_is_rejected(evil_is):
 def test_certificate_that_expired_a_second_ago_is_rejected(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-2), not_after=utc(seconds=3600))
     late = cert.cert.not_valid_after_utc + datetime.timedelta(seconds=1)
-    meet(cert, evil_is=evil_is, wall_clock=lambda: late).assert_rejected(EXPIRED, step=8)
+    handshake_with(cert, evil_is=evil_is, wall_clock=lambda: late).assert_rejected(EXPIRED, step=8)
 
 
 @both_roles
@@ -221,7 +234,7 @@ def test_certificate_that_expired_a_second_ago_is_rejected(evil_is):
 def test_not_before_tolerates_one_minute_of_clock_skew(evil_is, early_s, up):
     cert = PKI.node("evil", not_before=utc(seconds=0), not_after=utc(days=1))
     early = cert.cert.not_valid_before_utc - datetime.timedelta(seconds=early_s)
-    outcome = meet(cert, evil_is=evil_is, wall_clock=lambda: early)
+    outcome = handshake_with(cert, evil_is=evil_is, wall_clock=lambda: early)
     outcome.assert_up() if up else outcome.assert_rejected(EXPIRED, step=8)
 
 
@@ -229,7 +242,7 @@ def test_not_before_tolerates_one_minute_of_clock_skew(evil_is, early_s, up):
 def test_clock_before_the_release_date_rejects_every_peer(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-3_650), not_after=utc(days=3_650))
     early = CLOCK_MIN - datetime.timedelta(seconds=1)
-    outcome = meet(cert, evil_is=evil_is, wall_clock=lambda: early)
+    outcome = handshake_with(cert, evil_is=evil_is, wall_clock=lambda: early)
     outcome.assert_rejected(EXPIRED, step=8)
     assert outcome.ours.failure.reason == CLOCK_IS_WRONG
 
@@ -238,7 +251,7 @@ def test_expiry_during_the_handshake_is_left_to_the_link():
     cert = PKI.node("evil", not_after=utc(seconds=3600))
     end = cert.cert.not_valid_after_utc
     times = iter([end - datetime.timedelta(seconds=1)])
-    outcome = meet(cert, evil_is="dialer", wall_clock=lambda: next(times))
+    outcome = handshake_with(cert, evil_is="dialer", wall_clock=lambda: next(times))
     outcome.assert_up()
     # The handshake checks once; the link closes itself at this time.
     assert outcome.ours.peer_not_after == end
@@ -250,7 +263,7 @@ def test_expiry_during_the_handshake_is_left_to_the_link():
 @both_roles
 @pytest.mark.parametrize("eku", [(SERVER,), (CLIENT,), (ANY,)])
 def test_both_extended_key_usages_are_needed(evil_is, eku):
-    meet(PKI.node("evil", eku=eku), evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
+    handshake_with(PKI.node("evil", eku=eku), evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
 
 
 @both_roles
@@ -265,19 +278,19 @@ def test_both_extended_key_usages_are_needed(evil_is, eku):
 )
 def test_key_usage_must_suit_a_leaf_certificate(evil_is, key_usage):
     cert = PKI.node("evil", key_usage=key_usage)
-    meet(cert, evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
+    handshake_with(cert, evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
 
 
 @both_roles
 def test_ca_certificate_is_rejected_as_a_leaf(evil_is):
-    meet(PKI.node("evil", ca=True), evil_is=evil_is).assert_rejected(BAD, step=9)
+    handshake_with(PKI.node("evil", ca=True), evil_is=evil_is).assert_rejected(BAD, step=9)
 
 
 @both_roles
 def test_leaf_certificate_is_rejected_as_an_issuer(evil_is):
     cert = PKI.node("evil", issuer=PKI.node("a"))
     assert len(cert.chain) == 1
-    meet(cert, evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
+    handshake_with(cert, evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
 # --- certificate list -----------------------------------------------------------------------------
@@ -286,8 +299,8 @@ def test_leaf_certificate_is_rejected_as_an_issuer(evil_is):
 @both_roles
 def test_intermediate_must_be_sent_by_the_peer(evil_is):
     cert = PKI.node("evil", issuer=PKI.authority("inter"))
-    meet(cert, evil_is=evil_is).assert_up()
-    outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der))
+    handshake_with(cert, evil_is=evil_is).assert_up()
+    outcome = handshake_with(cert, evil_is=evil_is, arm=sends_chain(cert.der))
     outcome.assert_rejected(UNKNOWN_CA, step=9)
 
 
@@ -295,7 +308,9 @@ def test_intermediate_must_be_sent_by_the_peer(evil_is):
 @pytest.mark.parametrize("count", [5, 20])
 def test_more_than_four_certificates_are_rejected(evil_is, count):
     cert = PKI.node("evil")
-    outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, *[PKI.ca.der] * (count - 1)))
+    outcome = handshake_with(
+        cert, evil_is=evil_is, arm=sends_chain(cert.der, *[PKI.ca.der] * (count - 1))
+    )
     outcome.assert_rejected(BAD, step=4)
 
 
@@ -310,14 +325,14 @@ def test_certificate_list_is_limited_in_count_and_size():
 @both_roles
 def test_certificate_list_of_17_kib_is_rejected_on_the_wire(evil_is):
     cert = PKI.node("evil")
-    outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, bytes(17 * 1024)))
+    outcome = handshake_with(cert, evil_is=evil_is, arm=sends_chain(cert.der, bytes(17 * 1024)))
     outcome.assert_rejected(BAD, step=4)
 
 
 @both_roles
 def test_list_of_200_certificates_is_rejected_by_message_length(evil_is):
     cert = PKI.node("evil")
-    outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, *[PKI.ca.der] * 199))
+    outcome = handshake_with(cert, evil_is=evil_is, arm=sends_chain(cert.der, *[PKI.ca.der] * 199))
     outcome.assert_rejected(ILLEGAL, step=1)
 
 
@@ -326,19 +341,19 @@ def test_chain_has_at_most_three_intermediates(evil_is):
     issuer = None
     for name in ("top", "upper", "lower"):
         issuer = PKI.authority(name, issuer=issuer)
-    meet(PKI.node("evil", issuer=issuer), evil_is=evil_is).assert_up()
+    handshake_with(PKI.node("evil", issuer=issuer), evil_is=evil_is).assert_up()
     lowest = PKI.authority("lowest", issuer=issuer)
-    outcome = meet(PKI.node("evil", issuer=lowest), evil_is=evil_is)
+    outcome = handshake_with(PKI.node("evil", issuer=lowest), evil_is=evil_is)
     outcome.assert_rejected(BAD, step=4)
 
 
 @both_roles
 def test_first_of_two_leaves_must_match_the_signature(evil_is):
     one, other = PKI.node("evil"), PKI.node("other")
-    outcome = meet(one, evil_is=evil_is, arm=lists(one.der, other.der))
+    outcome = handshake_with(one, evil_is=evil_is, arm=sends_chain(one.der, other.der))
     outcome.assert_up()
     assert outcome.ours.peer_id.name == "evil"
-    outcome = meet(one, evil_is=evil_is, arm=lists(other.der, one.der))
+    outcome = handshake_with(one, evil_is=evil_is, arm=sends_chain(other.der, one.der))
     outcome.assert_rejected(DECRYPT, step=7)
 
 
@@ -368,13 +383,13 @@ MALFORMED = {
 def test_identity_must_be_one_well_formed_uri(evil_is, kind):
     # A DNS name lets the chain verify, so that the identity step is the one that fails.
     cert = PKI.node("evil", uris=MALFORMED[kind], sans=[x509.DNSName("evil")])
-    meet(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
+    handshake_with(cert, evil_is=evil_is).assert_rejected(BAD, step=10)
 
 
 @both_roles
 def test_common_name_is_not_an_identity(evil_is):
     cert = PKI.node("spiffe-test-node-evil", uris=[])
-    outcome = meet(cert, evil_is=evil_is)
+    outcome = handshake_with(cert, evil_is=evil_is)
     assert outcome.alert in (BAD, UNKNOWN_CA)
     assert outcome.ours.peer_id is None
 
@@ -384,7 +399,9 @@ def test_common_name_is_not_an_identity(evil_is):
 
 @both_roles
 def test_copied_certificate_without_its_key_is_rejected(evil_is):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=signs_with(make_key("p256"), 0x0403))
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is=evil_is, arm=signs_with(make_key("p256"), 0x0403)
+    )
     outcome.assert_rejected(DECRYPT, step=7)
 
 
@@ -397,7 +414,7 @@ def test_signature_made_for_the_other_role_is_rejected(evil_is):
         assert here + b" CertificateVerify" in data
         return cert.key.sign(data.replace(here, there), *params)
 
-    outcome = meet(cert, evil_is=evil_is, arm=signs_with(Signer(sign), 0x0403))
+    outcome = handshake_with(cert, evil_is=evil_is, arm=signs_with(Signer(sign), 0x0403))
     outcome.assert_rejected(DECRYPT, step=7)
 
 
@@ -409,9 +426,9 @@ def test_signature_of_another_handshake_is_rejected(evil_is):
         seen.append(cert.key.sign(data, *params))
         return seen[-1]
 
-    meet(cert, evil_is=evil_is, arm=signs_with(Signer(record), 0x0403)).assert_up()
+    handshake_with(cert, evil_is=evil_is, arm=signs_with(Signer(record), 0x0403)).assert_up()
     replay = Signer(lambda data, *params: seen[0])
-    outcome = meet(cert, evil_is=evil_is, arm=signs_with(replay, 0x0403))
+    outcome = handshake_with(cert, evil_is=evil_is, arm=signs_with(replay, 0x0403))
     outcome.assert_rejected(DECRYPT, step=7)
 
 
@@ -421,7 +438,7 @@ def test_wrong_finished_message_is_rejected(evil_is):
         finished.verify_data = bytes(len(finished.verify_data))
         original(buf, finished)
 
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_finished": other})
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, patches={"push_finished": other})
     outcome.assert_rejected(DECRYPT, step=13)
 
 
@@ -450,7 +467,7 @@ def test_signature_scheme_must_match_the_key_type(evil_is, key_type, scheme):
         verify.algorithm = SCHEMES[scheme]
         original(buf, verify)
 
-    outcome = meet(cert, evil_is=evil_is, patches={"push_certificate_verify": rename})
+    outcome = handshake_with(cert, evil_is=evil_is, patches={"push_certificate_verify": rename})
     outcome.assert_rejected(ILLEGAL, step=6)
 
 
@@ -458,7 +475,7 @@ def test_signature_scheme_must_match_the_key_type(evil_is, key_type, scheme):
 @pytest.mark.parametrize("scheme", ["pss256", "pss384"])
 def test_rsa_key_may_sign_with_either_pss_scheme(evil_is, scheme):
     cert = PKI.node("evil", key_type="rsa")
-    meet(cert, evil_is=evil_is, arm=signs_with(cert.key, SCHEMES[scheme])).assert_up()
+    handshake_with(cert, evil_is=evil_is, arm=signs_with(cert.key, SCHEMES[scheme])).assert_up()
 
 
 # --- keys ---
@@ -479,7 +496,7 @@ BAD_KEYS = (
 def test_node_with_a_weak_huge_or_unsupported_key_is_rejected(evil_is, kind):
     cert = PKI.node("evil", key=bad_key(kind))
     # The signature is junk, so checking it first would produce a different alert.
-    outcome = meet(cert, evil_is=evil_is, arm=junk_signer())
+    outcome = handshake_with(cert, evil_is=evil_is, arm=junk_signer())
     outcome.assert_rejected(UNSUPPORTED, step=5)
 
 
@@ -490,10 +507,10 @@ def test_issuer_with_a_weak_huge_or_unsupported_key_is_rejected(evil_is, kind):
     cert = PKI.node("evil")
 
     def arm(context):
-        lists(cert.der, issuer.der)(context)
+        sends_chain(cert.der, issuer.der)(context)
         junk_signer()(context)
 
-    meet(cert, evil_is=evil_is, arm=arm).assert_rejected(UNSUPPORTED, step=5)
+    handshake_with(cert, evil_is=evil_is, arm=arm).assert_rejected(UNSUPPORTED, step=5)
 
 
 @pytest.mark.parametrize("bits", [2048, 3072, 4096])
@@ -566,7 +583,9 @@ def malformed_certificates():
 @both_roles
 @pytest.mark.parametrize("kind", ["negative serial", "malformed SAN", "duplicate"])
 def test_malformed_certificates_are_rejected_on_the_wire(evil_is, kind):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=lists(malformed_certificates()[kind]))
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is=evil_is, arm=sends_chain(malformed_certificates()[kind])
+    )
     outcome.assert_rejected(BAD, step=4)
 
 
@@ -581,7 +600,7 @@ def test_malformed_certificate_message_is_rejected(evil_is):
         buf.seek(end)
 
     patches = {"push_certificate": break_length}
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, patches=patches)
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, patches=patches)
     outcome.assert_rejected(DECODE, step=1)
 
 
@@ -596,7 +615,7 @@ def test_certificate_signed_by_an_unknown_rsa_ca_is_rejected():
 
 
 def test_dial_to_ourselves_is_rejected_on_both_ends():
-    pair = Pair(our_dialler(), our_acceptor(A)).step(10)
+    pair = Pair(our_dialer(), our_acceptor(A)).step(10)
     assert pair.dialer.failure.reason == OWN_IDENTITY
     assert pair.acceptor.close_event.error_code == 0x100 + DENIED
     assert pair.dialer.peer_id is None
@@ -607,7 +626,7 @@ def test_dial_to_ourselves_is_rejected_on_both_ends():
 def test_cloned_identity_is_rejected_with_a_specific_reason(evil_is):
     ours = A if evil_is == "acceptor" else B
     clone = PKI.node(ours.node_id.name)
-    outcome = meet(clone, evil_is=evil_is, ours=ours)
+    outcome = handshake_with(clone, evil_is=evil_is, ours=ours)
     outcome.assert_rejected(DENIED, step=12)
     assert outcome.ours.failure.reason == OWN_IDENTITY
 
@@ -621,11 +640,11 @@ def test_revocation_is_checked_before_admission(evil_is):
         return node_id.name == "stolen"
 
     cert = PKI.node("stolen")
-    outcome = meet(cert, evil_is=evil_is, is_revoked=is_revoked, admit=lambda *_: False)
+    outcome = handshake_with(cert, evil_is=evil_is, is_revoked=is_revoked, admit=lambda *_: False)
     outcome.assert_rejected(REVOKED, step=11)
     # The callback gets the whole path, leaf first.
     assert [(len(path), name) for path, name in calls] == [(2, "stolen")]
-    meet(PKI.node("good"), evil_is=evil_is, is_revoked=is_revoked).assert_up()
+    handshake_with(PKI.node("good"), evil_is=evil_is, is_revoked=is_revoked).assert_up()
 
 
 @both_roles
@@ -637,27 +656,29 @@ def test_valid_certificate_denied_by_the_policy_is_rejected(evil_is):
         return False
 
     evil = PKI.node("evil")
-    outcome = meet(evil, evil_is=evil_is, admit=admit)
+    outcome = handshake_with(evil, evil_is=evil_is, admit=admit)
     outcome.assert_rejected(DENIED, step=12)
     assert calls == [(NodeId("spiffe://test/node/evil"), key_id_of(evil.der))]
 
 
 def test_policy_is_not_consulted_after_an_earlier_failure():
-    outcome = meet(OTHER_PKI.node("evil"), evil_is="dialer", admit=lambda *_: pytest.fail("asked"))
+    outcome = handshake_with(
+        OTHER_PKI.node("evil"), evil_is="dialer", admit=lambda *_: pytest.fail("asked")
+    )
     outcome.assert_rejected(UNKNOWN_CA)
 
 
 def test_exception_in_the_policy_rejects_the_peer():
-    outcome = meet(PKI.node("evil"), evil_is="dialer", admit=lambda *_: 1 / 0)
+    outcome = handshake_with(PKI.node("evil"), evil_is="dialer", admit=lambda *_: 1 / 0)
     outcome.assert_rejected(80)
 
 
 def test_dialer_rejects_a_valid_certificate_of_another_identity():
     expected = NodeId("spiffe://test/node/c")
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", expected=expected)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", expected=expected)
     outcome.assert_rejected(DENIED, step=12)
     assert outcome.ours.failure.detail == "spiffe://test/node/evil"
-    meet(PKI.node("c"), evil_is="acceptor", expected=expected).assert_up()
+    handshake_with(PKI.node("c"), evil_is="acceptor", expected=expected).assert_up()
 
 
 # --- resumption and early data ---
@@ -677,14 +698,16 @@ def ticket():
 
 
 def test_ticket_psk_and_early_data_of_a_dialer_are_ignored():
-    outcome = meet(PKI.node("evil"), evil_is="dialer", session_ticket=ticket())
+    outcome = handshake_with(PKI.node("evil"), evil_is="dialer", session_ticket=ticket())
     assert outcome.evil.tls.session_ticket is not None
     outcome.assert_up()
     assert not outcome.handshake.tls.early_data_accepted
 
 
 def test_session_ticket_does_not_replace_a_certificate():
-    meet(None, evil_is="dialer", session_ticket=ticket()).assert_rejected(NO_CERTIFICATE, step=4)
+    handshake_with(None, evil_is="dialer", session_ticket=ticket()).assert_rejected(
+        NO_CERTIFICATE, step=4
+    )
 
 
 def test_acceptor_that_selects_a_psk_is_rejected():
@@ -692,7 +715,9 @@ def test_acceptor_that_selects_a_psk_is_rejected():
         hello.pre_shared_key = 0
         original(buf, hello)
 
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": select})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": select}
+    )
     outcome.assert_rejected(ILLEGAL, step=1)
 
 
@@ -702,7 +727,7 @@ def test_acceptor_that_accepts_early_data_is_rejected():
         original(buf, extensions)
 
     patches = {"push_encrypted_extensions": early}
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches=patches)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", patches=patches)
     outcome.assert_rejected(UNSUPPORTED_EXTENSION, step=1)
 
 
@@ -717,7 +742,7 @@ def test_session_ticket_ends_the_connection():
 
         context._server_handle_finished = finish
 
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", arm=arm)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", arm=arm)
     assert outcome.alert == UNEXPECTED
     assert outcome.ours.ended
 
@@ -731,13 +756,13 @@ def test_resumed_session_is_also_rejected_at_finished(field, monkeypatch):
         setattr(self, field, True)
 
     monkeypatch.setattr(MutualTlsContext, "_verify_peer", resume)
-    meet(PKI.node("evil"), evil_is="dialer").assert_rejected(FAILURE, step=13)
+    handshake_with(PKI.node("evil"), evil_is="dialer").assert_rejected(FAILURE, step=13)
 
 
 @both_roles
 def test_missing_identity_is_also_rejected_at_finished(evil_is, monkeypatch):
     monkeypatch.setattr(MutualTlsContext, "_verify_peer", lambda self, leaf: None)
-    meet(PKI.node("evil"), evil_is=evil_is).assert_rejected(FAILURE, step=13)
+    handshake_with(PKI.node("evil"), evil_is=evil_is).assert_rejected(FAILURE, step=13)
 
 
 # --- message order and encryption level -----------------------------------------------------------
@@ -766,7 +791,7 @@ def half_open():
         held.append(datagram)
         return []
 
-    pair = Pair(our_dialler(), our_acceptor(), on_wire=on_wire)
+    pair = Pair(our_dialer(), our_acceptor(), on_wire=on_wire)
     pair.step()
     return pair, held
 
@@ -809,7 +834,9 @@ def test_second_certificate_message_is_rejected():
         original(buf, certificate)
 
     for evil_is in ("dialer", "acceptor"):
-        outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": twice})
+        outcome = handshake_with(
+            PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": twice}
+        )
         outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -819,10 +846,14 @@ def test_bytes_left_over_when_the_keys_change_are_rejected(rest):
         original(buf, hello)
         buf.push_bytes(rest)
 
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": trailing})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="acceptor", patches={"push_server_hello": trailing}
+    )
     assert outcome.ours.close_event.error_code == 0x100 + UNEXPECTED
     assert outcome.ours.failure.step == 1
-    outcome = meet(PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": trailing})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": trailing}
+    )
     outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -831,7 +862,9 @@ def test_session_ticket_before_finished_is_rejected():
         tls.push_new_session_ticket(buf, tls.NewSessionTicket(1, 1, b"", b"t"))
         original(buf, finished)
 
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches={"push_finished": before})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="acceptor", patches={"push_finished": before}
+    )
     outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -840,7 +873,9 @@ def test_signature_before_its_certificate_is_rejected():
         pass
 
     for evil_is in ("dialer", "acceptor"):
-        outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": skip})
+        outcome = handshake_with(
+            PKI.node("evil"), evil_is=evil_is, patches={"push_certificate": skip}
+        )
         outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -849,7 +884,9 @@ def test_finished_without_a_signature_is_rejected():
         pass
 
     for evil_is in ("dialer", "acceptor"):
-        outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_certificate_verify": skip})
+        outcome = handshake_with(
+            PKI.node("evil"), evil_is=evil_is, patches={"push_certificate_verify": skip}
+        )
         outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -859,7 +896,7 @@ def test_finished_without_a_signature_is_rejected():
 @both_roles
 @pytest.mark.parametrize("alpn", [None, (), ("h3",), ("plumtree-quic/2",), ("plumtree-quic/",)])
 def test_another_application_protocol_is_rejected(evil_is, alpn):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, alpn=alpn)
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, alpn=alpn)
     if evil_is == "acceptor" and alpn is not None:
         # A stock acceptor rejects the handshake itself if no protocol is shared.
         assert outcome.ours.close_event.error_code == 0x100 + NO_ALPN
@@ -875,7 +912,7 @@ def test_acceptor_that_answers_with_another_protocol_is_rejected(answer):
         original(buf, extensions)
 
     patches = {"push_encrypted_extensions": other}
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", patches=patches)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", patches=patches)
     outcome.assert_rejected(NO_ALPN, step=2)
 
 
@@ -889,7 +926,7 @@ def test_foreign_alpn_is_rejected_even_if_the_engine_offers_it(evil_is, monkeypa
         return configuration
 
     monkeypatch.setattr(opening, "_configuration", wider)
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, alpn=["h3"])
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, alpn=["h3"])
     outcome.assert_rejected(NO_ALPN, step=2)
 
 
@@ -900,13 +937,13 @@ def test_version_2_gets_no_reply():
 
 
 def test_dialer_offering_two_versions_stays_on_version_1():
-    outcome = meet(PKI.node("evil"), evil_is="dialer", supported_versions=[1, 0x6B3343CF])
+    outcome = handshake_with(PKI.node("evil"), evil_is="dialer", supported_versions=[1, 0x6B3343CF])
     outcome.assert_up()
     assert outcome.evil._version == 1
 
 
 def test_version_negotiation_ends_a_dial_without_an_identity_error():
-    pair = Pair(our_dialler(), our_acceptor())
+    pair = Pair(our_dialer(), our_acceptor())
     first = pair.dialer.datagrams_to_send(pair.now)[0][0]
     header = header_of(first)
     negotiation = (
@@ -933,9 +970,9 @@ def test_longest_allowed_chain_fits_our_flight_in_both_roles():
     ours = credentials("long", key_type="rsa4096", extensions=[(padding, False)])
     held = len(ours.leaf_der) + sum(map(len, ours.chain_der))
     assert CHAIN_BYTES_MAX - 80 < held <= CHAIN_BYTES_MAX
-    pair = Pair(our_dialler(ours), our_acceptor()).run(5.0)
+    pair = Pair(our_dialer(ours), our_acceptor()).run(5.0)
     assert pair.acceptor.peer_id == ours.node_id
-    pair = Pair(our_dialler(), our_acceptor(ours)).run(5.0)
+    pair = Pair(our_dialer(), our_acceptor(ours)).run(5.0)
     assert pair.dialer.peer_id == ours.node_id
 
 
@@ -957,7 +994,7 @@ def test_long_certificate_flight_obeys_the_amplification_limit():
             assert seen["out"] <= 3 * seen["in"]
         return [datagram]
 
-    dialer = our_dialler()
+    dialer = our_dialer()
     pair = Pair(dialer, our_acceptor(ours), on_wire=on_wire).run(5.0)
     assert pair.acceptor.peer_id == A.node_id
     assert pair.dialer.peer_id == ours.node_id
@@ -968,14 +1005,14 @@ def test_long_certificate_flight_obeys_the_amplification_limit():
 
 
 def test_rejected_dialer_produces_no_handshake_or_data_events():
-    outcome = meet(OTHER_PKI.node("evil"), evil_is="dialer")
+    outcome = handshake_with(OTHER_PKI.node("evil"), evil_is="dialer")
     assert outcome.pair.kinds("dialer").count("HandshakeCompleted") == 1
     assert set(outcome.pair.kinds("acceptor")) <= {"ProtocolNegotiated", "ConnectionTerminated"}
 
 
 def test_both_ends_see_the_reason_for_a_ca_mismatch():
     foreign = credentials("b", pki=OTHER_PKI)
-    pair = Pair(our_dialler(), our_acceptor(foreign)).step(10)
+    pair = Pair(our_dialer(), our_acceptor(foreign)).step(10)
     assert pair.dialer.failure.alert == UNKNOWN_CA
     assert pair.acceptor.close_event.error_code == 0x100 + UNKNOWN_CA
     assert pair.acceptor.failure is None

@@ -12,7 +12,7 @@ from plumtree_quic.net.engine import EngineSettings, selftest
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from tests.rigs import engines
 from tests.rigs.evil_quic import Initials, Pair, crypto_frame, header_of, parameters, signs_with
-from tests.rigs.handshakes import PKI, good_pair, meet, our_acceptor, our_dialler
+from tests.rigs.handshakes import PKI, good_pair, handshake_with, our_acceptor, our_dialer
 from tests.rigs.pki import Pki, make_key, utc
 from tests.rigs.virtual_net import Net
 
@@ -38,7 +38,9 @@ def offers(groups, then=None):
 
 
 def handshake_after_retry(cert, evil_is, *, arm=None, **options):
-    outcome = meet(cert, evil_is=evil_is, arm=offers(RETRY_GROUPS[evil_is], arm), **options)
+    outcome = handshake_with(
+        cert, evil_is=evil_is, arm=offers(RETRY_GROUPS[evil_is], arm), **options
+    )
     assert outcome.handshake.tls.hello_retry_requested
     return outcome
 
@@ -60,7 +62,9 @@ def test_server_hello_on_the_wire_has_an_ml_kem_ciphertext():
         shares.append(hello.key_share)
         return hello
 
-    meet(PKI.node("evil"), evil_is="dialer", patches={"pull_server_hello": record}).assert_up()
+    handshake_with(
+        PKI.node("evil"), evil_is="dialer", patches={"pull_server_hello": record}
+    ).assert_up()
     assert [(group, len(share)) for group, share in shares] == [(0x11EC, 1_088 + 32)]
 
 
@@ -72,7 +76,9 @@ def test_group_is_known_after_the_connection_is_released():
 
 @both_roles
 def test_earlier_releases_get_x25519_without_an_extra_round_trip(evil_is):
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, arm=offers([Group.X25519, Group.SECP256R1]))
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is=evil_is, arm=offers([Group.X25519, Group.SECP256R1])
+    )
     outcome.assert_up()
     assert outcome.ours.key_exchange == "X25519"
     assert not outcome.handshake.tls.hello_retry_requested
@@ -85,7 +91,9 @@ def test_build_of_cryptography_without_ml_kem_reports_x25519(monkeypatch):
 
 
 def test_dialer_with_only_more_expensive_groups_is_rejected():
-    outcome = meet(PKI.node("evil"), evil_is="dialer", arm=offers([Group.SECP384R1, Group.X448]))
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="dialer", arm=offers([Group.SECP384R1, Group.X448])
+    )
     outcome.assert_rejected(FAILURE, step=1)
     assert outcome.ours.key_exchange == ""
 
@@ -96,7 +104,7 @@ def test_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
     def replace(original, buf, entry):
         original(buf, (entry[0], share))
 
-    outcome = meet(PKI.node("evil"), evil_is=evil_is, patches={"push_key_share": replace})
+    outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, patches={"push_key_share": replace})
     assert outcome.ours.peer_id is None
     # ML-KEM rejects a ciphertext of the right size implicitly: the two ends get different keys.
     if (evil_is, len(share)) != ("acceptor", 1_120):
@@ -104,7 +112,7 @@ def test_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
 
 
 def test_on_path_downgrade_of_the_key_exchange_fails_the_handshake():
-    pair = Pair(our_dialler(), our_acceptor())
+    pair = Pair(our_dialer(), our_acceptor())
     hello = bytes(pair.dialer._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
     header = header_of(pair.dialer.datagrams_to_send(pair.now)[0][0])
     changed = tls.pull_client_hello(tls.Buffer(data=hello))
@@ -130,12 +138,12 @@ def test_good_peer_passes_every_step_after_a_hello_retry_request(evil_is, group)
     outcome = handshake_after_retry(PKI.node("evil"), evil_is)
     outcome.assert_up()
     assert outcome.ours.key_exchange == group
-    assert outcome.ours.report == meet(PKI.node("evil"), evil_is=evil_is).ours.report
+    assert outcome.ours.report == handshake_with(PKI.node("evil"), evil_is=evil_is).ours.report
 
 
 def test_data_flows_after_a_hello_retry_request():
     settings = EngineSettings(key_exchanges=("SECP256R1",))
-    pair = Pair(our_dialler(), our_acceptor(settings=settings)).step(12)
+    pair = Pair(our_dialer(), our_acceptor(settings=settings)).step(12)
     pair.dialer.send_stream_data(2, b"there")
     pair.acceptor.send_stream_data(3, b"back")
     pair.step(4)
@@ -224,7 +232,9 @@ def twice(original, buf, hello):
 
 
 def test_client_hello_after_the_server_hello_is_rejected():
-    outcome = meet(PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": twice})
+    outcome = handshake_with(
+        PKI.node("evil"), evil_is="dialer", patches={"push_client_hello": twice}
+    )
     outcome.assert_rejected(UNEXPECTED, step=1)
 
 
@@ -242,7 +252,7 @@ def test_hello_retry_request_for_a_sent_or_unoffered_group_is_rejected(group):
         original(buf, hello)
 
     arm, patches = offers([Group.SECP256R1]), {"push_server_hello": select}
-    outcome = meet(PKI.node("evil"), evil_is="acceptor", arm=arm, patches=patches)
+    outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", arm=arm, patches=patches)
     outcome.assert_rejected(ILLEGAL, step=1)
 
 

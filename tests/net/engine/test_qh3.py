@@ -93,7 +93,7 @@ def test_rust_panic_fails_one_connection_and_ctrl_c_propagates():
         (PanicException("poisoned"), EngineFailed),
         (KeyboardInterrupt(), None),
     ):
-        with engines.core():
+        with engines.use_qh3():
             ours = good_pair().dialer
         ours._core = Broken(error)
         ours.send_datagram_frame(b"x")
@@ -105,7 +105,7 @@ def test_rust_panic_fails_one_connection_and_ctrl_c_propagates():
 
 
 def test_ping_on_a_just_closed_connection_does_not_raise():
-    with engines.core():
+    with engines.use_qh3():
         ours = good_pair().dialer
     ours._core.close(0, None, b"")
     ours.ping(1)
@@ -250,7 +250,7 @@ def test_link_that_recovers_from_a_black_hole_leaves_no_busy_timer(monkeypatch):
     monkeypatch.setattr(
         type(before.engine), "is_black_holed", property(lambda engine: engine in stuck)
     )
-    relief, replacements = inside.relief(a.endpoint), []
+    relief, replacements = inside.black_hole_detector(a.endpoint), []
 
     def recheck_is_near():
         replacements[:] = [each for each in a.open_links() if each in relief]

@@ -4,8 +4,8 @@ import pytest
 from aioquic.quic.recovery import QuicPacketRecovery
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME
+from tests.rigs.bottleneck import Bottleneck, Flow, throughputs
 from tests.rigs.marks import rest_slow
-from tests.rigs.one_line import Flow, Line, rates
 
 pytestmark = pytest.mark.aioquic
 
@@ -14,18 +14,18 @@ WINDOW = 262_144
 
 @pytest.mark.parametrize("jitter_s", rest_slow([0.02, 0.005]))
 def test_reordering_costs_little_throughput(jitter_s):
-    line = Line(jitter_s=jitter_s)
+    line = Bottleneck(jitter_s=jitter_s)
     flow = Flow(line, NAME, window_bytes=WINDOW)
-    [rate] = rates(line, [flow], 5, after_s=10)
+    [rate] = throughputs(line, [flow], 5, after_s=10)
     assert rate > 0.7 * WINDOW / (0.1 + jitter_s)
     assert flow.loss.lost < 0.01 * flow.sent
 
 
 def test_stock_aioquic_mistakes_reordering_for_loss():
     """This is why recovery.py exists. If this test fails, that module can shrink."""
-    line = Line(jitter_s=0.005)
+    line = Bottleneck(jitter_s=0.005)
     flow = Flow(line, NAME, window_bytes=WINDOW, recovery=QuicPacketRecovery)
-    assert rates(line, [flow], 5, after_s=10)[0] < 0.2 * WINDOW / 0.105
+    assert throughputs(line, [flow], 5, after_s=10)[0] < 0.2 * WINDOW / 0.105
 
 
 def median_detection_s(line, flow, seconds):
@@ -47,7 +47,7 @@ def median_detection_s(line, flow, seconds):
 @pytest.mark.parametrize(("jitter_s", "most_s"), rest_slow([(0.0, 0.101), (0.005, 0.15)]))
 def test_loss_is_detected_soon_after_one_round_trip(jitter_s, most_s):
     """Without reordering, detection happens as soon as later packets are acknowledged."""
-    line = Line(jitter_s=jitter_s)
+    line = Bottleneck(jitter_s=jitter_s)
     flow = Flow(line, NAME, window_bytes=WINDOW)
     line.run(5)
     line.loss = 0.01
@@ -56,7 +56,7 @@ def test_loss_is_detected_soon_after_one_round_trip(jitter_s, most_s):
 
 @pytest.mark.slow
 def test_reorder_threshold_decays_when_reordering_stops():
-    line = Line(jitter_s=0.03)
+    line = Bottleneck(jitter_s=0.03)
     flow = Flow(line, NAME, window_bytes=WINDOW)
     line.run(5)
     line.jitter_s, line.loss = 0.0, 0.01

@@ -9,7 +9,7 @@ import os
 import pytest
 from aioquic.buffer import UINT_VAR_MAX, Buffer, encode_uint_var
 
-from tests.rigs.handshakes import PKI, meet
+from tests.rigs.handshakes import PKI, handshake_with
 from tests.rigs.marks import rest_slow
 
 TRANSPORT_PARAMETER_ERROR = 0x08
@@ -91,7 +91,7 @@ def assert_rejected(outcome):
 
 
 def handshake(evil_is, change):
-    return meet(PKI.node("evil"), evil_is=evil_is, arm=announcing(change))
+    return handshake_with(PKI.node("evil"), evil_is=evil_is, arm=announcing(change))
 
 
 @pytest.mark.parametrize("evil_is", ROLES)

@@ -16,19 +16,19 @@ from plumtree_quic import ConfigError, LocalProtocolError, Node, SqliteStore
 from plumtree_quic.admin import control_client
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
-from tests.rigs.http import ask
+from tests.rigs.http import http_request
 from tests.rigs.lifecycle import events
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 
 @pytest.fixture
 def environ(files):
     own = {"CERT": "a.crt", "KEY": "a.key", "CA": "ca.crt", "STATE_DIR": "state"}
     variables = {name: str(files / file) for name, file in own.items()}
-    variables |= {"LISTEN": "127.0.0.1:0", "HTTP_PROBES": f"{ASIDE}:{free_port(ASIDE)}"}
+    variables |= {"LISTEN": "127.0.0.1:0", "HTTP_PROBES": f"{SPARE_HOST}:{free_port(SPARE_HOST)}"}
     return {f"PLUMTREE_{name}": value for name, value in variables.items()}
 
 
@@ -41,7 +41,7 @@ async def status(environ):
 
 
 async def probe(environ):
-    return (await ask(environ["PLUMTREE_HTTP_PROBES"], "/healthz")).status
+    return (await http_request(environ["PLUMTREE_HTTP_PROBES"], "/healthz")).status
 
 
 # --- run ----------------------------------------------------------------------------------------

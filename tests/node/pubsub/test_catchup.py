@@ -12,7 +12,7 @@ from plumtree_quic.store import memory
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.broadcast import bundle, node
 from tests.rigs.delegates import StoreSource
-from tests.rigs.store import TRUSTING
+from tests.rigs.store import TRUST_ALL_SIGNERS
 
 RUNS = 8
 
@@ -75,7 +75,9 @@ def catch_up(store, subscription, cursor=None):
         state = store.reader("r", 1)
         cursor = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
     chunks = ChunkBuffer(1 << 20, 10.0)
-    feeder = CatchUp(store, subscription, cursor, node("me"), Source(store), chunks, TRUSTING)
+    feeder = CatchUp(
+        store, subscription, cursor, node("me"), Source(store), chunks, TRUST_ALL_SIGNERS
+    )
     return feeder, cursor
 
 

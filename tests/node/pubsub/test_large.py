@@ -21,9 +21,9 @@ from plumtree_quic import (
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.messages.link import Lane
 from tests.rigs import inside, nodes
-from tests.rigs.byzantine import build_spoiled
+from tests.rigs.byzantine import build_malformed as build_spoiled
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, behind, cluster, collect, joined, running
+from tests.rigs.nodes import RecordingDelegate, behind_relay, cluster, collect, joined, running
 from tests.rigs.relay import Faults, Relay
 from tests.rigs.waiting import WAIT_S, until
 
@@ -58,7 +58,7 @@ async def wait_for_chunks(receiver, chunk_count):
         lambda: (
             sum(
                 len(r.chunks)
-                for r in inside.reading(receiver)._reassembler.chunks._partials.values()
+                for r in inside.delivery(receiver)._reassembler.chunks._partials.values()
             )
             == chunk_count
         )
@@ -133,7 +133,7 @@ async def test_member_that_lacks_a_chunk_does_not_count_toward_coverage(pki):
         await wait_for_chunks(c, 3)
         chunk_count = MIB // CHUNK_BYTES
         receipt = Receipt(
-            MessageId(a.id, inside.author(a).epoch, 1), chunk_count, a._lifecycle.state
+            MessageId(a.id, inside.signer(a).epoch, 1), chunk_count, a._lifecycle.state
         )
         with pytest.raises(NotCovered) as caught:
             await receipt.covered(1, timeout=0.3)
@@ -164,11 +164,11 @@ async def test_full_bulk_lane_does_not_block_the_gossip_lane(pki):
         # b grants a and c no more credit on the bulk lane.
         for peer in (a, c):
             inside.link(b, peer.id).withhold_credit(Lane.BULK, True)
-            inside.pressure(b).apply = lambda link: None
+            inside.backpressure(b).apply = lambda link: None
         messages, at_c = b.subscribe("small"), c.subscribe()
         sending = asyncio.create_task(a.broadcast(data(4 * MIB), "large"))
-        await until(lambda: (b.id, Lane.BULK) in inside.pressure(a)._congested)
-        assert (b.id, Lane.GOSSIP) not in inside.pressure(a)._congested
+        await until(lambda: (b.id, Lane.BULK) in inside.backpressure(a)._congested)
+        assert (b.id, Lane.GOSSIP) not in inside.backpressure(a)._congested
         assert inside.publisher(a).is_writable
         assert not inside.link(a, c.id)._receiving._held.get(Lane.GOSSIP)
         await a.broadcast(b"small", "small")
@@ -201,7 +201,10 @@ async def test_origin_paces_its_chunks(pki):
 
 @pytest.mark.slow
 async def test_large_message_survives_10_percent_packet_loss(pki):
-    async with Relay(seed=4) as relay, running(*behind(relay, pki, "abc", LARGE)) as (a, b, c):
+    async with (
+        Relay(seed=4) as relay,
+        running(*behind_relay(relay, pki, "abc", LARGE)) as (a, b, c),
+    ):
         relay.faults = Faults(loss=0.1, delay_s=0.002, jitter_s=0.002)
         subscriptions = [each.subscribe(order="fifo") for each in (b, c)]
         await a.broadcast(b"before")
@@ -219,7 +222,7 @@ async def test_shutdown_mid_message_raises_and_delivers_nothing(pki):
             stop_before(a, 3)
             sending = asyncio.create_task(a.broadcast(data(MIB)))
             await wait_for_chunks(b, 3)
-            assert inside.farewell(a).unsent_bytes() > 900_000
+            assert inside.drain(a).unsent_bytes() > 900_000
             await a.shutdown()
             with pytest.raises(NodeClosed):
                 await sending
@@ -286,7 +289,7 @@ async def test_validate_is_called_on_the_reassembled_message(pki):
 
 
 async def test_conflicting_chunks_are_dropped_and_penalize_the_origin(pki, monkeypatch):
-    watch = Watch()
+    watch = RecordingDelegate()
     async with running(node(pki, "a"), node(pki, "b", delegate=watch)) as (a, b):
         messages = b.subscribe(order="fifo")
         real = wire.build_bundle

@@ -14,7 +14,7 @@ def inject(to, origin, *seqs, topic="t", epoch=1):
         bundle = wire.build_bundle(
             origin=member_key(origin.id), epoch=epoch, first=seq, messages=[(topic, b"x")]
         )
-        inside.reading(to).deliver(Kept(0, bundle, 1, origin.id))
+        inside.delivery(to).deliver(Kept(0, bundle, 1, origin.id))
 
 
 async def read(subscription, count):

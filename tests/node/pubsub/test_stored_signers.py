@@ -10,7 +10,7 @@ from plumtree_quic.security.certs import DevCa
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
-from tests.rigs.site import ALL, Site
+from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import until
 
 LARGE = bytes(100_000)
@@ -86,7 +86,7 @@ async def test_fail_closed_withholds_messages_until_their_status_is_known(tmp_pa
         assert jobs.pending == 0
         # Subscriptions to other topics do not wait for these messages.
         other = worker.subscribe("other", since=0)
-        await until(lambda: inside.readers(worker).catch_up_for(other).is_live)
+        await until(lambda: inside.subscriptions(worker).catch_up_for(other).is_live)
         site.crl.unlink()
         site.ca.revoke()
         assert [each.payload for each in await collect(jobs, 3)] == [b"pay", LARGE, b"ship"]
@@ -97,8 +97,8 @@ async def test_withheld_messages_are_delivered_once_an_allow_rule_is_added(tmp_p
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
-    narrow = ALL.replace('"/node/*"', '"/node/worker", "/node/honest"')
-    for text, expected in ((narrow, [b"ship"]), (ALL, [b"pay", LARGE, b"ship"])):
+    narrow = ALLOW_ALL.replace('"/node/*"', '"/node/worker", "/node/honest"')
+    for text, expected in ((narrow, [b"ship"]), (ALLOW_ALL, [b"pay", LARGE, b"ship"])):
         site.policy.write_text(text)
         async with node(site, "worker") as worker:
             jobs = worker.subscribe(ack="manual", name="jobs")

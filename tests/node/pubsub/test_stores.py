@@ -26,11 +26,11 @@ from plumtree_quic.driver import persistence
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.broadcast.sync.pull import PullPacer
 from tests.rigs import inside, nodes
-from tests.rigs.byzantine import build_spoiled
+from tests.rigs.byzantine import build_malformed
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, joined, running
-from tests.rigs.store import Faulty
-from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
+from tests.rigs.store import FaultyConnection
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked, until
 
 # Only a store can serve messages that are older than this.
 SHORT = PlumtreeConfig.lan(message_cache_ttl=0.1)
@@ -197,7 +197,7 @@ async def test_rejected_name_leaves_no_subscription_behind(pki):
         for name, error in (("\n", StoreError), ("", ConfigError)):
             with pytest.raises(error, match="name"):
                 a.subscribe(own=True, ack="manual", name=name)
-        assert [*inside.readers(a)] == []
+        assert [*inside.subscriptions(a)] == []
 
 
 async def test_since_never_filters_out_new_messages(pki):
@@ -291,7 +291,7 @@ async def test_store_backed_subscription_skips_a_malformed_bundle(
     async with running(node(pki, "a"), node(pki, "b", store)) as (a, b):
         await publish(a, 1)
         real = wire.build_bundle
-        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_spoiled(real, options))
+        monkeypatch.setattr(wire, "build_bundle", lambda **options: build_malformed(real, options))
         await publish(a, 2)
         await until(lambda: b.stats()["messages_delivered"] == 2)
         monkeypatch.setattr(wire, "build_bundle", real)
@@ -306,8 +306,8 @@ async def test_store_backed_subscription_skips_a_malformed_bundle(
 
 async def test_failed_start_can_be_retried_with_the_same_store(pki, tmp_path):
     with socket.socket(type=socket.SOCK_DGRAM) as other:
-        other.bind((ASIDE, 0))
-        listen = f"{ASIDE}:{other.getsockname()[1]}"
+        other.bind((SPARE_HOST, 0))
+        listen = f"{SPARE_HOST}:{other.getsockname()[1]}"
         a = nodes.node(pki, listen=listen, store=SqliteStore(tmp_path / "a.db"))
         for _ in range(2):
             with pytest.raises(LinkError, match="in use"):
@@ -372,7 +372,7 @@ async def test_store_backed_fifo_does_not_wait_for_a_rejected_message(pki):
         async with b.subscribe(order="fifo", when_full="wait", gap_timeout=60.0) as messages:
             # Simulate message 2 being rejected: it is seen but never delivered, so 3 is next.
             streams = inside.tree(inside.core(b)).streams.by_key
-            streams[member_key(a.id), inside.author(a).epoch].seen.add(2, 2)
+            streams[member_key(a.id), inside.signer(a).epoch].seen.add(2, 2)
             inside.publisher(a)._next_seq = 3
             await publish(a, 3)
             assert numbers_of(await collect(messages, 1)) == [3]
@@ -382,7 +382,7 @@ async def test_slow_disk_applies_backpressure_to_links_and_broadcasts(pki, tmp_p
     monkeypatch.setattr(persistence, "WRITE_BACKLOG_BYTES_MAX", 20_000)
     broken = []
 
-    class Full(Faulty):
+    class Full(FaultyConnection):
         @staticmethod
         def hook(when, statement):
             if broken and when == "before" and "INSERT INTO bundles" in statement:
@@ -406,7 +406,7 @@ async def test_slow_disk_applies_backpressure_to_links_and_broadcasts(pki, tmp_p
         monkeypatch.setattr(store, "failing", "")
         with pytest.raises(TimeoutError, match="nothing was sent"):
             await b.broadcast(b"x", timeout=0.01)
-        monkeypatch.setattr(inside.pressure(b), "is_disk_full", False)
+        monkeypatch.setattr(inside.backpressure(b), "is_disk_full", False)
         with pytest.raises(TimeoutError, match="message 1 is being sent but is not yet stored"):
             await b.broadcast(b"1", timeout=0.01)
         broken.clear()
@@ -455,7 +455,7 @@ def failing(tmp_path, monkeypatch):
     monkeypatch.setattr("plumtree_quic.store.sqlite.CLOSE_TIMEOUT_S", 0.1)
     broken = []
 
-    class Full(Faulty):
+    class Full(FaultyConnection):
         @staticmethod
         def hook(when, statement):
             if broken and when == "before" and "BEGIN" in statement:

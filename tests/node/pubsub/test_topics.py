@@ -53,8 +53,10 @@ async def test_closed_or_collected_subscription_is_unregistered(pki):
         dropped = a.subscribe(["a.*", "b"], order="fifo")
         del dropped
         gc.collect()
-        assert not inside.readers(a).has_name("")  # Also closes garbage-collected subscriptions.
-        registry = inside.readers(a)
+        assert not inside.subscriptions(a).has_name(
+            ""
+        )  # Also closes garbage-collected subscriptions.
+        registry = inside.subscriptions(a)
         assert not registry.match_live(["a.b", "b"], is_own=False)
         assert not registry._ordered
         assert not registry._by_topic._root.wild
@@ -62,7 +64,7 @@ async def test_closed_or_collected_subscription_is_unregistered(pki):
 
 async def test_matching_cost_is_independent_of_unrelated_subscriptions(pki):
     async with node(pki, "a") as a:
-        registry = inside.readers(a)
+        registry = inside.subscriptions(a)
         held, steps = [a.subscribe("hot")], []
         for count in (10, 1_000):
             held += [a.subscribe(f"client/{number}") for number in range(count)]

@@ -31,11 +31,11 @@ async def test_abandoned_iteration_closes_its_subscription(node, kind):
             break
 
     reading = asyncio.create_task(read_one())
-    await until(lambda: [*inside.readers(node)])
+    await until(lambda: [*inside.subscriptions(node)])
     await node.broadcast(b"one")
     await asyncio.wait_for(reading, WAIT_S)
-    await until(lambda: not inside.readers(node)._entries)
-    assert not inside.readers(node).catch_ups
+    await until(lambda: not inside.subscriptions(node)._entries)
+    assert not inside.subscriptions(node).catch_ups
 
 
 async def test_durable_name_is_released_when_its_subscription_is_dropped(node):
@@ -56,7 +56,7 @@ async def test_waiting_task_keeps_its_subscription_alive(node):
 
     # Only the node references this task.
     asyncio.create_task(read())  # noqa: RUF006
-    await until(lambda: [*inside.readers(node)])
+    await until(lambda: [*inside.subscriptions(node)])
     gc.collect()
     for payload in (b"1", b"2"):
         await node.broadcast(payload)
@@ -75,7 +75,7 @@ async def test_subscription_in_a_cycle_can_be_collected_by_any_thread(node):
     collecting = threading.Thread(target=gc.collect)
     collecting.start()
     collecting.join()
-    await until(lambda: not inside.readers(node)._entries)
+    await until(lambda: not inside.subscriptions(node)._entries)
     assert node.stats()["subscription_dropped"] == 2
 
 
@@ -86,7 +86,7 @@ async def test_unread_subscription_degrades_health_before_it_overflows(node):
         subscriptions[0].put(Message(node.id, 1, number, "orders", b"", 1, old))
         subscriptions[1].put(Message(node.id, 1, number, "", b"", 1, time.monotonic()))
     assert [
-        each for each in inside.readers(node).lagging(time.monotonic() - UNREAD_S) if each[1]
+        each for each in inside.subscriptions(node).lagging(time.monotonic() - UNREAD_S) if each[1]
     ] == [("topic 'orders'", 0.5)]
     assert any("topic 'orders'" in each for each in node.health().reasons)
     while subscriptions[0].pending:
@@ -101,16 +101,18 @@ async def test_subscription_at_risk_of_store_eviction_degrades_health(pki, monke
         for _ in range(5):
             await node.broadcast(b"", topic="orders")
         await until(lambda: subscription.pending == 5)
-        assert inside.readers(node).lagging(time.monotonic()) == ()
+        assert inside.subscriptions(node).lagging(time.monotonic()) == ()
         for _ in range(50):
             await node.broadcast(b"", topic="orders")
         await until(
-            lambda: inside.readers(node).lagging(time.monotonic()) == (("topic 'orders'", 0.5),)
+            lambda: (
+                inside.subscriptions(node).lagging(time.monotonic()) == (("topic 'orders'", 0.5),)
+            )
         )
         assert any("topic 'orders'" in each for each in node.health().reasons)
         for _ in range(55):
             await anext(subscription)
-        assert inside.readers(node).lagging(time.monotonic()) == ()
+        assert inside.subscriptions(node).lagging(time.monotonic()) == ()
 
 
 async def test_canceling_one_event_iterator_does_not_affect_another(node):

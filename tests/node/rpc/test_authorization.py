@@ -4,8 +4,8 @@ import pytest
 
 from plumtree_quic import Delegate, NoHandler, NotAllowed, PlumtreeConfig, Policy
 from tests.rigs.marks import rest_slow
-from tests.rigs.nodes import Watch, node, running
-from tests.rigs.site import ALL, Site
+from tests.rigs.nodes import RecordingDelegate, node, running
+from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import until
 
 CHARGE = "payments.charge"
@@ -23,7 +23,9 @@ CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
 
 def guarded(pki, name, private="payments.*", delegate=None):
     own = node(pki, name).id
-    policy = Policy.from_toml(f'private_handlers = ["{private}"]\n{ALL}{RULES}', "policy", own)
+    policy = Policy.from_toml(
+        f'private_handlers = ["{private}"]\n{ALLOW_ALL}{RULES}', "policy", own
+    )
     return node(pki, name, CONFIG, delegate, policy=policy)
 
 
@@ -64,7 +66,7 @@ async def test_impostor_receives_no_calls(pki, calls):
 
 
 async def test_unauthorized_caller_never_reaches_the_handler(pki):
-    watch = Watch()
+    watch = RecordingDelegate()
     billing, thief = guarded(pki, "billing", delegate=watch), node(pki, "x", CONFIG)
     served, public = serve(billing), serve(billing, "price")
     async with running(billing, thief):
@@ -129,7 +131,7 @@ async def test_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch
     stolen = serve(impostor)
     async with running(web, impostor):
         await web.request_any(b"before", handler=CHARGE)
-        site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALL}{RULES}')
+        site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALLOW_ALL}{RULES}')
         await until(lambda: site.watches["web"].of("policy.changed"))
         with pytest.raises((NoHandler, NotAllowed)):
             await web.request_any(b"after", handler=CHARGE)

@@ -25,7 +25,7 @@ from plumtree_quic.proto.effects import (
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.marks import rest_slow
-from tests.rigs.membership import WALL_MS, fact, hello, node_id, record
+from tests.rigs.membership import WALL_MS, hello, node_id, record, state_update
 
 MAX_AGE_S = 300.0
 # The earliest and latest expiry of an origin, counted from when its last message reaches the
@@ -53,7 +53,7 @@ class Receiver:
             PlumtreeConfig.lan(message_cache_ttl=self.cache_s),
             Random(1),
             make_record=lambda incarnation: record(self.name, incarnation=incarnation),
-            make_update=lambda subject, epoch, incarnation, state: fact(self.name, state),
+            make_update=lambda subject, epoch, incarnation, state: state_update(self.name, state),
             wall_ms=self.wall_ms,
             decode=parse_bundle,
             max_age_s=MAX_AGE_S,
@@ -156,7 +156,7 @@ def test_origin_does_not_expire_while_it_is_a_member():
     assert me.get(signed(1, origin="member"), "member")
     me.wait(10 * MAX_AGE_S)
     assert me.knows("member")
-    left = StateUpdates((fact("member", MemberState.LEFT),))
+    left = StateUpdates((state_update("member", MemberState.LEFT),))
     me.core.receive(node_id("peer"), left, me.now)
     me.wait(60.0)
     assert not me.knows("member")

@@ -12,8 +12,8 @@ from tests.rigs.tree import (
     ORIGIN,
     P,
     announced,
-    ask,
     gossip,
+    graft_for,
     grow,
     ihave,
     pruned,
@@ -128,7 +128,7 @@ def test_peer_that_announces_first_gets_no_ihave():
 def test_congested_child_gets_an_urgent_ihave():
     for child in P[1:8]:
         me = pruned(8)
-        me.receive(child, ask(promote=True), 1.0)
+        me.receive(child, graft_for(promote=True), 1.0)
         me.links.mark_congested(child)
         me.receive(P[0], gossip(2), 2.0)
         assert child in announced(me.advance(2.0 + LAN.ihave_interval))

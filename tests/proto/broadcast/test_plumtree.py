@@ -21,14 +21,14 @@ from tests.rigs.tree import (
     ORIGIN,
     P,
     announced,
-    ask,
     delivered,
     gossip,
+    graft_for,
     grafts,
     grow,
     ihave,
     pushed_to,
-    refusals,
+    rejections,
     repairs,
     sent,
     up,
@@ -93,7 +93,7 @@ def test_origin_announced_by_all_peers_starts_without_eager_links():
         me.receive(peer, ihave(1), 0.0)
     assert pushed_to(me.receive(P[0], gossip(1), 0.01)) == []
     assert pushed_to(me.receive(P[0], gossip(2), 0.02)) == []
-    assert repairs(me.receive(P[1], ask((2, 2), promote=True), 0.1)) == [(P[1], 2)]
+    assert repairs(me.receive(P[1], graft_for((2, 2), promote=True), 0.1)) == [(P[1], 2)]
     assert pushed_to(me.receive(P[0], gossip(3), 0.2)) == [P[1]]
 
 
@@ -183,7 +183,7 @@ def test_chunks_are_pushed_as_chunk_frames_and_others_as_gossip():
     assert announced(me.advance(2.0)) == {}
     (push,) = [e for e in me.receive(P[0], gossip(4), 2.0) if isinstance(e, Push)]
     assert type(push.message) is Gossip
-    ((_, repair),) = sent(me.receive(P[1], ask((2, 2)), 3.0), Repair)
+    ((_, repair),) = sent(me.receive(P[1], graft_for((2, 2)), 3.0), Repair)
     assert repair.bundle == large.bundle
 
 
@@ -195,7 +195,7 @@ def test_congested_bulk_lane_affects_only_chunks():
     assert pushed_to(me.receive(P[0], chunks[0], 1.0)) == [P[2], P[3]]
     assert pushed_to(me.receive(P[0], gossip(5), 1.0)) == [P[1], P[2], P[3]]
     assert announced(me.advance(2.0)) == {P[1]: [(2, 2, 1)]}
-    assert len(repairs(me.receive(P[1], ask((2, 2)), 2.0))) == 1
+    assert len(repairs(me.receive(P[1], graft_for((2, 2)), 2.0))) == 1
     me.links.mark_drained(P[1], Lane.BULK)
     assert pushed_to(me.receive(P[0], chunks[1], 2.0)) == [P[1], P[2], P[3]]
     me.links.mark_congested(P[1])
@@ -206,8 +206,8 @@ def test_graft_on_a_congested_link_is_rejected_as_busy():
     me = up()
     grow(me)
     me.links.mark_congested(P[1])
-    effects = me.receive(P[1], ask((1, 1), promote=True), 1.0)
-    assert refusals(effects) == [(GraftRefusedReason.BUSY, ((1, 1),))]
+    effects = me.receive(P[1], graft_for((1, 1), promote=True), 1.0)
+    assert rejections(effects) == [(GraftRefusedReason.BUSY, ((1, 1),))]
     assert repairs(effects) == []
 
 

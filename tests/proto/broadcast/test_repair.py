@@ -11,13 +11,13 @@ from tests.rigs.tree import (
     ORIGIN,
     P,
     announced,
-    ask,
     gossip,
+    graft_for,
     grow,
     ihave,
     pruned,
     pushed_to,
-    refusals,
+    rejections,
     repairs,
     sent,
     up,
@@ -28,10 +28,10 @@ def test_graft_is_answered_with_every_cached_bundle():
     me = up()
     for first in (1, 4, 7):
         me.receive(P[0], gossip(first, count=3, hop=2), 0.0)
-    effects = me.receive(P[1], ask((4, 6), (9, 9)), 1.0)
+    effects = me.receive(P[1], graft_for((4, 6), (9, 9)), 1.0)
     assert repairs(effects) == [(P[1], 4), (P[1], 7)]
     assert [m.hop for _, m in sent(effects, Repair)] == [3, 3]
-    assert refusals(effects) == []
+    assert rejections(effects) == []
 
 
 def test_fragmenting_ihaves_cost_a_bounded_pending_list():
@@ -51,7 +51,7 @@ def test_alternating_prune_and_graft_leave_no_state():
     grow(me)
     for n in range(500):
         me.receive(P[1], Prune((ORIGIN,)), 1.0 + n)
-        me.receive(P[1], ask((1, 1), promote=True), 1.0 + n)
+        me.receive(P[1], graft_for((1, 1), promote=True), 1.0 + n)
     assert me.trees.eager_peers(ORIGIN) == (P[1], P[2], P[3])
     assert me.next_deadline() == pytest.approx(LAN.message_cache_ttl)
 
@@ -59,10 +59,10 @@ def test_alternating_prune_and_graft_leave_no_state():
 def test_graft_for_an_uncached_bundle_is_rejected_as_gone():
     me = up()
     grow(me, count=3)
-    effects = me.receive(P[1], ask((2, 5)), 1.0)
+    effects = me.receive(P[1], graft_for((2, 5)), 1.0)
     assert repairs(effects) == [(P[1], 2), (P[1], 3)]
-    assert refusals(effects) == [(GraftRefusedReason.GONE, ((4, 5),))]
-    assert refusals(me.receive(P[1], ask((1, 2), origin="unknown"), 1.0)) == [
+    assert rejections(effects) == [(GraftRefusedReason.GONE, ((4, 5),))]
+    assert rejections(me.receive(P[1], graft_for((1, 2), origin="unknown"), 1.0)) == [
         (GraftRefusedReason.GONE, ((1, 2),))
     ]
 
@@ -73,17 +73,17 @@ def test_bundle_can_be_grafted_for_message_cache_ttl(ttl, kind):
     me = up(config=attrs.evolve(LAN, message_cache_ttl=ttl))
     grow(me)
     me.advance(20.0)
-    assert len(sent(me.receive(P[1], ask((1, 1)), 20.0), kind)) == 1
+    assert len(sent(me.receive(P[1], graft_for((1, 1)), 20.0), kind)) == 1
 
 
 def test_graft_with_promote_makes_the_link_eager():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
-    me.receive(P[1], ask(promote=True), 1.0)
+    me.receive(P[1], graft_for(promote=True), 1.0)
     assert P[1] in me.trees.eager_peers(ORIGIN)
     me.receive(P[2], Prune((ORIGIN,)), 1.0)
-    me.receive(P[2], ask((1, 1), promote=False), 1.0)
+    me.receive(P[2], graft_for((1, 1), promote=False), 1.0)
     assert P[2] not in me.trees.eager_peers(ORIGIN)
 
 
@@ -92,7 +92,7 @@ def test_new_child_gets_unannounced_bundles_immediately():
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
     me.receive(P[0], gossip(2), 1.0)
-    effects = me.receive(P[1], ask(promote=True), 1.01)
+    effects = me.receive(P[1], graft_for(promote=True), 1.01)
     assert [(e.peers, e.message.bundle.first) for e in effects if isinstance(e, Push)] == [
         ((P[1],), 2)
     ]
@@ -104,7 +104,7 @@ def test_promoted_link_is_not_pushed_old_bundles():
     me.receive(P[0], gossip(2), 2.0)
     late = set(P[1:8]) - announced(me.advance(2.0 + LAN.ihave_interval)).keys()
     me.receive(P[0], gossip(3), 2.06)
-    effects = me.receive(min(late), ask(promote=True), 2.06)
+    effects = me.receive(min(late), graft_for(promote=True), 2.06)
     assert [e.message.bundle.first for e in effects if isinstance(e, Push)] == [3]
     assert announced(effects) == {min(late): [(2, 2, 1)]}
 
@@ -112,7 +112,7 @@ def test_promoted_link_is_not_pushed_old_bundles():
 def test_parent_that_grafts_this_node_becomes_a_child():
     me = up()
     grow(me)
-    me.receive(P[0], ask(promote=True), 1.0)
+    me.receive(P[0], graft_for(promote=True), 1.0)
     assert me.trees.parent(ORIGIN) is None
     assert P[0] in me.trees.eager_peers(ORIGIN)
 
@@ -124,23 +124,23 @@ def test_grafts_over_the_rate_limit_are_rejected_as_busy(burst, rate):
         config=attrs.evolve(LAN, graft_rate_limit_burst=burst, graft_rate_limit_per_second=rate)
     )
     grow(me)
-    replies = [me.receive(P[1], ask((1, 1), promote=True), 1.0) for _ in range(burst + 4)]
+    replies = [me.receive(P[1], graft_for((1, 1), promote=True), 1.0) for _ in range(burst + 4)]
     assert sum(len(repairs(a)) for a in replies) == burst
-    assert [refusals(a) for a in replies[burst:]] == [[(GraftRefusedReason.BUSY, ((1, 1),))]] * 4
+    assert [rejections(a) for a in replies[burst:]] == [[(GraftRefusedReason.BUSY, ((1, 1),))]] * 4
     assert me.stats()["grafts_over_rate"] == 4
     # Each peer has its own budget, which refills over time.
-    assert repairs(me.receive(P[2], ask((1, 1)), 1.0)) == [(P[2], 1)]
-    assert repairs(me.receive(P[1], ask((1, 1)), 1.0 + 1.01 / rate)) == [(P[1], 1)]
+    assert repairs(me.receive(P[2], graft_for((1, 1)), 1.0)) == [(P[2], 1)]
+    assert repairs(me.receive(P[1], graft_for((1, 1)), 1.0 + 1.01 / rate)) == [(P[1], 1)]
 
 
 def test_reply_is_capped_at_1_mib_and_the_rest_is_busy():
     me = up()
     for seq in range(1, 41):
         me.receive(P[0], gossip(seq, payload=b"z" * 50_000), 0.0)
-    effects = me.receive(P[1], ask((1, 40)), 1.0)
+    effects = me.receive(P[1], graft_for((1, 40)), 1.0)
     served = len(repairs(effects))
     assert (1 << 20) <= served * 50_000 + 50_000 <= (1 << 20) + 2 * 50_100
-    assert refusals(effects) == [(GraftRefusedReason.BUSY, ((served + 1, 40),))]
+    assert rejections(effects) == [(GraftRefusedReason.BUSY, ((served + 1, 40),))]
 
 
 @shows_effect_of("max_eager_peers")
@@ -148,9 +148,9 @@ def test_graft_over_max_eager_peers_is_repaired_but_not_promoted():
     me = up(6, config=attrs.evolve(LAN, max_eager_peers=3))
     assert len(pushed_to(me.receive(P[0], gossip(1), 0.0))) == 3
     me.advance(0.5)
-    effects = me.receive(P[5], ask((1, 1), promote=True), 1.0)
+    effects = me.receive(P[5], graft_for((1, 1), promote=True), 1.0)
     assert repairs(effects) == [(P[5], 1)]
-    assert refusals(effects) == [(GraftRefusedReason.FULL, ((1, 1),))]
+    assert rejections(effects) == [(GraftRefusedReason.FULL, ((1, 1),))]
     assert len(me.trees.eager_peers(ORIGIN)) == 3
 
 
@@ -159,5 +159,5 @@ def test_protected_link_is_exempt_from_max_eager_peers():
     me.set_overlay([P[5]], mesh=True)
     me.receive(P[0], gossip(1), 0.0)
     me.receive(P[5], Prune((ORIGIN,)), 0.5)
-    assert refusals(me.receive(P[5], ask((1, 1), promote=True), 1.0)) == []
+    assert rejections(me.receive(P[5], graft_for((1, 1), promote=True), 1.0)) == []
     assert P[5] in me.trees.eager_peers(ORIGIN)

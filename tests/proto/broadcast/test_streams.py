@@ -9,9 +9,9 @@ from tests.rigs.tree import (
     LAN,
     ORIGIN,
     P,
-    ask,
     delivered,
     gossip,
+    graft_for,
     grafts,
     grow,
     has_seen,
@@ -77,7 +77,7 @@ def test_equivocation_keeps_the_first_bundle(second):
     me.receive(P[0], gossip(1, count=4), 0.0)
     assert delivered(me.receive(P[0], Gossip(1, second), 0.0)) == []
     assert me.stats()["tree_equivocations"] == 1
-    assert repairs(me.receive(P[1], ask((1, 9)), 1.0)) == [(P[1], 1)]
+    assert repairs(me.receive(P[1], graft_for((1, 9)), 1.0)) == [(P[1], 1)]
 
 
 def test_equivocation_reports_a_held_bundle_that_starts_later():

@@ -11,18 +11,18 @@ from plumtree_quic.proto.membership.dissemination import (
     Piggyback,
     retransmit_limit,
 )
-from tests.rigs.membership import fact, node_id
-from tests.rigs.swim import ALIVE, SUSPECT, Rig, facts_to, key, members, sent
+from tests.rigs.membership import node_id, state_update
+from tests.rigs.swim import ALIVE, SUSPECT, Rig, key, members, sent, updates_to
 
 
 def test_first_join_is_relayed_immediately_and_later_ones_are_batched():
     rig = Rig("a", "b")
     rig.introduce("x", "y", "z")
-    rig.updates("a", fact("x", ALIVE))
-    assert facts_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
-    rig.updates("a", fact("y", ALIVE))
+    rig.updates("a", state_update("x", ALIVE))
+    assert updates_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
+    rig.updates("a", state_update("y", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
-    rig.updates("a", fact("z", ALIVE))
+    rig.updates("a", state_update("z", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
     assert rig.swim.wake_at == rig.now + dissemination.FLUSH_INTERVAL_S
     effects = rig.run(dissemination.FLUSH_INTERVAL_S, alive="ab", step=0.01)
@@ -34,7 +34,7 @@ def test_join_link_gets_no_updates_and_catches_up_by_push_pull():
     rig = Rig("a", "b")
     rig.introduce("x")
     rig.swim.set_joining(node_id("b"), True, rig.now)
-    rig.updates("a", fact("x", ALIVE))
+    rig.updates("a", state_update("x", ALIVE))
     assert not sent(rig.flush(), StateUpdates, "b")
     rig.swim.set_joining(node_id("b"), False, rig.now)
     effects = rig.run(push_pull.INITIATOR_TIMEOUT_S + 0.05, alive="ab")
@@ -44,20 +44,20 @@ def test_join_link_gets_no_updates_and_catches_up_by_push_pull():
 def test_update_is_relayed_once_to_links_that_have_not_sent_it():
     rig = Rig("a", "b", "c")
     rig.link("n")
-    rig.updates("n", fact("n", ALIVE))
-    rig.updates("a", fact("n", ALIVE))
+    rig.updates("n", state_update("n", ALIVE))
+    rig.updates("a", state_update("n", ALIVE))
     effects = rig.flush()
-    assert facts_to(effects, "b") == facts_to(effects, "c") == [(key("n"), ALIVE, 0)]
-    assert facts_to(effects, "a") == facts_to(effects, "n") == []
-    rig.updates("b", fact("n", ALIVE))
+    assert updates_to(effects, "b") == updates_to(effects, "c") == [(key("n"), ALIVE, 0)]
+    assert updates_to(effects, "a") == updates_to(effects, "n") == []
+    rig.updates("b", state_update("n", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
 
 
 def test_updates_from_one_turn_share_a_frame():
     rig = Rig("a", "b")
     rig.introduce("x", "y")
-    rig.updates("b", fact("x", ALIVE))
-    rig.updates("b", fact("y", ALIVE))
+    rig.updates("b", state_update("x", ALIVE))
+    rig.updates("b", state_update("y", ALIVE))
     (frame,) = sent(rig.flush(), StateUpdates, "a")
     assert len(frame.updates) == 2
 
@@ -65,8 +65,8 @@ def test_updates_from_one_turn_share_a_frame():
 def test_at_most_four_suspicions_of_one_member_are_relayed():
     rig = Rig("a", "l")
     names = members(rig, "x", *(f"v{number}" for number in range(8)))[1:]
-    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in names))
-    assert len(facts_to(rig.flush(), "l")) == 4
+    rig.updates("a", *(state_update("x", SUSPECT, signer=name) for name in names))
+    assert len(updates_to(rig.flush(), "l")) == 4
     assert len(rig.table.get(key("x")).votes) == 8
 
 
@@ -76,60 +76,60 @@ def test_first_suspicion_is_relayed_immediately_and_later_ones_batched():
     rig.run(1.0, alive=("a", "l"))
     effects = []
     for number, name in enumerate(names[:20]):
-        effects += rig.updates("a", fact(name, SUSPECT, signer="v"))
+        effects += rig.updates("a", state_update(name, SUSPECT, signer="v"))
         effects += rig.flush()
         if number == 0:
-            assert facts_to(effects, "l") == [(key("x0"), SUSPECT, 0)]
+            assert updates_to(effects, "l") == [(key("x0"), SUSPECT, 0)]
         rig.now += 0.001
     assert len(sent(effects, StateUpdates, "l")) == 1
     later = rig.run(dissemination.FLUSH_INTERVAL_S, alive=("a", "l"), step=0.01)
     assert len(sent(later, StateUpdates, "l")) == 1
-    assert len(facts_to(later, "l")) == 19
+    assert len(updates_to(later, "l")) == 19
     assert rig.swim.counters.late_ms == 0
 
 
 def test_pending_update_is_not_sent_to_a_peer_that_sends_it_first():
     rig = Rig("a", "b", "l")
     members(rig, "x", "y", "v")
-    rig.updates("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", state_update("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.updates("a", fact("y", SUSPECT, signer="v"))
+    rig.updates("a", state_update("y", SUSPECT, signer="v"))
     assert not sent(rig.flush(), StateUpdates, "b")
-    rig.updates("b", fact("y", SUSPECT, signer="v"))
+    rig.updates("b", state_update("y", SUSPECT, signer="v"))
     later = rig.run(1.0, alive=("a", "b", "l"), step=0.01)
-    assert facts_to(later, "b") == []
-    assert facts_to(later, "l") == [(key("y"), SUSPECT, 0)]
+    assert updates_to(later, "b") == []
+    assert updates_to(later, "l") == [(key("y"), SUSPECT, 0)]
 
 
 def test_suspicion_received_from_every_neighbor_is_relayed_once():
     rig = Rig("a", "b", "l")
     members(rig, "x", "v")
-    suspicion = fact("x", SUSPECT, signer="v")
+    suspicion = state_update("x", SUSPECT, signer="v")
     effects = []
     for sender in ("a", "b", "a", "b"):
         effects += rig.updates(sender, suspicion)
         effects += rig.run(0.1, alive=("a", "b", "l"))
-    assert facts_to(effects, "l") == [(key("x"), SUSPECT, 0)]
+    assert updates_to(effects, "l") == [(key("x"), SUSPECT, 0)]
     assert rig.swim.counters.facts_relayed == 2
 
 
 def test_refutation_is_relayed_immediately_with_pending_updates():
     rig = Rig("a", "l")
     members(rig, "x", "y", "v")
-    rig.updates("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", state_update("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.updates("a", fact("y", SUSPECT, signer="v"))
-    rig.updates("a", fact("x", ALIVE, incarnation=1))
-    assert set(facts_to(rig.flush(), "l")) == {(key("y"), SUSPECT, 0), (key("x"), ALIVE, 1)}
+    rig.updates("a", state_update("y", SUSPECT, signer="v"))
+    rig.updates("a", state_update("x", ALIVE, incarnation=1))
+    assert set(updates_to(rig.flush(), "l")) == {(key("y"), SUSPECT, 0), (key("x"), ALIVE, 1)}
 
 
 def test_own_refutation_is_sent_immediately():
     rig = Rig("a", "l")
     members(rig, "x", "v")
-    rig.updates("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", state_update("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.updates("a", fact("m", SUSPECT, signer="v"))
-    assert (key("m"), ALIVE, 1) in facts_to(rig.flush(), "l")
+    rig.updates("a", state_update("m", SUSPECT, signer="v"))
+    assert (key("m"), ALIVE, 1) in updates_to(rig.flush(), "l")
 
 
 # --- piggybacking ---------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ UNRELATED = member_key(node_id("unknown"))
 def test_update_is_piggybacked_three_times_log_n():
     assert (retransmit_limit(1), retransmit_limit(7), retransmit_limit(1_000)) == (3, 9, 30)
     queue = Piggyback()
-    queue.add(fact("a", ALIVE))
+    queue.add(state_update("a", ALIVE))
     sends = 0
     while queue.select(7, UNRELATED):
         sends += 1
@@ -151,7 +151,7 @@ def test_update_is_piggybacked_three_times_log_n():
 def test_least_sent_then_newest_updates_are_piggybacked_first():
     queue = Piggyback()
     for i in range(60):
-        queue.add(fact(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE))
     first = queue.select(10, UNRELATED)
     second = queue.select(10, UNRELATED)
     assert first[0].subject == member_key(node_id("n59"))
@@ -160,9 +160,9 @@ def test_least_sent_then_newest_updates_are_piggybacked_first():
 
 def test_updates_about_the_receiver_are_piggybacked_first():
     queue = Piggyback()
-    queue.add(fact("suspect", SUSPECT, signer="b"))
+    queue.add(state_update("suspect", SUSPECT, signer="b"))
     for i in range(60):
-        queue.add(fact(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE))
     suspect = member_key(node_id("suspect"))
     for _ in range(3):
         assert queue.select(10, suspect)[0].subject == suspect
@@ -171,7 +171,7 @@ def test_updates_about_the_receiver_are_piggybacked_first():
 def test_probe_with_updates_fits_in_1100_bytes():
     queue = Piggyback()
     for i in range(200):
-        queue.add(fact(f"n{i}", ALIVE, epoch=1 << 47, incarnation=1 << 47))
+        queue.add(state_update(f"n{i}", ALIVE, epoch=1 << 47, incarnation=1 << 47))
     updates = queue.select(100, UNRELATED)
     assert len(updates) > 8
     assert len(wire.encode(Ping(bytes(8), updates))) <= 1_100
@@ -179,16 +179,16 @@ def test_probe_with_updates_fits_in_1100_bytes():
 
 def test_refutation_removes_piggybacked_suspicions():
     queue = Piggyback()
-    queue.add(fact("a", SUSPECT, signer="b"))
-    queue.add(fact("a", SUSPECT, signer="c"))
-    queue.add(fact("a", ALIVE, incarnation=1))
+    queue.add(state_update("a", SUSPECT, signer="b"))
+    queue.add(state_update("a", SUSPECT, signer="c"))
+    queue.add(state_update("a", ALIVE, incarnation=1))
     assert [f.state for f in queue.select(10, UNRELATED)] == [ALIVE]
 
 
 def test_piggyback_queue_holds_at_most_256_updates():
     queue = Piggyback()
     for i in range(PIGGYBACK_ENTRIES_MAX + 10):
-        queue.add(fact(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE))
     assert len(queue) == PIGGYBACK_ENTRIES_MAX
 
 
@@ -199,9 +199,9 @@ def test_removed_updates_leave_no_index_entries():
     for step in range(1_500):
         subject = rng.choice(names)
         if rng.random() < 0.5:
-            queue.add(fact(subject, ALIVE, incarnation=step))
+            queue.add(state_update(subject, ALIVE, incarnation=step))
         else:
-            queue.add(fact(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
+            queue.add(state_update(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
         if step % 5 == 0:
             queue.select(2, member_key(node_id(subject)))
         assert len(queue) <= PIGGYBACK_ENTRIES_MAX

@@ -13,7 +13,7 @@ from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, 
 from plumtree_quic.wire import parse_bundle
 from tests.rigs import inside
 from tests.rigs.effects import shows_effect_of
-from tests.rigs.membership import WALL_MS, fact, hello, node_id, record
+from tests.rigs.membership import WALL_MS, hello, node_id, record, state_update
 
 LIMIT = 5
 ALIVE, SUSPECT, LEFT = MemberState.ALIVE, MemberState.SUSPECT, MemberState.LEFT
@@ -25,7 +25,7 @@ def core(name="m", **config):
         PlumtreeConfig(**config),
         Random(1),
         make_record=lambda incarnation: record(name, incarnation=incarnation),
-        make_update=lambda subject, epoch, incarnation, state: fact(
+        make_update=lambda subject, epoch, incarnation, state: state_update(
             name, state, signer=name, epoch=epoch, incarnation=incarnation
         ),
         wall_ms=lambda: WALL_MS,
@@ -100,7 +100,7 @@ def test_updates_about_an_excess_instance_are_not_relayed(node):
     for number in (LIMIT, 9):
         # The update arrives first and makes the node request the record.
         node.receive(
-            node_id("a"), StateUpdates((fact(f"shop#{number}", ALIVE, epoch=number),)), 1.0
+            node_id("a"), StateUpdates((state_update(f"shop#{number}", ALIVE, epoch=number),)), 1.0
         )
         announce(node, shop(number))
     sent = [each.message for each in of(node.advance(2.0), Send) if each.peer == node_id("b")]
@@ -117,7 +117,7 @@ def test_departed_instance_frees_its_slot(node):
     rejected = node.link_up(peer, hello(of=shop(9)), 2.0)
     assert rejected == [Shed(peer, too_many_instances=True)]
     assert peer not in [each.node_id for each in node.peers()]
-    announce(node, updates=(fact("shop#2", LEFT, epoch=2),))
+    announce(node, updates=(state_update("shop#2", LEFT, epoch=2),))
     assert of(node.link_up(peer, hello(of=shop(9)), 3.0), Shed) == []
     assert set(live_instances(node)) == {"1", "3", "4", "5", "9"}
 
@@ -141,7 +141,7 @@ def test_link_to_an_evicted_instance_is_shed(node):
 
 def test_dead_instance_that_refutes_needs_a_free_slot(node):
     announce(node, *(shop(number) for number in range(1, 1 + LIMIT)), record("b"))
-    announce(node, updates=(fact("shop#5", SUSPECT, signer="b", epoch=5),))
+    announce(node, updates=(state_update("shop#5", SUSPECT, signer="b", epoch=5),))
     now, effects = 1.0, []
     while not of(effects, MemberFailed):
         now = max(now, node.next_deadline())
@@ -149,7 +149,7 @@ def test_dead_instance_that_refutes_needs_a_free_slot(node):
         effects = node.advance(now)
     announce(node, shop(4, epoch=4), shop(0, epoch=1), now=now)
     assert set(live_instances(node)) == {"0", "1", "2", "3", "4"}
-    announce(node, updates=(fact("shop#5", ALIVE, epoch=5, incarnation=1),), now=now)
+    announce(node, updates=(state_update("shop#5", ALIVE, epoch=5, incarnation=1),), now=now)
     assert set(live_instances(node)) == {"0", "1", "2", "3", "4"}
 
 
@@ -161,16 +161,18 @@ def test_node_never_evicts_itself():
 
 def test_instance_flood_keeps_the_table_small_and_spares_tombstones(node):
     announce(node, record("old"))
-    announce(node, updates=(fact("old", LEFT),))
+    announce(node, updates=(state_update("old", LEFT),))
     for number in range(1, 500):
         name, epoch = f"shop#{number}", 1_000 - number
         announce(node, shop(number, epoch))
         node.receive(
-            node_id("a"), StateUpdates((fact(name, ALIVE, epoch=epoch, incarnation=1),)), 1.0
+            node_id("a"),
+            StateUpdates((state_update(name, ALIVE, epoch=epoch, incarnation=1),)),
+            1.0,
         )
         if number % 2:
-            announce(node, updates=(fact(name, LEFT, epoch=epoch, incarnation=1),))
+            announce(node, updates=(state_update(name, LEFT, epoch=epoch, incarnation=1),))
     # This node, its neighbor, the member that left, and LIMIT each of live and departed instances.
     assert len(list(node.table)) <= 3 + 2 * LIMIT
     assert node.table.state_of(member_key(node_id("old"))) is LEFT
-    assert len(inside.records_behind(node)) <= LIMIT
+    assert len(inside.stale_records(node)) <= LIMIT

@@ -7,8 +7,19 @@ from plumtree_quic.messages.membership import Ack, Ping, Records
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect, SendDatagram
 from plumtree_quic.proto.membership import probing
 from tests.rigs.effects import shows_effect_of
-from tests.rigs.membership import fact, node_id, record
-from tests.rigs.swim import ALIVE, ANSWER_S, LEFT, SUSPECT, Rig, facts_to, key, members, of, sent
+from tests.rigs.membership import node_id, record, state_update
+from tests.rigs.swim import (
+    ALIVE,
+    LEFT,
+    REPORT_DELAY_S,
+    SUSPECT,
+    Rig,
+    key,
+    members,
+    of,
+    sent,
+    updates_to,
+)
 
 
 def degrade(rig, score=8):
@@ -97,7 +108,7 @@ def test_updates_on_a_rate_limited_ping_are_ignored():
     rig = Rig("a", "b")
     for _ in range(200):
         rig.swim.receive(node_id("a"), Ping(b"12345678"), rig.now)
-    rig.receive("a", Ping(b"12345678", (fact("b", LEFT),)))
+    rig.receive("a", Ping(b"12345678", (state_update("b", LEFT),)))
     assert rig.state("b") is ALIVE
 
 
@@ -150,7 +161,7 @@ def test_restarted_node_is_not_suspected_for_its_old_process(how):
     if how == "record":
         rig.receive("b", Records((record("a", epoch=2),)))
     else:
-        rig.updates("b", fact("a", ALIVE, incarnation=1))
+        rig.updates("b", state_update("a", ALIVE, incarnation=1))
     assert of(rig.run(0.4, alive=("b",)), MemberSuspected) == []
     # If the link stays silent, the probe fails later.
     assert of(rig.run(4.0, alive=("b",)), MemberSuspected) == [MemberSuspected(node_id("a"))]
@@ -167,7 +178,7 @@ def test_suspicion_is_sent_to_all_neighbors_including_the_suspect():
     rig = Rig("a", "b", "c")
     effects = rig.run(4.0, alive=("b", "c"))
     for peer in ("a", "b", "c"):
-        assert (key("a"), SUSPECT, 0) in facts_to(effects, peer)
+        assert (key("a"), SUSPECT, 0) in updates_to(effects, peer)
 
 
 def test_silence_during_a_local_stall_causes_no_suspicion():
@@ -218,7 +229,7 @@ def test_constantly_stalling_node_still_detects_failures():
 def test_stall_extends_a_suspicion_by_one_probe_interval_at_most():
     rig = Rig("a")
     members(rig, "x", "b", "c", "d")
-    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
+    rig.updates("a", *(state_update("x", SUSPECT, signer=name) for name in "bcd"))
     rig.now += 60.0
     rig.swim.on_stall(60.0, rig.now)
     assert not of(rig.run(0.9, alive=("a",)), MemberFailed)
@@ -228,7 +239,7 @@ def test_stall_extends_a_suspicion_by_one_probe_interval_at_most():
 def test_suspend_restarts_probes_and_extends_suspicions():
     rig = Rig("a", "b", "c")
     members(rig, "x", "y", "z")
-    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in ("b", "y", "z")))
+    rig.updates("a", *(state_update("x", SUSPECT, signer=name) for name in ("b", "y", "z")))
     rig.run(3.0, alive=("b", "c"))
     assert rig.swim._prober.links[node_id("a")].waiting_since is not None
     rig.swim.on_suspend(3_600.0, rig.now)
@@ -263,7 +274,7 @@ def test_failed_probes_while_isolated_degrade_local_health():
 
 def test_refutation_degrades_local_health():
     rig = Rig("a", "b")
-    rig.updates("a", fact("m", SUSPECT, signer="b"))
+    rig.updates("a", state_update("m", SUSPECT, signer="b"))
     assert rig.swim.health.score == 1
 
 
@@ -281,7 +292,7 @@ def test_local_health_stretches_the_probe_timeout():
     while not sent(rig.run(0.05, alive=("b",)), Ping, "a"):
         pass
     assert not of(run_degraded(rig, 9 * rig.config.probe_timeout - 0.2, ("b",)), MemberSuspected)
-    assert of(run_degraded(rig, 0.4 + ANSWER_S, ("b",)), MemberSuspected)
+    assert of(run_degraded(rig, 0.4 + REPORT_DELAY_S, ("b",)), MemberSuspected)
 
 
 def test_local_health_stretches_an_unconfirmed_own_suspicion():
@@ -304,7 +315,7 @@ def test_stretched_suspicion_shrinks_when_local_health_recovers():
 def test_local_health_does_not_stretch_a_confirmed_suspicion():
     rig = Rig("a")
     members(rig, "x", "b", "c", "d")
-    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
+    rig.updates("a", *(state_update("x", SUSPECT, signer=name) for name in "bcd"))
     assert not of(run_degraded(rig, 4.9, ("a",)), MemberFailed)
     assert of(run_degraded(rig, 0.3, ("a",)), MemberFailed)
 
@@ -318,7 +329,7 @@ def test_isolated_node_probes_all_neighbors_before_suspecting_one():
     assert {each.peer for each in of(effects, SendDatagram)} == {node_id(name) for name in "abc"}
     assert not of(effects, MemberSuspected)
     rig.mark_active("b")
-    effects = rig.run(0.3 + ANSWER_S, alive=("b",))
+    effects = rig.run(0.3 + REPORT_DELAY_S, alive=("b",))
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("a"))]
     assert rig.swim.health.score == 0
 
@@ -346,7 +357,7 @@ def test_neighbor_without_a_link_is_suspected():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now)
     assert not of(rig.run(2.9, alive=("b",)), MemberSuspected)
-    assert of(rig.run(0.2 + ANSWER_S, alive=("b",)), MemberSuspected)
+    assert of(rig.run(0.2 + REPORT_DELAY_S, alive=("b",)), MemberSuspected)
 
 
 def test_link_that_recovers_in_time_causes_no_suspicion():
@@ -369,13 +380,13 @@ def test_unreachable_member_is_suspected_like_a_silent_one():
     rig.swim.unreachable(node_id("x"), rig.now)
     rig.run(1.0, alive=("a",))
     rig.swim.unreachable(node_id("x"), rig.now)
-    effects = rig.run(2.1 + ANSWER_S, alive=("a",))
+    effects = rig.run(2.1 + REPORT_DELAY_S, alive=("a",))
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("x"))]
 
 
 def test_pings_are_sent_only_on_existing_links():
     rig = Rig("a", "b")
     members(rig, "x", "c", "d")
-    effects = rig.updates("a", fact("x", SUSPECT, signer="b"))
+    effects = rig.updates("a", state_update("x", SUSPECT, signer="b"))
     effects += rig.run(20.0, alive=("a",))
     assert {each.peer for each in of(effects, SendDatagram)} == {node_id("b")}

@@ -16,8 +16,8 @@ from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, 
 from plumtree_quic.proto.membership import push_pull
 from plumtree_quic.proto.membership.members import MemberTable
 from tests.rigs.effects import shows_effect_of
-from tests.rigs.membership import WALL_MS, fact, hello, node_id, record
-from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, facts_to, key, members, of, sent
+from tests.rigs.membership import WALL_MS, hello, node_id, record, state_update
+from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, key, members, of, sent, updates_to
 
 
 def test_node_with_the_smaller_id_initiates():
@@ -52,7 +52,7 @@ def test_records_are_served_with_their_updates_in_bounded_frames():
     rig = Rig("a")
     for i in range(300):
         big = record(f"n{i}", meta=bytes(500))
-        rig.receive("a", Records((big,), (fact(f"n{i}", ALIVE),)))
+        rig.receive("a", Records((big,), (state_update(f"n{i}", ALIVE),)))
     request = RecordsRequest(tuple(key(f"n{i}") for i in range(300)))
     frames = sent(rig.receive("a", request), Records)
     assert len(frames) > 1
@@ -130,7 +130,10 @@ def test_record_with_a_leave_or_suspicion_reports_no_join():
     members(rig, "b")
     effects = rig.receive(
         "a",
-        Records((record("x"), record("y")), (fact("x", LEFT), fact("y", SUSPECT, signer="b"))),
+        Records(
+            (record("x"), record("y")),
+            (state_update("x", LEFT), state_update("y", SUSPECT, signer="b")),
+        ),
     )
     effects += rig.run(60.0, alive=("a",))
     assert not of(effects, (MemberJoined, MemberSuspected, MemberFailed, MemberLeft))
@@ -142,20 +145,20 @@ def test_peer_that_lists_a_dead_member_as_alive_gets_the_suspicion():
     rig = Rig("a", "b")
     rig.run(30.0, alive=("b",))
     effects = rig.receive("b", MemberEntries((), (MemberEntry(key("a"), 1, 0, ALIVE),), False))
-    assert (key("a"), SUSPECT, 0) in facts_to(effects, "b")
+    assert (key("a"), SUSPECT, 0) in updates_to(effects, "b")
 
 
 def test_node_refutes_an_entry_that_lists_it_as_dead():
     rig = Rig("a")
     rig.receive("a", MemberEntries((), (MemberEntry(key("m"), 1, 3, DEAD),), False))
-    assert facts_to(rig.flush(), "a") == [(key("m"), ALIVE, 4)]
+    assert updates_to(rig.flush(), "a") == [(key("m"), ALIVE, 4)]
 
 
 def test_missed_leave_is_recovered_by_push_pull():
     rig = Rig("a", "b")
     rig.receive("a", MemberEntries((), (MemberEntry(key("b"), 1, 0, LEFT),), False))
     assert sent(rig.flush(), RecordsRequest, "a") == [RecordsRequest((key("b"),))]
-    effects = rig.receive("a", Records((record("b"),), (fact("b", LEFT),)))
+    effects = rig.receive("a", Records((record("b"),), (state_update("b", LEFT),)))
     assert of(effects, MemberLeft)
 
 
@@ -184,7 +187,7 @@ def test_push_pull_replies_are_rate_limited():
 def test_record_older_than_the_latest_update_is_fetched():
     rig = Rig("a", maintenance_interval=1.0)
     members(rig, "x")
-    rig.updates("a", fact("x", ALIVE, incarnation=1))
+    rig.updates("a", state_update("x", ALIVE, incarnation=1))
     assert sent(rig.run(2.0, alive=("a",)), RecordsRequest) == [RecordsRequest((key("x"),))]
     rig.receive("a", Records((record("x", incarnation=1),)))
     assert not sent(rig.run(5.0, alive=("a",)), RecordsRequest)

@@ -3,8 +3,8 @@
 from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import MemberJoined, Send
 from plumtree_quic.proto.membership import record_fetch
-from tests.rigs.membership import fact, hello, node_id, record
-from tests.rigs.swim import ALIVE, Rig, facts_to, key, of, rows, sent
+from tests.rigs.membership import hello, node_id, record, state_update
+from tests.rigs.swim import ALIVE, Rig, key, member_entries, of, sent, updates_to
 
 
 def joiner(*names, near):
@@ -14,7 +14,7 @@ def joiner(*names, near):
     rig.collect(
         rig.swim.link_up(node_id("s"), hello(of=record("s")), rig.now, initiate=True, joining=True)
     )
-    rig.receive("s", rows(*names))
+    rig.receive("s", member_entries(*names))
     return rig
 
 
@@ -72,10 +72,10 @@ def test_speculative_request_fails_over_to_another_neighbor():
     assert set(speculative.keys) == {key("x"), key("y")}
     # "b" lists x and y too. The joiner asks "b" if "a" does not reply.
     rig.link("b")
-    rig.receive("b", rows("x", "y"))
+    rig.receive("b", member_entries("x", "y"))
     assert not sent(rig.flush(), RecordsRequest)
     # An update proves that "b" now has the record of x.
-    rig.updates("b", fact("x", ALIVE))
+    rig.updates("b", state_update("x", ALIVE))
     assert [each.keys for each in sent(rig.flush(), RecordsRequest, "b")] == [(key("x"),)]
     effects = rig.run(record_fetch.SPECULATIVE_TIMEOUT_S, alive="abs")
     assert [each.keys for each in sent(effects, RecordsRequest, "b")] == [(key("y"),)]
@@ -92,7 +92,7 @@ def test_joiner_falls_back_to_its_seeds_only_if_neighbors_time_out():
         rig.swim.link_up(node_id("t"), hello(of=record("t")), rig.now, initiate=True, joining=True)
     )
     for seed in ("s", "t"):
-        rig.receive(seed, rows("x", "y", "z"))
+        rig.receive(seed, member_entries("x", "y", "z"))
     requested = rig.flush()
     assert not sent(requested, RecordsRequest, "s") + sent(requested, RecordsRequest, "t")
     (speculative,) = sent(requested, RecordsRequest, "a")
@@ -111,7 +111,7 @@ def test_long_after_joining_a_record_is_fetched_from_its_source():
     rig.swim.fetcher.finish_join(rig.now)
     rig.link("a")
     rig.run(record_fetch.SEED_OFFLOAD_S + 0.1, alive="as")
-    rig.receive("s", rows("x"))
+    rig.receive("s", member_entries("x"))
     assert sent(rig.flush(), RecordsRequest, "s")
 
 
@@ -130,15 +130,15 @@ def test_members_listed_by_a_lost_seed_are_still_fetched():
     rig.swim.link_down(node_id("s"), rig.now, wanted=False)
     assert rig.swim.fetcher.unknown_count() == 60
     rig.link("t")
-    rig.receive("t", rows("n03", "n05"))
+    rig.receive("t", member_entries("n03", "n05"))
     (request,) = sent(rig.flush(), RecordsRequest, "t")
     assert set(request.keys) == {key("n03"), key("n05")}
 
 
 def test_unanswered_request_fails_over_to_the_next_neighbor():
     rig = Rig("a", "b")
-    rig.receive("a", rows("x"))
-    rig.receive("b", rows("x"))
+    rig.receive("a", member_entries("x"))
+    rig.receive("b", member_entries("x"))
     effects = rig.flush()
     assert [each.peer.name for each in of(effects, Send)] == ["a"]
     effects = rig.run(record_fetch.REQUEST_TIMEOUT_S, alive="ab")
@@ -154,19 +154,19 @@ def test_unanswered_request_fails_over_to_the_next_neighbor():
 
 def test_update_about_an_unknown_member_waits_for_its_record():
     rig = Rig("a", "b")
-    assert rig.updates("a", fact("x", ALIVE)) == []
+    assert rig.updates("a", state_update("x", ALIVE)) == []
     effects = rig.flush()
     assert sent(effects, RecordsRequest, "a") == [RecordsRequest((key("x"),))]
-    assert facts_to(effects, "b") == []
+    assert updates_to(effects, "b") == []
     joined = rig.receive("a", Records((record("x"),)))
     assert of(joined, MemberJoined) == [MemberJoined(record("x"))]
-    assert facts_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
+    assert updates_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
 
 
 def test_request_goes_to_a_second_neighbor_after_two_seconds():
     rig = Rig("a", "b")
-    rig.updates("a", fact("x", ALIVE))
-    rig.updates("b", fact("x", ALIVE))
+    rig.updates("a", state_update("x", ALIVE))
+    rig.updates("b", state_update("x", ALIVE))
     assert sent(rig.flush(), RecordsRequest, "b") == []
     later = rig.run(2.5, alive=("a", "b"))
     assert sent(later, RecordsRequest, "b") == [RecordsRequest((key("x"),))]
@@ -194,14 +194,14 @@ def test_record_of_an_unknown_origin_can_be_fetched():
 def test_updates_about_fake_members_use_bounded_memory():
     rig = Rig("a")
     for page in range(20):
-        rig.updates("a", *(fact(f"n{page}x{i}", ALIVE) for i in range(1_000)))
+        rig.updates("a", *(state_update(f"n{page}x{i}", ALIVE) for i in range(1_000)))
     assert len(rig.swim.fetcher._sources[node_id("a")].queue) <= 10_000
     assert len(rig.swim._states._buffered) <= 4_096
 
 
 def test_record_of_a_restarted_member_may_arrive_after_its_link_closes():
     rig = Rig("a", "x")
-    rig.updates("x", fact("x", ALIVE, epoch=2, incarnation=1))
+    rig.updates("x", state_update("x", ALIVE, epoch=2, incarnation=1))
     rig.swim.link_down(node_id("x"), rig.now)
     rig.receive("a", Records((record("x", epoch=2),)))
     assert rig.table.get(key("x")).rank == (2, 1)

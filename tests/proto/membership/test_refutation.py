@@ -4,36 +4,36 @@ from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Record
 from plumtree_quic.proto.effects import Superseded
 from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
 from plumtree_quic.proto.membership.refutation import REFUTATION_BURST
-from tests.rigs.membership import DAY_MS, fact, record
-from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, facts_to, key, members, of, sent
+from tests.rigs.membership import DAY_MS, record, state_update
+from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, key, members, of, sent, updates_to
 
 
 def test_suspicion_is_refuted_with_a_higher_incarnation():
     rig = Rig("a", "b")
-    rig.updates("a", fact("m", SUSPECT, signer="b", incarnation=7))
+    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=7))
     effects = rig.flush()
     for peer in ("a", "b"):
-        assert facts_to(effects, peer) == [(key("m"), ALIVE, 8)]
+        assert updates_to(effects, peer) == [(key("m"), ALIVE, 8)]
     assert rig.table.local_record.incarnation == 8
 
 
 def test_incarnation_cannot_be_driven_to_its_maximum():
     rig = Rig("a", "b")
-    rig.updates("a", fact("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX + 1))
+    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX + 1))
     assert rig.table.local_record.incarnation == 0
     members(rig, "x")
-    rig.updates("a", fact("x", ALIVE, incarnation=INCARNATION_STEP_MAX + 1))
+    rig.updates("a", state_update("x", ALIVE, incarnation=INCARNATION_STEP_MAX + 1))
     assert rig.table.get(key("x")).rank == (1, 0)
 
 
 def test_suspicions_cannot_push_the_incarnation_beyond_what_peers_accept():
     """Peers that rejected its incarnation would ignore all further updates from the node."""
     rig = Rig("a", "b")
-    rig.updates("a", fact("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX))
+    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX))
     assert rig.table.local_record.incarnation == 0
     for _ in range(100):
         incarnation = rig.table.local_record.incarnation + 60
-        rig.updates("a", fact("m", SUSPECT, signer="b", incarnation=incarnation))
+        rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=incarnation))
         rig.receive("b", MemberEntries((), (MemberEntry(key("m"), 1, incarnation, DEAD),), False))
     assert rig.table.local_record.incarnation <= REFUTATION_BURST
 
@@ -44,7 +44,7 @@ def test_suspicion_flood_is_refuted_slowly_but_in_time():
     while rig.now < started + 3600.0:
         for _ in range(20):
             incarnation = rig.table.local_record.incarnation
-            rig.updates("a", fact("m", SUSPECT, signer="b", incarnation=incarnation))
+            rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=incarnation))
         rig.run(10.0, alive=("a", "b"), step=1.0)
         # Each refutation is sent before the shortest suspicion ends.
         assert rig.table.local_record.incarnation > incarnation
@@ -74,7 +74,7 @@ def test_later_epoch_of_the_same_identity_supersedes_the_node():
 
 def test_leave_from_another_process_supersedes_the_node():
     for epoch in (1, 2):
-        left = fact("m", LEFT, epoch=epoch)
+        left = state_update("m", LEFT, epoch=epoch)
         stops = [Superseded(epoch, has_left=True)]
         assert of(Rig("a").updates("a", left), Superseded) == stops
         assert of(Rig("a").receive("a", Records((), (left,))), Superseded) == stops
@@ -83,7 +83,7 @@ def test_leave_from_another_process_supersedes_the_node():
 def test_leave_from_an_earlier_epoch_is_ignored():
     rig = Rig("a")
     rig.table.local_member.epoch = 5
-    assert not of(rig.updates("a", fact("m", LEFT, epoch=4)), Superseded)
+    assert not of(rig.updates("a", state_update("m", LEFT, epoch=4)), Superseded)
     rig.receive("a", MemberEntries((), (MemberEntry(key("m"), 4, 0, LEFT),), False))
     assert not sent(rig.flush(), RecordsRequest)
 
@@ -98,7 +98,7 @@ def test_node_listed_as_left_requests_the_signed_leave():
 def test_leaving_node_ignores_its_own_leave():
     rig = Rig("a")
     rig.swim.leave(rig.now)
-    assert not of(rig.updates("a", fact("m", LEFT)), Superseded)
+    assert not of(rig.updates("a", state_update("m", LEFT)), Superseded)
 
 
 def test_older_record_of_the_node_is_ignored():

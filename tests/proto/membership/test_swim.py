@@ -9,8 +9,8 @@ from plumtree_quic.proto.effects import (
     Send,
     SendDatagram,
 )
-from tests.rigs.membership import DAY_MS, fact, node_id, record
-from tests.rigs.swim import ALIVE, LEFT, SUSPECT, Rig, facts_to, key, members, of
+from tests.rigs.membership import DAY_MS, node_id, record, state_update
+from tests.rigs.swim import ALIVE, LEFT, SUSPECT, Rig, key, members, of, updates_to
 
 
 def test_linked_peer_becomes_a_member():
@@ -21,20 +21,20 @@ def test_linked_peer_becomes_a_member():
 
 def test_each_side_announces_itself_when_a_link_comes_up():
     rig = Rig()
-    assert facts_to(rig.link("a"), "a") == [(key("m"), ALIVE, 0)]
+    assert updates_to(rig.link("a"), "a") == [(key("m"), ALIVE, 0)]
 
 
 def test_leave_is_sent_on_every_link():
     rig = Rig("a", "b")
     effects = rig.collect(rig.swim.leave(rig.now))
-    assert facts_to(effects, "a") == facts_to(effects, "b") == [(key("m"), LEFT, 0)]
+    assert updates_to(effects, "a") == updates_to(effects, "b") == [(key("m"), LEFT, 0)]
 
 
 def test_leave_is_sent_on_join_links_too():
     rig = Rig("a", "b")
     rig.swim.set_joining(node_id("b"), True, rig.now)
     effects = rig.collect(rig.swim.leave(rig.now))
-    assert facts_to(effects, "a") == facts_to(effects, "b") == [(key("m"), LEFT, 0)]
+    assert updates_to(effects, "a") == updates_to(effects, "b") == [(key("m"), LEFT, 0)]
 
 
 def test_node_stops_probing_and_syncing_after_leaving():
@@ -62,7 +62,7 @@ def test_wall_clock_jump_changes_no_state():
 
 def test_tombstone_expires_with_its_record():
     rig = Rig("a", "b")
-    rig.updates("b", fact("b", LEFT))
+    rig.updates("b", state_update("b", LEFT))
     rig.wall += DAY_MS
     rig.run(61.0, alive=("a",))
     assert rig.state("b") is None
@@ -72,7 +72,7 @@ def test_tombstone_expires_with_its_record():
 def test_leaving_node_ignores_further_suspicions():
     rig = Rig("a", "b")
     members(rig, "x")
-    rig.updates("a", fact("x", SUSPECT, signer="b"))
+    rig.updates("a", state_update("x", SUSPECT, signer="b"))
     rig.collect(rig.swim.leave(rig.now))
-    rig.updates("a", fact("x", SUSPECT, signer="a"))
+    rig.updates("a", state_update("x", SUSPECT, signer="a"))
     assert rig.state("x") is SUSPECT

@@ -8,8 +8,8 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.effects import Connect
 from plumtree_quic.proto.overlay.neighbors import Overlay
+from tests.rigs.eclipse import surround
 from tests.rigs.membership import node_id
-from tests.rigs.surround import surround
 
 ME = node_id("me")
 ATTACKER = node_id("enemy")

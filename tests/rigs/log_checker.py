@@ -13,17 +13,24 @@ JOIN_GRACE_S = 2.0
 # The membership events after which a publisher must deliver to that member.
 RECEIVING_EVENTS = ("joined", "caught up")
 # Counters that must be 0 among honest nodes.
-NEVER = ("errors", "strikes", "tree_equivocations")
+ERROR_COUNTERS = ("errors", "strikes", "tree_equivocations")
 # Counters of frames and links that were rejected because a peer exceeded its quota.
 QUOTAS = ("frames_throttled", "peers_demoted", "peers_cut")
-COUNTERS = (*NEVER, *QUOTAS, "tree_ids_lost", "order_gaps", "order_late", "repairs_from_store")
+COUNTERS = (
+    *ERROR_COUNTERS,
+    *QUOTAS,
+    "tree_ids_lost",
+    "order_gaps",
+    "order_late",
+    "repairs_from_store",
+)
 
 
 # --- log entries ----------------------------------------------------------------------------------
 
 
 @attrs.frozen
-class Life:
+class Started:
     """The node started with this epoch."""
 
     generation: int
@@ -32,7 +39,7 @@ class Life:
 
 
 @attrs.frozen
-class Tried:
+class Attempted:
     """The node is about to broadcast the payload with this digest."""
 
     generation: int
@@ -52,7 +59,7 @@ class Accepted:
 
 
 @attrs.frozen
-class Got:
+class Delivered:
     """A message was delivered. `origin` is the publisher's name."""
 
     generation: int
@@ -79,7 +86,7 @@ class Acked:
 
 
 @attrs.frozen
-class Hole:
+class Gap:
     """The ordered subscription reported that messages `first` to `last` are lost."""
 
     generation: int
@@ -118,12 +125,12 @@ class Failed:
 
 
 ENTRIES = {
-    "started": Life,
-    "attempted": Tried,
+    "started": Started,
+    "attempted": Attempted,
     "accepted": Accepted,
-    "delivered": Got,
+    "delivered": Delivered,
     "acked": Acked,
-    "gap": Hole,
+    "gap": Gap,
     "member": Member,
     "health": Health,
     "failed": Failed,
@@ -156,7 +163,7 @@ class Log:
         except (ValueError, TypeError, KeyError):
             self.torn += 1
             return
-        if isinstance(entry, Got | Acked | Hole | Member):
+        if isinstance(entry, Delivered | Acked | Gap | Member):
             entry = attrs.evolve(entry, origin=self._name_of.get(entry.origin, entry.origin))
         self.entries.append(entry)
 
@@ -203,7 +210,7 @@ class Record:
     failures: list[str] = attrs.field(factory=list)
     figures: dict = attrs.field(factory=dict)
     have_stores: bool = True
-    zero_counters: tuple[str, ...] = (*NEVER, *QUOTAS)
+    zero_counters: tuple[str, ...] = (*ERROR_COUNTERS, *QUOTAS)
 
     def each(self, kind):
         """Yield (node, entry) for all entries of this kind."""
@@ -231,7 +238,7 @@ class Record:
         """
         if self.have_stores:
             return ids
-        starts = [each.at for each in self.logs.get(name, ()) if isinstance(each, Life)]
+        starts = [each.at for each in self.logs.get(name, ()) if isinstance(each, Started)]
         required, views = set(), {}
         for origin in {message_id[0] for message_id in ids}:
             log = self.logs.get(origin, ())
@@ -261,8 +268,8 @@ class Record:
         count = 0
         for name in self.survivors():
             log = self.logs.get(name, ())
-            since = max((e.at for e in log if isinstance(e, Life)), default=0.0) + JOIN_GRACE_S
-            received = {each.id for each in log if isinstance(each, Got)}
+            since = max((e.at for e in log if isinstance(e, Started)), default=0.0) + JOIN_GRACE_S
+            received = {each.id for each in log if isinstance(each, Delivered)}
             count += sum(
                 each.at >= since and key[0] != name and key not in received
                 for key, each in accepted.items()
@@ -272,7 +279,7 @@ class Record:
     def missing_before(self, until):
         """Return, by node, how many required messages accepted before `until` are missing."""
         ids = set(self.accepted(until))
-        return {name: len(missing) for name, missing in lacking(self, ids)}
+        return {name: len(missing) for name, missing in missing_messages(self, ids)}
 
     def counts_for_latency(self, name, origin):
         """Return whether deliveries from `origin` to `name` count toward a phase's latency."""
@@ -290,12 +297,12 @@ def format_id(message_id):
     return "{}/{}/{}".format(*message_id)
 
 
-def lacking(record, ids=None):
+def missing_messages(record, ids=None):
     """Return (node, ids) for each node that is missing required messages."""
     ids = set(record.accepted()) if ids is None else ids
     found = []
     for name in record.survivors():
-        received = {each.id for each in record.logs.get(name, ()) if isinstance(each, Got)}
+        received = {each.id for each in record.logs.get(name, ()) if isinstance(each, Delivered)}
         missing = {message_id for message_id in ids - received if message_id[0] != name}
         missing = missing and record.required(name, missing)
         if missing:
@@ -319,7 +326,7 @@ def broken_rules(record):
     ]
     if not record.accepted():
         broken.append("no message was accepted")
-    for name, missing in lacking(record):
+    for name, missing in missing_messages(record):
         shown = ", ".join(map(format_id, missing[:5])) + (", ..." if len(missing) > 5 else "")
         broken.append(f"{name} is missing {len(missing)} accepted messages: {shown}")
     for name in record.names:
@@ -328,7 +335,7 @@ def broken_rules(record):
     accepted = defaultdict(set)
     for origin, epoch, seq in record.accepted():
         accepted[origin, epoch].add(seq)
-    for name, gap in record.each(Hole):
+    for name, gap in record.each(Gap):
         # The gap timeout is longer than the run, so a gap must never cover an accepted message.
         lost = accepted[gap.origin, gap.epoch] & set(range(gap.first, gap.last + 1))
         ids = {(gap.origin, gap.epoch, seq) for seq in lost}
@@ -357,7 +364,7 @@ def _check_deliveries(name, record):
         if isinstance(each, Acked):
             acked.add((each.origin, each.epoch, each.seq))
             continue
-        if not isinstance(each, Got):
+        if not isinstance(each, Delivered):
             continue
         if each.generation != generation:
             generation, newest = each.generation, {}
@@ -386,13 +393,13 @@ def _check_deliveries(name, record):
 def _check_ids(record):
     """Check that delivered messages were broadcast, and that IDs and payloads map one to one."""
     attempted = defaultdict(set)
-    for name, each in record.each(Tried):
+    for name, each in record.each(Attempted):
         attempted[name].add(each.digest)
     broken = []
     digests = defaultdict(set)
     for name, each in record.each(Accepted):
         digests[name, each.epoch, each.seq].add(each.digest)
-    for name, each in record.each(Got):
+    for name, each in record.each(Delivered):
         digests[each.id].add(each.digest)
         if each.digest not in attempted[each.origin]:
             broken.append(f"{name} received {format_id(each.id)}, which was never broadcast")
@@ -433,9 +440,9 @@ def catch_up_durations(record):
         log = record.logs.get(name, ())
         first_delivered = {}
         for each in log:
-            if isinstance(each, Got):
+            if isinstance(each, Delivered):
                 first_delivered.setdefault(each.id, each.at)
-        starts = [each.at for each in log if isinstance(each, Life)]
+        starts = [each.at for each in log if isinstance(each, Started)]
         for at, until in zip(starts[1:], [*starts[2:], math.inf], strict=False):
             catch_up_times = [
                 first_delivered.get(message_id, math.inf)
@@ -450,29 +457,29 @@ def catch_up_durations(record):
     return durations
 
 
-def figures_of(record):
+def run_figures(record):
     """Return statistics about the logs."""
     accepted = record.accepted()
-    delivered = Counter(each.id for _, each in record.each(Got))
+    delivered = Counter(each.id for _, each in record.each(Delivered))
     accepted_at = {(name, each.epoch, each.seq): each.at for name, each in record.each(Accepted)}
     unconfirmed = {message_id for message_id in delivered if message_id not in accepted}
     return {
         "accepted": len(accepted),
         "deliveries": sum(delivered.values()),
-        "starts": sum(1 for _ in record.each(Life)),
-        "redelivered": sum(each.redelivered for _, each in record.each(Got)),
-        "repeated": sum(delivered.values()) - len({(n, e.id) for n, e in record.each(Got)}),
+        "starts": sum(1 for _ in record.each(Started)),
+        "redelivered": sum(each.redelivered for _, each in record.each(Delivered)),
+        "repeated": sum(delivered.values()) - len({(n, e.id) for n, e in record.each(Delivered)}),
         "acked": sum(1 for _ in record.each(Acked)),
-        "gaps": sum(1 for _ in record.each(Hole)),
+        "gaps": sum(1 for _ in record.each(Gap)),
         "delivered_unconfirmed": len(unconfirmed),
         "delivered_unconfirmed_partially": len(
-            {i for _, ids in lacking(record, unconfirmed) for i in ids}
+            {i for _, ids in missing_messages(record, unconfirmed) for i in ids}
         ),
         "accept_s": percentiles([each.took_s for _, each in record.each(Accepted)]),
         "latency_s": percentiles(
             [
                 each.at - accepted_at[each.id]
-                for _, each in record.each(Got)
+                for _, each in record.each(Delivered)
                 if each.id in accepted_at and not each.redelivered
             ]
         ),
@@ -485,7 +492,7 @@ def phase_figures(record):
     accepted = record.accepted()
     arrived = [
         (accepted[each.id].at, each.at - accepted[each.id].at)
-        for name, each in record.each(Got)
+        for name, each in record.each(Delivered)
         if each.id in accepted and record.counts_for_latency(name, each.origin)
     ]
 

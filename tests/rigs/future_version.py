@@ -1,6 +1,6 @@
 """A node that speaks future wire versions: the next minor version of 1, and 2.0.
 
-``python -m tests.rigs.newer node ...`` runs `plumtree-quic node ...` as such a node. It uses every
+``python -m tests.rigs.future_version node ...`` runs `plumtree-quic node ...` as such a node. It uses every
 extension that docs/wire.md allows a newer minor version: it appends fields to frames and to signed
 headers, and sends datagrams of an unknown type. Its version 2 has the same frames.
 """
@@ -27,7 +27,7 @@ OPTIONAL = {0x01: (10, b""), 0x15: (7, 0)}
 RECORD_FIELDS, BUNDLE_FIELDS = 12, 13
 
 
-def longer(body):
+def extend_frame(body):
     """Append unknown fields to a frame."""
     kind = body[0]
     if kind not in (*ARRAYS, GRAFT):
@@ -45,10 +45,10 @@ def longer(body):
 class Encoder(wire.LinkEncoder):
     def encode(self, message):
         parts = super().encode(message)
-        return (longer(parts[0]),) if len(parts) == 1 else parts
+        return (extend_frame(parts[0]),) if len(parts) == 1 else parts
 
 
-def longer_signed(fields):
+def extend_signed_header(fields):
     """Append unknown fields to the signed header of a record or a bundle."""
     if isinstance(fields, tuple) and fields:
         if len(fields) == RECORD_FIELDS and str(fields[0]).startswith("spiffe://"):
@@ -69,7 +69,7 @@ def become_newer():
 
     wire.VERSIONS = VERSIONS
     wire.LinkEncoder = Encoder
-    signed.pack = bundles.pack = lambda fields: pack(longer_signed(fields))
+    signed.pack = bundles.pack = lambda fields: pack(extend_signed_header(fields))
     Link.send_datagram = send_both
 
 

@@ -21,7 +21,7 @@ ACK_DELAY_S = 0.02
 ACK_RANGES = 24
 
 
-class Line:
+class Bottleneck:
     """A bottleneck of `rate` bytes per second (0: unlimited) behind a queue of `queue` bytes.
 
     Args:
@@ -197,7 +197,7 @@ class Flow:
         self._send()
 
 
-def rates(line, flows, seconds, *, after_s=0.0):
+def throughputs(line, flows, seconds, *, after_s=0.0):
     """Return each flow's throughput in bytes per second over `seconds`, after a warm-up of
     `after_s`.
     """

@@ -10,7 +10,7 @@ from plumtree_quic.messages.broadcast import Announcement, Chunk, Gossip, IHave,
 from plumtree_quic.messages.direct import Direct, DirectKind, Piece
 from plumtree_quic.messages.link import Credit, Hello
 from plumtree_quic.messages.membership import Ack, BucketHashes, Ping, StateUpdates
-from tests.rigs.wire_examples import BUNDLE, KEY_A, PIECE
+from tests.rigs.wire_examples import BUNDLE, CHUNK_BUNDLE, KEY_A
 
 pytestmark = pytest.mark.aioquic
 
@@ -43,7 +43,7 @@ def test_frames_are_accepted_up_to_the_burst_and_rate(kind):
     examples = {
         IHave: IHave(()),
         Gossip: Gossip(1, BUNDLE),
-        Chunk: Chunk(1, PIECE),
+        Chunk: Chunk(1, CHUNK_BUNDLE),
         Repair: Repair(1, BUNDLE),
     }
     message = examples.get(kind) or object.__new__(kind)
