@@ -47,7 +47,7 @@ SMALL_BYTES = 100
 WARM_UP_FRACTION = 0.1
 LATENCY_S = 0.000_1
 TARGET_RATIO, REQUIRED_RATIO = 0.5, 0.7
-RSS_GROWTH_MIB_MAX = 4.0
+MAX_RSS_GROWTH_MIB = 4.0
 """Allowed RSS growth in the second half of a --check run (an estimate)."""
 
 
@@ -437,7 +437,7 @@ def find_problems(result):
     problems = []
     if result["disordered"]:
         problems.append(f"{result['disordered']} frames out of order")
-    if result["rss_mib_growth_second_half"] > RSS_GROWTH_MIB_MAX:
+    if result["rss_mib_growth_second_half"] > MAX_RSS_GROWTH_MIB:
         problems.append(f"memory grew by {result['rss_mib_growth_second_half']} MiB")
     if not result["lanes_full"]:
         problems.append("a lane starved")

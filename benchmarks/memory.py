@@ -26,7 +26,7 @@ CONFIG = PlumtreeConfig.lan(message_cache_max_size=100_000, message_cache_ttl=3_
 # Exactly the dependencies of `pip install plumtree-quic`.
 LIBRARIES = "aioquic.quic.connection, asyncio, attrs, cryptography.x509, msgpack, zstandard"
 # Wait for coverage after this many broadcasts, so that no send window fills.
-UNCONFIRMED_MAX = 200
+MAX_UNCONFIRMED = 200
 
 
 def resident_mb():
@@ -77,7 +77,7 @@ async def _run(directory, counts):
                 receipt = await node.broadcast(bytes(PAYLOAD_BYTES))
                 await asyncio.sleep(0)  # flush the bundle
                 sent += 1
-                if sent % UNCONFIRMED_MAX == 0:
+                if sent % MAX_UNCONFIRMED == 0:
                     await receipt.covered(timeout=60)
             readings.append(float(await process.stdout.readline()))
         await process.wait()

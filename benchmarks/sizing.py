@@ -44,7 +44,7 @@ SETTINGS = {"PLUMTREE_PRESET": "lan", "PLUMTREE_ENGINE": "aioquic"}
 WARM_MESSAGES, WARM_RATE = 5, 200.0
 SETTLE_S, POLL_INTERVAL_S = 10.0, 0.5
 # How often to check for complete delivery. A busy machine needs several attempts.
-POLLS_MAX = 20
+MAX_POLLS = 20
 # A run ends after RUN_MESSAGES or RUN_S, but has at least two messages per publisher.
 RUN_MESSAGES, RUN_S, IDLE_S = 500, 10.0, 60.0
 COLUMNS = ("nodes", "messages a second", "CPU", "memory", "links", "received", "sent")
@@ -269,7 +269,7 @@ class Cluster:
 
         await asyncio.gather(*map(publish, range(load.publishers)))
         expected = count * load.publishers * (load.nodes - 1)
-        for _ in range(POLLS_MAX):
+        for _ in range(MAX_POLLS):
             await asyncio.sleep(POLL_INTERVAL_S)
             if self._arrived == expected:
                 break
@@ -288,7 +288,7 @@ class Cluster:
 
     def _cache_growth_bytes(self) -> float:
         """Return how much a node's cache will still grow before it reaches its steady size."""
-        from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX
+        from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES
         from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 
         rate, config, stats = self._load.rate, self._config, self._nodes[0].stats()
@@ -297,7 +297,7 @@ class Cluster:
         most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
         cached = min(rate * config.message_cache_ttl, most)
         each_bytes = stats["cache_bytes"] / stats["cache_messages"]
-        return max(0.0, min(cached * each_bytes, CACHE_BYTES_MAX) - stats["cache_bytes"])
+        return max(0.0, min(cached * each_bytes, MAX_CACHE_BYTES) - stats["cache_bytes"])
 
 
 def _in_range(least: float, most: float, kind: type = int) -> Callable[[str], float]:

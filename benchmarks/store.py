@@ -26,7 +26,7 @@ from plumtree_quic.wire import build_bundle, parse_bundle
 ORIGIN = NodeId("spiffe://bench/node/a")
 KEY = member_key(ORIGIN)
 SMALL_BYTES, LARGE_BYTES = 256, 60 << 10
-WAITING_BYTES_MAX = 8 << 20
+MAX_WAITING_BYTES = 8 << 20
 PAGE_BYTES = 1 << 20
 
 
@@ -51,7 +51,7 @@ class Loop:
         self.posted.get()()
 
     def put(self, bundle):
-        while self.store.waiting_bytes > WAITING_BYTES_MAX:
+        while self.store.waiting_bytes > MAX_WAITING_BYTES:
             self.step()
         return self.store.put(bundle, ORIGIN, 1, 0)[0]
 

@@ -5,7 +5,7 @@
 Reports single-core microseconds, with and without a tracer, for messages with no trace, an
 unsampled trace and a sampled one. The node has no links, so this measures only `broadcast` and the
 local delivery of a one-message bundle. Each result is the best of several interleaved rounds,
-because background load can only add time. A node creates at most SPANS_PER_SECOND_MAX spans for
+because background load can only add time. A node creates at most MAX_SPANS_PER_SECOND spans for
 received messages, so `deliver` for sampled messages is a mean over calls of which few create a
 span.
 """

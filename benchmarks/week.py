@@ -45,7 +45,7 @@ ADDRESSES = 20_000
 # How long the node accepts a message, and how many old ones are replayed per new one.
 MAX_AGE_S = 300.0
 REPLAYS = 2
-OLD_MAX = 10_000
+MAX_OLD = 10_000
 IDENTITY = NodeId("spiffe://bench/job")
 ME, PEER = NodeId("spiffe://bench/node/me"), NodeId("spiffe://bench/node/peer")
 # Probe rarely, so that most of the run time goes to the instances.
@@ -210,7 +210,7 @@ class World:
             self._old.append((node_id, bundle))
         for origin, bundle in rng.choices(self._old, k=REPLAYS * MESSAGES):
             self._receive(PEER, origin, bundle)
-        while len(self._old) > OLD_MAX:
+        while len(self._old) > MAX_OLD:
             self._old[rng.randrange(len(self._old))] = self._old.pop()
         self.origins_most = max(self.origins_most, len(self.core.broadcasts.streams.origins))
 

@@ -64,7 +64,7 @@ __all__ = [
 ]
 
 
-_QUOTED_CHARACTERS_MAX = 300
+_MAX_QUOTED_CHARACTERS = 300
 
 # Peers control some of the input, so every pattern must run in linear time.
 _SECRETS = (
@@ -104,7 +104,7 @@ def quote(value: object) -> str:
         if is_document(value):
             return f"<text of {len(value):,} characters>"
         text = redact(str.__str__(value))
-        return repr(text[:_QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > _QUOTED_CHARACTERS_MAX)
+        return repr(text[:_MAX_QUOTED_CHARACTERS]) + "..." * (len(text) > _MAX_QUOTED_CHARACTERS)
     items = value if isinstance(value, list | tuple) and len(value) <= 8 else [value]
     if value is None or isinstance(value, type) or all(map(_is_number, items)):
         return repr(value)

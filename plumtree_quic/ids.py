@@ -10,11 +10,11 @@ import attrs
 from plumtree_quic.errors import ConfigError, quote
 
 __all__ = [
-    "IDENTITY_BYTES_MAX",
-    "INSTANCE_BYTES_MAX",
-    "LEGACY_ID_BYTES_MAX",
-    "NODE_ID_BYTES_MAX",
-    "ZONE_BYTES_MAX",
+    "MAX_IDENTITY_BYTES",
+    "MAX_INSTANCE_BYTES",
+    "MAX_LEGACY_ID_BYTES",
+    "MAX_NODE_ID_BYTES",
+    "MAX_ZONE_BYTES",
     "MemberKey",
     "MessageId",
     "NodeId",
@@ -23,14 +23,14 @@ __all__ = [
     "member_key",
 ]
 
-IDENTITY_BYTES_MAX = 2_048
+MAX_IDENTITY_BYTES = 2_048
 # From the SPIFFE-ID specification, section 2.1.
-TRUST_DOMAIN_BYTES_MAX = 255
-INSTANCE_BYTES_MAX = 63
-NODE_ID_BYTES_MAX = IDENTITY_BYTES_MAX + 1 + INSTANCE_BYTES_MAX
-LEGACY_ID_BYTES_MAX = 128
+MAX_TRUST_DOMAIN_BYTES = 255
+MAX_INSTANCE_BYTES = 63
+MAX_NODE_ID_BYTES = MAX_IDENTITY_BYTES + 1 + MAX_INSTANCE_BYTES
+MAX_LEGACY_ID_BYTES = 128
 """The longest identity that release 0.1.0 supports."""
-ZONE_BYTES_MAX = 64
+MAX_ZONE_BYTES = 64
 
 # Control characters, line and paragraph separators, bidirectional controls and the BOM.
 _INVISIBLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
@@ -78,9 +78,9 @@ class NodeId(str):
         identity, hash_mark, instance = text.partition("#")
         if hash_mark:
             check_instance_name(instance)
-        if len(identity.encode("utf-8", "replace")) > IDENTITY_BYTES_MAX:
+        if len(identity.encode("utf-8", "replace")) > MAX_IDENTITY_BYTES:
             raise ConfigError(
-                f"identity is longer than {IDENTITY_BYTES_MAX} bytes: {identity[:40]!r}..."
+                f"identity is longer than {MAX_IDENTITY_BYTES} bytes: {identity[:40]!r}..."
             )
         trust_domain, slash, path = identity[9:].partition("/")
         if not _TRUST_DOMAIN.match(trust_domain):
@@ -88,10 +88,10 @@ class NodeId(str):
                 f"identity {identity!r}: trust domain must be lower-case letters, digits, '.', "
                 "'_', '-', with a letter or digit at both ends"
             )
-        if len(trust_domain) > TRUST_DOMAIN_BYTES_MAX:
+        if len(trust_domain) > MAX_TRUST_DOMAIN_BYTES:
             raise ConfigError(
                 f"identity {identity[:40]!r}...: the trust domain is longer than "
-                f"{TRUST_DOMAIN_BYTES_MAX} bytes"
+                f"{MAX_TRUST_DOMAIN_BYTES} bytes"
             )
         if not slash or not path:
             raise ConfigError(
@@ -122,7 +122,7 @@ class NodeId(str):
     @property
     def is_plain(self) -> bool:
         """Whether this ID is compatible with release 0.1.0."""
-        return len(self) <= LEGACY_ID_BYTES_MAX and _LEGACY_ID.match(self) is not None
+        return len(self) <= MAX_LEGACY_ID_BYTES and _LEGACY_ID.match(self) is not None
 
     @property
     def trust_domain(self) -> str:
@@ -143,16 +143,16 @@ class NodeId(str):
 def instance_of(address: str) -> str:
     """Derive an instance name from an advertised address, hashing it if it is not a valid name."""
     name = address.lower().translate(_TO_INSTANCE).strip("-")
-    if len(name) > INSTANCE_BYTES_MAX or _INSTANCE.match(name) is None:
+    if len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:
         return hashlib.sha256(address.encode()).hexdigest()[:32]
     return name
 
 
 def check_instance_name(name: object) -> None:
     """Raise ConfigError unless `name` is a valid instance name."""
-    if not isinstance(name, str) or len(name) > INSTANCE_BYTES_MAX or _INSTANCE.match(name) is None:
+    if not isinstance(name, str) or len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:
         raise ConfigError(
-            f"instance {quote(name)} must have 1 to {INSTANCE_BYTES_MAX} lower-case letters, "
+            f"instance {quote(name)} must have 1 to {MAX_INSTANCE_BYTES} lower-case letters, "
             "digits, '.', '_' or '-', with a letter or digit at both ends"
         )
 

@@ -20,8 +20,8 @@ from typing import Any
 import attrs
 
 __all__ = [
-    "LINES_MAX",
-    "LINES_PER_PEER_MAX",
+    "MAX_LINES",
+    "MAX_LINES_PER_PEER",
     "WINDOW_S",
     "JsonLines",
     "Limit",
@@ -32,12 +32,12 @@ __all__ = [
 
 # Lines per event type and window, in total and per peer. Estimates: starting a 100-node cluster
 # stays below them, and at 300 bytes per line, an endlessly repeating event logs 50 MB a day.
-LINES_MAX = 120
-LINES_PER_PEER_MAX = 10
+MAX_LINES = 120
+MAX_LINES_PER_PEER = 10
 WINDOW_S = 60.0
 # Fields and tracebacks are truncated to these lengths.
-TEXT_CHARACTERS_MAX = 1_000
-TRACEBACK_CHARACTERS_MAX = 8_000
+MAX_TEXT_CHARACTERS = 1_000
+MAX_TRACEBACK_CHARACTERS = 8_000
 
 _STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {
     "message",
@@ -60,11 +60,11 @@ class JsonLines(logging.Formatter):
             "time": _time_of(record),
             "level": record.levelname,
             "event": _event_of(record),
-            "message": record.getMessage().rstrip("\n")[:TEXT_CHARACTERS_MAX],
+            "message": record.getMessage().rstrip("\n")[:MAX_TEXT_CHARACTERS],
         }
         line |= {name: value for name, value in _fields_of(record).items() if name not in line}
         if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)[-TRACEBACK_CHARACTERS_MAX:]
+            line["exception"] = self.formatException(record.exc_info)[-MAX_TRACEBACK_CHARACTERS:]
         return json.dumps(line, ensure_ascii=True)
 
 
@@ -152,8 +152,8 @@ class _Window:
 class Limit(logging.Filter):
     """Rate-limits log records by event type.
 
-    In each window of WINDOW_S seconds, it passes at most LINES_MAX records per event, and
-    LINES_PER_PEER_MAX per event and peer. The next record to pass reports the number dropped in its
+    In each window of WINDOW_S seconds, it passes at most MAX_LINES records per event, and
+    MAX_LINES_PER_PEER per event and peer. The next record to pass reports the number dropped in its
     `suppressed` attribute. Records without an event are grouped by source line.
 
     Args:
@@ -175,7 +175,7 @@ class Limit(logging.Filter):
             window.logged = 0
             window.by_peer.clear()
         peer = str(getattr(record, "peer", None) or "")
-        if window.logged >= LINES_MAX or (peer and window.by_peer[peer] >= LINES_PER_PEER_MAX):
+        if window.logged >= MAX_LINES or (peer and window.by_peer[peer] >= MAX_LINES_PER_PEER):
             window.suppressed += 1
             return False
         window.logged += 1
@@ -217,7 +217,7 @@ def _escape(text: str) -> str:
 def _to_json_value(value: object) -> object:
     if value is None or isinstance(value, bool | int | float):
         return value
-    return str(value)[:TEXT_CHARACTERS_MAX]
+    return str(value)[:MAX_TEXT_CHARACTERS]
 
 
 def _current_span() -> dict[str, str]:

@@ -22,7 +22,7 @@ _IS_MACOS = sys.platform == "darwin"
 
 # --- Unix sockets ---------------------------------------------------------------------------------
 
-SOCKET_PATH_BYTES_MAX = 107 if _IS_LINUX else 103
+MAX_SOCKET_PATH_BYTES = 107 if _IS_LINUX else 103
 """The size of sun_path, without the final NUL."""
 NO_ID = 2**32 - 1
 """(uid_t) -1, which is never a valid user or group ID."""
@@ -30,7 +30,7 @@ CREDENTIALS_OPTION = "LOCAL_PEERCRED" if _IS_MACOS else "SO_PEERCRED"
 
 _UCRED = struct.Struct("iII")  # pid, uid, gid: unix(7)
 _SO_PEERGROUPS = 59  # asm-generic/socket.h
-_GROUPS_BYTES_MAX = 1_024  # the largest buffer that Python's getsockopt supports
+_MAX_GROUPS_BYTES = 1_024  # the largest buffer that Python's getsockopt supports
 _DEFAULT_OVERFLOW_ID = 65_534  # user_namespaces(7)
 _SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2  # bsd/sys/un.h
 _XUCRED = struct.Struct("IIh16I")  # version, uid, number of groups, groups: bsd/sys/ucred.h
@@ -65,7 +65,7 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
         return PeerCredentials(uid, tuple(gids[:count]), count < len(gids))
     _, uid, gid = _ucred(connection)
     try:
-        groups = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+        groups = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _MAX_GROUPS_BYTES)
     except OSError:  # more than 256 groups, or a kernel before 4.13
         return PeerCredentials(uid, (gid,), False)
     return PeerCredentials(uid, (gid, *struct.unpack(f"{len(groups) // 4}I", groups)), True)
@@ -115,7 +115,7 @@ Ancillary = tuple[int, int, bytes]
 
 UDP_SEGMENT, UDP_GRO = 103, 104  # linux/udp.h
 _IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, linux/in6.h
-_MACOS_DATAGRAM_BYTES_MAX = 9_216  # the default of net.inet.udp.maxdgram
+_MAX_MACOS_DATAGRAM_BYTES = 9_216  # the default of net.inet.udp.maxdgram
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
 
 if _IS_MACOS:  # bsd/netinet/in.h, bsd/netinet6/in6.h
@@ -187,7 +187,7 @@ def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
 def loopback_payload_max(address: tuple[str, int], header_bytes: int) -> int | None:
     """Return the largest UDP payload that reaches this loopback address, or None if unknown."""
     if not _IS_LINUX:
-        return _MACOS_DATAGRAM_BYTES_MAX
+        return _MAX_MACOS_DATAGRAM_BYTES
     family, level, option = (
         (socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_MTU)
         if ":" in address[0]

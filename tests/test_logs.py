@@ -9,9 +9,9 @@ from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, SpanContext
 
 from plumtree_quic.logs import (
-    LINES_MAX,
-    LINES_PER_PEER_MAX,
-    TEXT_CHARACTERS_MAX,
+    MAX_LINES,
+    MAX_LINES_PER_PEER,
+    MAX_TEXT_CHARACTERS,
     WINDOW_S,
     JsonLines,
     Limit,
@@ -62,7 +62,7 @@ def test_text_format_has_the_same_fields_as_json():
 
 def test_line_length_is_bounded():
     line = JsonLines().format(record("%s", "x" * 10**6, event="x", reason="y" * 10**6))
-    assert len(line) < 2 * TEXT_CHARACTERS_MAX + 200
+    assert len(line) < 2 * MAX_TEXT_CHARACTERS + 200
 
 
 def test_traceback_is_a_json_field():
@@ -96,8 +96,8 @@ def test_record_in_a_span_has_its_trace_id():
 def test_event_is_rate_limited_and_suppressed_lines_are_counted():
     now = [5.0]
     limit = Limit(lambda: now[0])
-    passed = [limit.filter(record(event="dial.failed")) for _ in range(LINES_MAX + 30)]
-    assert passed == [True] * LINES_MAX + [False] * 30
+    passed = [limit.filter(record(event="dial.failed")) for _ in range(MAX_LINES + 30)]
+    assert passed == [True] * MAX_LINES + [False] * 30
     assert limit.filter(record(event="link.up")), "other events still pass"
     now[0] += WINDOW_S
     after = record("dial failed", event="dial.failed")
@@ -112,13 +112,13 @@ def test_event_is_rate_limited_and_suppressed_lines_are_counted():
 def test_one_peer_cannot_exhaust_the_shared_limit():
     limit = Limit(lambda: 0.0)
     noisy = [limit.filter(record(event="link.down", peer="b")) for _ in range(1_000)]
-    assert sum(noisy) == LINES_PER_PEER_MAX
+    assert sum(noisy) == MAX_LINES_PER_PEER
     assert limit.filter(record(event="link.down", peer="c"))
 
 
 def test_records_without_an_event_are_limited_by_source_line():
     limit = Limit(lambda: 0.0)
-    assert sum(limit.filter(record("text %d", number)) for number in range(1_000)) == LINES_MAX
+    assert sum(limit.filter(record("text %d", number)) for number in range(1_000)) == MAX_LINES
     other = record("text")
     other.lineno = 8
     assert limit.filter(other)

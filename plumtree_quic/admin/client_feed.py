@@ -13,11 +13,11 @@ from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscrip
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import GapReached
 
-ACKS_MAX = 16_384
+MAX_ACKS = 16_384
 """The maximum number of unacknowledged messages per subscription."""
 # The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
 # this, the oldest ones are echoed back to the client.
-_OWN_RANGES_MAX = 65_536
+_MAX_OWN_RANGES = 65_536
 # How often to check whether the subscription has closed while the client is not reading.
 _POLL_INTERVAL_S = 1.0
 # Messages are written in batches of about this size.
@@ -62,7 +62,7 @@ class Forwarder:
         """Record the client's own broadcasts, so that they are not echoed back to it."""
         if not self._own and self._messages.matches(topic):
             self._own_pending.add(first, last)
-            if len(self._own_pending) > _OWN_RANGES_MAX:
+            if len(self._own_pending) > _MAX_OWN_RANGES:
                 self._own_pending.remove(
                     self._own_pending.lowest, self._own_pending.end_of(self._own_pending.lowest)
                 )
@@ -86,7 +86,7 @@ class Forwarder:
         if (ack := self._acks.pop(ack_id, None) if isinstance(ack_id, int) else None) is None:
             raise LocalProtocolError(
                 f"no message with place {ack_id!r:.40} is awaiting ack(): it was already "
-                f"acknowledged, or is older than the last {ACKS_MAX} and will be redelivered"
+                f"acknowledged, or is older than the last {MAX_ACKS} and will be redelivered"
             )
         await ack()
 
@@ -171,7 +171,7 @@ class Forwarder:
         if item._acknowledge is not None:
             self._last_ack_id = fields["place"] = self._last_ack_id + 1
             self._acks[self._last_ack_id] = item._acknowledge
-            if len(self._acks) > ACKS_MAX:
+            if len(self._acks) > MAX_ACKS:
                 self._acks.popitem(last=False)
         self._unread_bytes += len(item.payload) + MESSAGE_OVERHEAD_BYTES
         return pack({"number": self._number, "message": fields}, item.payload)

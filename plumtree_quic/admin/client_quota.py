@@ -9,7 +9,7 @@ from plumtree_quic.errors import LocalProtocolError
 LARGE_BYTES = frames.LARGE_FRAME_BYTES
 """Frames larger than this must reserve memory from a `MemoryBudget`."""
 # Both limits allow this many frames of max_message_size, or of 8 MiB if that is larger.
-_FRAMES_MAX, _FRAME_BYTES_MIN = 8, 8 << 20
+_MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _GRACE_S, _BYTES_PER_S = 5.0, 10_000_000
 
@@ -23,7 +23,7 @@ class MemoryBudget:
     """A semaphore, counted in bytes, shared by the large calls of one class of clients."""
 
     def __init__(self, payload_bytes_max: int) -> None:
-        self._available = _FRAMES_MAX * max(payload_bytes_max, _FRAME_BYTES_MIN)
+        self._available = _MAX_FRAMES * max(payload_bytes_max, _MIN_FRAME_BYTES)
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def acquire(self, size: int) -> None:
@@ -59,7 +59,7 @@ class ReplyBacklog:
     """Counts the bytes of replies that a client has not read yet."""
 
     def __init__(self, payload_bytes_max: int) -> None:
-        self._bytes_max = _FRAMES_MAX * max(payload_bytes_max, _FRAME_BYTES_MIN)
+        self._bytes_max = _MAX_FRAMES * max(payload_bytes_max, _MIN_FRAME_BYTES)
         self._bytes = 0
 
     def add(self, size: int) -> None:

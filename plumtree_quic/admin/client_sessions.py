@@ -1,7 +1,7 @@
 """Serves local clients, such as `Client` and `AsyncClient`, over a Unix socket.
 
 The protocol is described in docs/clients.md. Each client has its own connection and bounded
-resources: the node stops reading from a client with CALLS_MAX calls in progress, and disconnects a
+resources: the node stops reading from a client with MAX_CALLS calls in progress, and disconnects a
 client that does not read its messages.
 """
 
@@ -23,7 +23,7 @@ from plumtree_quic.admin.peercred import NO_ID
 from plumtree_quic.admin.permissions import AccessControl, Permissions
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.frames import (
-    BATCH_BYTES_MAX,
+    MAX_BATCH_BYTES,
     READ_BYTES,
     RECV_BYTES,
     VERSION,
@@ -49,20 +49,20 @@ from plumtree_quic.node.pubsub.subscription import raise_on_gap
 
 logger = logging.getLogger("plumtree_quic")
 
-CLIENTS_MAX = 256
+MAX_CLIENTS = 256
 """Connection limit for the node's owner. Other users have a separate limit."""
-CALLS_MAX = 512
-CALL_BYTES_MAX = 4 << 20
+MAX_CALLS = 512
+MAX_CALL_BYTES = 4 << 20
 """Limits on a client's calls in progress; further calls wait in the socket.
 
 Large calls count against the `MemoryBudget` instead. The hello frame announces both limits so that
 clients can stay within them.
 """
-SUBSCRIPTIONS_MAX = 32
-MESSAGES_MAX = 16_384
-MESSAGE_BYTES_MAX = 8 << 20
+MAX_SUBSCRIPTIONS = 32
+MAX_MESSAGES = 16_384
+MAX_MESSAGE_BYTES = 8 << 20
 """Limits on the node's buffer for each subscription, not counting the socket buffer."""
-RECEIPTS_MAX = 1_024
+MAX_RECEIPTS = 1_024
 """The number of recent broadcasts for which a client can query coverage."""
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
@@ -141,10 +141,10 @@ class ClientListener:
                 is_owner = permissions.uid is None
                 if is_owner:
                     self._owner_sessions.add(task)
-                if is_owner and len(self._owner_sessions) > CLIENTS_MAX:
+                if is_owner and len(self._owner_sessions) > MAX_CLIENTS:
                     logger.warning(
                         "refused a connection: %d clients are already connected",
-                        CLIENTS_MAX,
+                        MAX_CLIENTS,
                         extra={"event": "program.refused"},
                     )
                     return
@@ -201,7 +201,7 @@ class _ClientSession:
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
         # (topic, first seq, last seq) of recent broadcasts, to suppress echoes on subscriptions
         # that start before the node has delivered them.
-        self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=RECEIPTS_MAX)
+        self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
         self._handlers: dict[
             str, Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
         ] = {
@@ -233,14 +233,14 @@ class _ClientSession:
                 "node": self._node.id,
                 "payload_bytes_max": size_max,
             }
-            server_hello |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
+            server_hello |= {"calls_max": MAX_CALLS, "call_bytes_max": MAX_CALL_BYTES}
             await self._writer.send(pack(server_hello))
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
-            self._frames.body_bytes_max = max(size_max, BATCH_BYTES_MAX)
+            self._frames.body_bytes_max = max(size_max, MAX_BATCH_BYTES)
             while True:
-                while len(self._calls) >= CALLS_MAX or self._call_bytes > CALL_BYTES_MAX:
+                while len(self._calls) >= MAX_CALLS or self._call_bytes > MAX_CALL_BYTES:
                     self._call_ended.clear()
                     await self._call_ended.wait()
                 frame = self._frames.next_buffered()
@@ -405,7 +405,7 @@ class _ClientSession:
             raise _NothingSent from error
         self._receipts[number] = receipt
         self._receipts.move_to_end(number)  # call numbers can be reused
-        if len(self._receipts) > RECEIPTS_MAX:
+        if len(self._receipts) > MAX_RECEIPTS:
             self._receipts.popitem(last=False)
         message_id = receipt.id
         return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
@@ -415,7 +415,7 @@ class _ClientSession:
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
             raise LocalProtocolError(
-                f"this broadcast is too old: the node tracks only a client's last {RECEIPTS_MAX}"
+                f"this broadcast is too old: the node tracks only a client's last {MAX_RECEIPTS}"
             )
         threshold = fields["count"] if "count" in fields else fields.get("part", 1.0)
         if "count" not in fields and type(threshold) is int:
@@ -499,9 +499,9 @@ class _ClientSession:
     # --- subscriptions --------------------------------------------------------------------------
 
     async def _subscribe(self, number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
-        if len(self.forwarders) >= SUBSCRIPTIONS_MAX:
+        if len(self.forwarders) >= MAX_SUBSCRIPTIONS:
             raise LocalProtocolError(
-                f"a client can have at most {SUBSCRIPTIONS_MAX} subscriptions: combine several "
+                f"a client can have at most {MAX_SUBSCRIPTIONS} subscriptions: combine several "
                 "topics in one subscription, or use a pattern"
             )
         patterns, literal = fields.get("topics"), fields.get("literal_topics", [])
@@ -511,8 +511,8 @@ class _ClientSession:
         options = SubscribeOptions.parse(
             topic=[*(patterns or ()), *map(Topic, literal)] if literal else patterns,
             own=True,
-            buffer=MESSAGES_MAX,
-            buffer_bytes=MESSAGE_BYTES_MAX,
+            buffer=MAX_MESSAGES,
+            buffer_bytes=MAX_MESSAGE_BYTES,
             order=fields.get("order", "unordered"),
             since=fields.get("since"),
             ack=fields.get("ack", "auto"),

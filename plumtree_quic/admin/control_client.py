@@ -43,9 +43,9 @@ class NodeFrozen(LinkError):
 def socket_path(state_dir: str | Path) -> Path:
     """Return the path of the socket in `state_dir`. Raises ConfigError if it is too long."""
     path = Path(state_dir) / SOCKET_NAME
-    if len(os.fsencode(path)) > system.SOCKET_PATH_BYTES_MAX:
+    if len(os.fsencode(path)) > system.MAX_SOCKET_PATH_BYTES:
         raise ConfigError(
-            f"{str(path)!r} is longer than {system.SOCKET_PATH_BYTES_MAX} bytes, the limit for a "
+            f"{str(path)!r} is longer than {system.MAX_SOCKET_PATH_BYTES} bytes, the limit for a "
             "Unix socket; choose a shorter state directory"
         )
     return path

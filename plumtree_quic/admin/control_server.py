@@ -51,10 +51,10 @@ from plumtree_quic.node.state_dir_permissions import warn_if_writable
 logger = logging.getLogger("plumtree_quic")
 
 # Enough for 64 KiB of payload in base64 plus the other fields.
-_LINE_BYTES_MAX = 128 * 1024
+_MAX_LINE_BYTES = 128 * 1024
 # A subscriber that falls further behind is disconnected with an error. The values are not tuned.
-_SUBSCRIPTION_MESSAGES_MAX = 1_024
-_SUBSCRIPTION_BYTES_MAX = 64 << 20
+_MAX_SUBSCRIPTION_MESSAGES = 1_024
+_MAX_SUBSCRIPTION_BYTES = 64 << 20
 _REPORTS = {"status": status, "members": members, "peers": peers, "tree": tree, "pulse": pulse}
 
 
@@ -107,7 +107,7 @@ class ControlServer:
         is_shared = self._node.id.instance != ""
         self._access.grant_directory_access(self._state_dir, path.parent, is_shared=is_shared)
         self._server = await asyncio.start_unix_server(
-            self._serve, sock=self._bind(path), limit=_LINE_BYTES_MAX
+            self._serve, sock=self._bind(path), limit=_MAX_LINE_BYTES
         )
         # We own the control socket, so any existing client socket is stale.
         self.client_socket_path.unlink(missing_ok=True)
@@ -242,7 +242,7 @@ class ControlServer:
         size_max = self._node.config.max_message_size
         if size > size_max:
             # Discard the oversized payload, so that the client gets to read the error.
-            while size and (chunk := await reader.read(min(size, _LINE_BYTES_MAX))):
+            while size and (chunk := await reader.read(min(size, _MAX_LINE_BYTES))):
                 size -= len(chunk)
             raise MessageTooLarge(
                 f"payload exceeds max_message_size ({size_max}); split it, or raise the limit on "
@@ -281,8 +281,8 @@ class ControlServer:
             self._node.subscribe,
             topics,
             own=request.get("own", False),
-            buffer=_SUBSCRIPTION_MESSAGES_MAX,
-            buffer_bytes=_SUBSCRIPTION_BYTES_MAX,
+            buffer=_MAX_SUBSCRIPTION_MESSAGES,
+            buffer_bytes=_MAX_SUBSCRIPTION_BYTES,
             since=since_time,
         )
         if order == "fifo":

@@ -1,6 +1,6 @@
 """Data for the live page: one node's view of the cluster and its recent history.
 
-http.py serves the data and admin/page renders it. Its size is bounded: above MEMBERS_MAX members,
+http.py serves the data and admin/page renders it. Its size is bounded: above MAX_MEMBERS members,
 only neighbors and suspect or dead members are listed, and the rest are counted by zone.
 """
 
@@ -25,14 +25,14 @@ from plumtree_quic.observe.histogram import quantile_bound
 from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.audit import KINDS
 
-MEMBERS_MAX = 100
-BRANCHES_MAX = 50
-ZONES_MAX = 20
-EVENTS_MAX = 50
-DETAIL_CHARACTERS_MAX = 300
+MAX_MEMBERS = 100
+MAX_BRANCHES = 50
+MAX_ZONES = 20
+MAX_EVENTS = 50
+MAX_DETAIL_CHARACTERS = 300
 # Keep five minutes of history, so that operators can see what happened before they opened the page.
 SAMPLE_INTERVAL_S = 2.0
-SAMPLES_MAX = 150
+MAX_SAMPLES = 150
 # Latencies cover the last minute.
 LATENCY_SAMPLES = 30
 
@@ -66,8 +66,8 @@ class Recorder:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
-        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
+        self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
+        self._events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
         self._tasks: list[SupervisedTask] = []
 
     def start(self) -> None:
@@ -163,7 +163,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "members_alive": stats["members_alive"],
         "members_known": len(members),
         "zones": _zones(members),
-        "trees": [_branch(branch) for branch in branches[:BRANCHES_MAX]],
+        "trees": [_branch(branch) for branch in branches[:MAX_BRANCHES]],
         "every_s": SAMPLE_INTERVAL_S,
         "rates": recorder.rates(),
         "messages_delivered": stats["messages_delivered"],
@@ -197,7 +197,7 @@ def _members_to_show(
     members: Sequence[Member], links: Mapping[NodeId, Peer], node: Node
 ) -> list[Member]:
     """Return all members or, in a large cluster, this node, its neighbors and failing members."""
-    if len(members) <= MEMBERS_MAX:
+    if len(members) <= MAX_MEMBERS:
         return list(members)
     neighbors = [
         member for member in members if member.node_id in links or member.node_id == node.id
@@ -207,7 +207,7 @@ def _members_to_show(
         for member in members
         if member.node_id not in links and member.state in (MemberState.SUSPECT, MemberState.DEAD)
     ]
-    return [*neighbors, *failing][:MEMBERS_MAX]
+    return [*neighbors, *failing][:MAX_MEMBERS]
 
 
 def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
@@ -241,7 +241,7 @@ def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
     alive = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
     return [
         {"zone": zone, "known": count, "alive": alive[zone]}
-        for zone, count in known.most_common(ZONES_MAX)
+        for zone, count in known.most_common(MAX_ZONES)
     ]
 
 
@@ -278,7 +278,7 @@ def _event(event: ClusterEvent) -> dict[str, Any] | None:
         kind = str(event.detail["kind"])
         fields = ", ".join(f"{k}={v}" for k, v in event.detail.items() if k != "kind")
         detail = ascii(fields)[1:-1]
-        if len(detail) > DETAIL_CHARACTERS_MAX:
-            detail = f"{detail[: DETAIL_CHARACTERS_MAX - 1]}…"
+        if len(detail) > MAX_DETAIL_CHARACTERS:
+            detail = f"{detail[: MAX_DETAIL_CHARACTERS - 1]}…"
         return {"at": at, "kind": "security", "who": "", "what": KINDS[kind], "detail": detail}
     return None

@@ -44,15 +44,15 @@ HTTP_PORT = 9464
 
 # Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
 REQUEST_TIMEOUT_S = 10.0
-CONNECTIONS_MAX = 64
+MAX_CONNECTIONS = 64
 # Connections accepted per event loop iteration. Each takes up to a millisecond, so the rest wait in
 # the kernel's backlog while the node handles its packets.
 ACCEPT_BATCH = 4
 LISTEN_BACKLOG = 128
 # Limit on buffered response bytes across all connections. A large cluster's status is a few MB.
-UNREAD_BYTES_MAX = 16 << 20
-HEADER_BYTES_MAX = 8_190
-HEADERS_MAX = 64
+MAX_UNREAD_BYTES = 16 << 20
+MAX_HEADER_BYTES = 8_190
+MAX_HEADERS = 64
 # A response is cached for this multiple of the time it took to build. That caps each path at 2% of
 # the event loop, regardless of the number of clients or the size of the cluster.
 CACHE_TTL_FACTOR = 50
@@ -181,7 +181,7 @@ class HttpServer:
     # --- connections ----------------------------------------------------------------------------
 
     def _accept(self) -> "_Connection":
-        if len(self._connections) >= CONNECTIONS_MAX:
+        if len(self._connections) >= MAX_CONNECTIONS:
             # Drop the oldest, so that health checks succeed even if others hog every slot.
             next(iter(self._connections)).abort()
         assert self._web_server is not None
@@ -209,7 +209,7 @@ class HttpServer:
         )
         total = size + sum(count for count, _ in unread)
         for count, connection in unread:
-            if total <= UNREAD_BYTES_MAX or not count:
+            if total <= MAX_UNREAD_BYTES or not count:
                 return
             connection.abort()
             total -= count
@@ -323,12 +323,12 @@ class _Connection(web.RequestHandler):
             loop=asyncio.get_running_loop(),
             logger=_NULL_LOGGER,
             access_log=None,  # type: ignore[arg-type]  # aiohttp documents None as valid
-            max_line_size=HEADER_BYTES_MAX,
-            max_field_size=HEADER_BYTES_MAX,
-            max_headers=HEADERS_MAX,
+            max_line_size=MAX_HEADER_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            max_headers=MAX_HEADERS,
             # Requests have no body.
             lingering_time=0,
-            read_bufsize=HEADER_BYTES_MAX,
+            read_bufsize=MAX_HEADER_BYTES,
         )
         self._connections = connections
         self._raw_transport: asyncio.Transport | None = None

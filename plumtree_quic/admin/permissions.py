@@ -40,10 +40,10 @@ _REQUIRED_PERMISSION = {
     **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY),
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
 }
-GUEST_CONNECTIONS_MAX = 240
+MAX_GUEST_CONNECTIONS = 240
 """Connection limit shared fairly among guests. The owner's connections do not count."""
 # Processes without any permission may connect briefly, to receive an explanatory error.
-_UNAUTHORIZED_MAX = 16
+_MAX_UNAUTHORIZED = 16
 _UNAUTHORIZED_TIMEOUT_S = 5.0
 
 
@@ -137,14 +137,14 @@ class AccessControl:
                 _user_name(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
-            if not self._groups or self._unauthorized >= _UNAUTHORIZED_MAX:
+            if not self._groups or self._unauthorized >= _MAX_UNAUTHORIZED:
                 raise ConnectionRefusedError  # without groups, there is nothing to explain
-        if len(self._guests) >= GUEST_CONNECTIONS_MAX and (
+        if len(self._guests) >= MAX_GUEST_CONNECTIONS and (
             is_unauthorized or not self._evict_for(peer.uid)
         ):
             logger.warning(
                 "refused a connection: other users already have %d connections",
-                GUEST_CONNECTIONS_MAX,
+                MAX_GUEST_CONNECTIONS,
                 extra={"event": "program.refused"},
             )
             raise ConnectionRefusedError
@@ -176,7 +176,7 @@ class AccessControl:
                     timeout.reschedule(0)
                 logger.warning(
                     "other users have %d connections; evicted one from user %s, who has the most",
-                    GUEST_CONNECTIONS_MAX,
+                    MAX_GUEST_CONNECTIONS,
                     _user_name(other_uid),
                     extra={"event": "program.refused", "uid": other_uid},
                 )

@@ -20,14 +20,14 @@ from plumtree_quic.config.arguments import (
     invalid_argument,
 )
 from plumtree_quic.config.pattern_lint import lint_subscription
-from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX, Topic
+from plumtree_quic.config.patterns import MAX_SUBSCRIPTION_PATTERNS, Topic
 from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
 
 # Default buffer limits for a subscription. Not tuned.
-SUBSCRIPTION_MESSAGES_MAX = 262_144
-SUBSCRIPTION_BYTES_MAX = 256 << 20
+MAX_SUBSCRIPTION_MESSAGES = 262_144
+MAX_SUBSCRIPTION_BYTES = 256 << 20
 
 WhenFull = Literal["wait", "disconnect", "drop_oldest", "drop_newest"]
 """The buffer overflow policy; see `Node.subscribe`."""
@@ -76,8 +76,8 @@ class SubscribeOptions:
         since: object,
         ack: object,
         name: object,
-        buffer: object = SUBSCRIPTION_MESSAGES_MAX,
-        buffer_bytes: object = SUBSCRIPTION_BYTES_MAX,
+        buffer: object = MAX_SUBSCRIPTION_MESSAGES,
+        buffer_bytes: object = MAX_SUBSCRIPTION_BYTES,
         gap_timeout: object = None,
         when_full: object = None,
         on_gap: object = None,
@@ -147,9 +147,9 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
         return topic
     if not value:
         raise ConfigError(f"topic={value!r} matches no topic; pass None for all topics")
-    if len(value) > SUBSCRIPTION_PATTERNS_MAX:
+    if len(value) > MAX_SUBSCRIPTION_PATTERNS:
         raise ConfigError(
-            f"topic has {len(value):,} entries: the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics "
+            f"topic has {len(value):,} entries: the limit is {MAX_SUBSCRIPTION_PATTERNS:,} topics "
             "and patterns per subscription; use wildcards"
         )
     # Sort patterns first: a pattern subsumes the literal topic with the same text.

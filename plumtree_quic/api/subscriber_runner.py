@@ -32,7 +32,7 @@ from plumtree_quic.observe.callback_health import CallbackMonitor
 logger = logging.getLogger("plumtree_quic")
 
 # Messages go to a thread in batches, because a thread switch costs as much as many short calls.
-BATCH_MAX = 256
+MAX_BATCH = 256
 
 
 class SubscriberRunner(ABC):

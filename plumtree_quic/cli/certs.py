@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError
-from plumtree_quic.security.certs import CRL_DAYS, DAYS_MAX, KEY_TYPES, LEAF_DAYS, DevCa, check_name
+from plumtree_quic.security.certs import CRL_DAYS, KEY_TYPES, LEAF_DAYS, MAX_DAYS, DevCa, check_name
 from plumtree_quic.security.credentials import (
     chain_size_problem,
     intermediates_to_send,
@@ -76,7 +76,7 @@ class _CertsCommand(click.Command):
 @click.option("--trust-domain", metavar="D", help="Trust domain for a new CA. Default: dev.")
 @click.option(
     "--days",
-    type=click.IntRange(1, DAYS_MAX),
+    type=click.IntRange(1, MAX_DAYS),
     default=LEAF_DAYS,
     show_default=True,
     metavar="N",
@@ -140,7 +140,7 @@ def certs(
 )
 @click.option(
     "--days",
-    type=click.IntRange(1, DAYS_MAX),
+    type=click.IntRange(1, MAX_DAYS),
     default=CRL_DAYS,
     show_default=True,
     metavar="N",

@@ -24,7 +24,7 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import parse_duration
 from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quote_name
-from plumtree_quic.wire import MESSAGE_BYTES_MAX, pack_headers
+from plumtree_quic.wire import MAX_MESSAGE_BYTES, pack_headers
 
 POLL_INTERVAL_S = 0.1
 # Hex digits of a SHA-256 fingerprint to print; enough to tell a cluster's CAs apart.
@@ -84,12 +84,12 @@ def read_message(message: str | None) -> bytes:
         if sys.stdin.isatty():
             click.echo("type the message, then press Ctrl-D on an empty line to send it", err=True)
         # Read one byte past the limit, to reject oversized input without buffering all of it.
-        payload = sys.stdin.buffer.read(MESSAGE_BYTES_MAX + 1)
+        payload = sys.stdin.buffer.read(MAX_MESSAGE_BYTES + 1)
     else:
         payload = message.encode("utf-8", "surrogateescape")
-    if len(payload) > MESSAGE_BYTES_MAX:
+    if len(payload) > MAX_MESSAGE_BYTES:
         raise MessageTooLarge(
-            f"the message exceeds the limit of {MESSAGE_BYTES_MAX:,} bytes; split it"
+            f"the message exceeds the limit of {MAX_MESSAGE_BYTES:,} bytes; split it"
         )
     return payload
 

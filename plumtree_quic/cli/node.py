@@ -29,7 +29,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node, Subscription
 from plumtree_quic.node.events import members_logger
-from plumtree_quic.wire import TOPIC_BYTES_MAX
+from plumtree_quic.wire import MAX_TOPIC_BYTES
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -94,9 +94,9 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
 
 
 def _serve(settings: Settings, *, print_messages: bool, read_stdin: bool, topic: str) -> None:
-    if len(topic.encode("utf-8", "surrogateescape")) > TOPIC_BYTES_MAX:
+    if len(topic.encode("utf-8", "surrogateescape")) > MAX_TOPIC_BYTES:
         raise ConfigError(
-            f"--topic {quote(topic)} is too long: the limit is {TOPIC_BYTES_MAX} bytes"
+            f"--topic {quote(topic)} is too long: the limit is {MAX_TOPIC_BYTES} bytes"
         )
     tracing = _configure_tracing(settings)
     try:

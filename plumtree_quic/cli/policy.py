@@ -7,7 +7,7 @@ import click
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.security.policy_file import POLICY_BYTES_MAX, parse_policy
+from plumtree_quic.security.policy_file import MAX_POLICY_BYTES, parse_policy
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS
 
 _ACTIONS_WITHOUT_NAME = ("join", "relay")
@@ -37,7 +37,7 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
             "takes no name" if action in _ACTIONS_WITHOUT_NAME else "needs a topic or handler name"
         )
         raise click.UsageError(f"{action} {problem}")
-    text = read_text(Path(file), POLICY_BYTES_MAX, "policy")
+    text = read_text(Path(file), MAX_POLICY_BYTES, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
     rules = Policy(**parse_policy(text, file, domain))
     node_id = NodeId.parse(identity if domain else _with_domain(identity, rules))

@@ -44,7 +44,7 @@ from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
 from plumtree_quic.security.credentials import TOO_LARGE, Credentials, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
+from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.store.factory import STORE_FILE
 from plumtree_quic.store.sqlite_schema import verify_file
 
@@ -52,10 +52,10 @@ from plumtree_quic.store.sqlite_schema import verify_file
 EXPIRY_WARNING_DAYS = 30
 # One UDP socket serves all links. The store, logs and watched files need a few descriptors, and
 # each admin client needs one. The usual Linux default should be ample.
-OPEN_FILES_MIN = 1_024
+MIN_OPEN_FILES = 1_024
 # Space for the epoch file, the known peers and the store's journal.
 STATE_BYTES = 16 << 20
-CONCURRENT_DIALS_MAX = 8
+MAX_CONCURRENT_DIALS = 8
 
 
 class Severity(Enum):
@@ -228,7 +228,7 @@ def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
     """Report likely mistakes in the policy. `_check_node_settings` reports an invalid one."""
     try:
         policy = Policy.from_toml(
-            read_text(Path(file), POLICY_BYTES_MAX), file, credentials.node_id
+            read_text(Path(file), MAX_POLICY_BYTES), file, credentials.node_id
         )
     except ConfigError:
         return
@@ -521,13 +521,13 @@ def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Findin
 
 def _check_open_files() -> Finding:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY or limit >= OPEN_FILES_MIN:
+    if limit == resource.RLIM_INFINITY or limit >= MIN_OPEN_FILES:
         return _passed("open files", "no limit" if limit < 0 else f"{limit:,} allowed")
     return Finding(
         "open files",
         Severity.WARNING,
         f"{limit:,} allowed: a few admin clients could exhaust them",
-        f"ulimit -n {OPEN_FILES_MIN} (systemd: LimitNOFILE={OPEN_FILES_MIN})",
+        f"ulimit -n {MIN_OPEN_FILES} (systemd: LimitNOFILE={MIN_OPEN_FILES})",
     )
 
 
@@ -556,7 +556,7 @@ def _check_seeds(
     if credentials is not None:
         self_test()
     max_rtt_s = None
-    with ThreadPoolExecutor(CONCURRENT_DIALS_MAX) as pool:
+    with ThreadPoolExecutor(MAX_CONCURRENT_DIALS) as pool:
         results = pool.map(
             lambda seed: _check_seed(seed, settings, local, credentials, timeout_s), seeds
         )

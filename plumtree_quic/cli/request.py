@@ -10,7 +10,7 @@ from plumtree_quic.cli.control import escape_payload, header_option, read_messag
 from plumtree_quic.cli.flags import seconds
 from plumtree_quic.cli.names import find_member
 from plumtree_quic.errors import LinkError, PlumtreeError
-from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
+from plumtree_quic.wire import MAX_CALL_SECONDS, check_handler_name
 
 
 @click.command()
@@ -26,7 +26,7 @@ from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
 @click.option(
     "--timeout",
     "timeout_s",
-    type=seconds(0.001, CALL_SECONDS_MAX),
+    type=seconds(0.001, MAX_CALL_SECONDS),
     default="10s",
     show_default=True,
     metavar="DURATION",

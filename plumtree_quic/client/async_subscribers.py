@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from plumtree_quic.api.message import Message, with_blocking_ack
-from plumtree_quic.api.subscriber_runner import BATCH_MAX, SubscriberRunner
+from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
 from plumtree_quic.client import hosts
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber
@@ -89,7 +89,7 @@ class SubscriberTask(SubscriberRunner):
             self._connection.add_feed(feed)
             await self._connection.wait_readable(feed, math.inf)
         # Leave durable messages in the feed, which drops them if their session closes.
-        size = 1 if self.thread is None or feed.options.name else BATCH_MAX
+        size = 1 if self.thread is None or feed.options.name else MAX_BATCH
         while feed.pending and len(batch) < size:
             batch.append(feed.pop())
         # In a task of its own, so that a subscriber that cancels its task does not end this one.

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 from collections.abc import Iterator, Sequence
 
 from plumtree_quic.errors import LinkError, ReplyLost
-from plumtree_quic.system import SOCKET_PATH_BYTES_MAX
+from plumtree_quic.system import MAX_SOCKET_PATH_BYTES
 
 VERSION = 1
 SOCKET_NAME = "node.sock"
-HEADER_BYTES_MAX = 65_536
+MAX_HEADER_BYTES = 65_536
 """The longest header that a node accepts: enough for the IDs of a thousand members."""
 READ_BYTES = 256 << 10
 """The size of one read from an asyncio stream."""
@@ -48,7 +48,7 @@ def control_socket_path(state_dir: str | os.PathLike[str]) -> Path:
     path = Path(state_dir) / SOCKET_NAME
     if not _fits(path):
         raise ConfigError(
-            f"{str(path)!r} is longer than {SOCKET_PATH_BYTES_MAX} bytes, the limit for a Unix "
+            f"{str(path)!r} is longer than {MAX_SOCKET_PATH_BYTES} bytes, the limit for a Unix "
             "socket; choose a shorter state directory"
         )
     return path
@@ -64,7 +64,7 @@ def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
 
 
 def _fits(path: Path) -> bool:
-    return len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX
+    return len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES
 
 
 def pack(fields: Mapping[str, Any], body: bytes = b"") -> bytes:
@@ -82,7 +82,7 @@ class FrameParser:
 
     last_size = 0
 
-    def __init__(self, body_bytes_max: int, header_bytes_max: int = HEADER_BYTES_MAX) -> None:
+    def __init__(self, body_bytes_max: int, header_bytes_max: int = MAX_HEADER_BYTES) -> None:
         self.body_bytes_max = body_bytes_max
         self._header_bytes_max = header_bytes_max
         self._buffer = bytearray()
@@ -136,7 +136,7 @@ class FrameReader(FrameParser):
         self,
         reader: "asyncio.StreamReader",
         body_bytes_max: int,
-        header_bytes_max: int = HEADER_BYTES_MAX,
+        header_bytes_max: int = MAX_HEADER_BYTES,
     ) -> None:
         super().__init__(body_bytes_max, header_bytes_max)
         self._reader = reader
@@ -247,9 +247,9 @@ def unpack_error(packed: list[Any]) -> PlumtreeError:
     return PlumtreeError(" ".join(map(str, arguments)))
 
 
-BATCH_BYTES_MAX = 64 << 10
+MAX_BATCH_BYTES = 64 << 10
 """The payload limit of one publish call. It fills one bundle, so more would only cost memory."""
-_BATCH_MESSAGES_MAX = 1_024
+_MAX_BATCH_MESSAGES = 1_024
 
 
 def split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -257,7 +257,7 @@ def split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     first = size = 0
     for index, payload in enumerate(payloads):
         size += len(payload)
-        if index > first and (size > BATCH_BYTES_MAX or index - first == _BATCH_MESSAGES_MAX):
+        if index > first and (size > MAX_BATCH_BYTES or index - first == _MAX_BATCH_MESSAGES):
             yield payloads[first:index]
             first, size = index, len(payload)
     yield payloads[first:]

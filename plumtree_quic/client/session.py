@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from plumtree_quic.client.frames import (
-    HEADER_BYTES_MAX,
     HIGH_WATER_BYTES,
     LARGE_FRAME_BYTES,
+    MAX_HEADER_BYTES,
     VERSION,
     ClientFrame,
     FrameParser,
@@ -18,9 +18,9 @@ from plumtree_quic.client.frames import (
 from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, PlumtreeError, ReplyLost
 
 # The largest body that a node sends. A member list can be larger than any message.
-_BODY_BYTES_MAX = 256 << 20
+_MAX_BODY_BYTES = 256 << 20
 # The limits of nodes older than 0.3.0, which do not announce them.
-_CALLS_MAX, _CALL_BYTES_MAX = 64, 4 << 20
+_MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
 # At its limits a node stops reading everything, including `ack` and `cancel`. Each kind of
 # long-running call therefore gets only a share of the limits, and excess calls queue here.
 _SHARES = {"request": 0.75, "publish": 0.2}
@@ -117,7 +117,7 @@ class Session:
         self.calls: dict[int, ClientCall] = {}
         self._on_output = on_output
         self._on_change = on_change
-        self._parser = FrameParser(_BODY_BYTES_MAX)
+        self._parser = FrameParser(_MAX_BODY_BYTES)
         self._last_number = self._bytes_sent = self._payload_bytes_max = 0
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
@@ -139,10 +139,10 @@ class Session:
             frame = pack({"number": self._last_number, **fields}, payload)
         except TypeError as error:
             raise ConfigError(f"an argument has the wrong type: {error}")
-        if len(frame) - len(payload) > HEADER_BYTES_MAX:
+        if len(frame) - len(payload) > MAX_HEADER_BYTES:
             raise ConfigError(
                 f"the topics and other arguments are too long: nothing was sent; the limit is "
-                f"{HEADER_BYTES_MAX:,} bytes per call"
+                f"{MAX_HEADER_BYTES:,} bytes per call"
             )
         call = ClientCall(self, self._last_number, fields, frame)
         if not self.is_open:
@@ -227,8 +227,8 @@ class Session:
                 f"the node uses protocol version {fields.get('version')}, not {VERSION}"
             )
         self._payload_bytes_max = fields["payload_bytes_max"]
-        calls_max = fields.get("calls_max", _CALLS_MAX)
-        bytes_max = fields.get("call_bytes_max", _CALL_BYTES_MAX)
+        calls_max = fields.get("calls_max", _MAX_CALLS)
+        bytes_max = fields.get("call_bytes_max", _MAX_CALL_BYTES)
         self._limits = {
             kind: (calls_max * share, bytes_max * share) for kind, share in _SHARES.items()
         }

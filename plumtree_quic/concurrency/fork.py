@@ -33,9 +33,9 @@ class NotPicklable:
         )
 
 
-# Linux, macOS and the BSDs list open descriptors here. Elsewhere, scan the first _FILES_MAX.
+# Linux, macOS and the BSDs list open descriptors here. Elsewhere, scan the first _MAX_FILES.
 _FD_DIR = "/dev/fd"
-_FILES_MAX = 1_024
+_MAX_FILES = 1_024
 
 _ForkHook = Callable[[], Iterable[OpenResource] | None]
 
@@ -129,7 +129,7 @@ def _close_inherited(resources: Iterable[OpenResource]) -> None:
     try:
         fds = [int(entry) for entry in os.listdir(_FD_DIR)]
     except OSError:
-        fds = list(range(_FILES_MAX))
+        fds = list(range(_MAX_FILES))
     devnull = os.open(os.devnull, os.O_RDWR)
     for fd in fds:
         # The descriptor may be closed by now, or be a socket with another address format.

@@ -5,21 +5,21 @@ import re
 
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import check_strings
-from plumtree_quic.config.node import SEEDS_MAX, check_seed_count
+from plumtree_quic.config.node import MAX_SEEDS, check_seed_count
 from plumtree_quic.config.normalize import looks_like_pem, placeholder_problem
 from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 Address = tuple[str, int]
 
 DEFAULT_PORT = 7946
-HOST_CHARACTERS_MAX = 255
+MAX_HOST_CHARACTERS = 255
 """The DNS limit on the length of a name (RFC 1035, section 2.3.4)."""
 
 # Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
 _HOST_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
 _DOTTED_NUMBERS = re.compile(r"[\d.]+", re.ASCII)
 _LIKE_IPV6 = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
-_QUOTED_CHARACTERS_MAX = 300
+_MAX_QUOTED_CHARACTERS = 300
 
 
 def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
@@ -40,7 +40,7 @@ def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
     raise ConfigError(
         f"{_quote_redacted(text)} is not host:port (like 10.0.0.5:{example_port} or "
         f"[::1]:{example_port}): "
-        f"{_address_problem(redact(text)[:_QUOTED_CHARACTERS_MAX], example_port)}"
+        f"{_address_problem(redact(text)[:_MAX_QUOTED_CHARACTERS], example_port)}"
     )
 
 
@@ -197,9 +197,9 @@ def _is_multicast_or_broadcast(host: str) -> bool:
 def check_seed(seed: str) -> None:
     """Raise ConfigError if the seed cannot be dialed."""
     host, port = parse_address(seed)
-    if len(host) > HOST_CHARACTERS_MAX:
+    if len(host) > MAX_HOST_CHARACTERS:
         raise ConfigError(
-            f"{seed[:40]!r}... is too long: the limit for a host name is {HOST_CHARACTERS_MAX} "
+            f"{seed[:40]!r}... is too long: the limit for a host name is {MAX_HOST_CHARACTERS} "
             "characters"
         )
     if not (host and port) or _is_multicast_or_broadcast(host):
@@ -209,8 +209,8 @@ def check_seed(seed: str) -> None:
 
 
 def check_seeds(seeds: object) -> tuple[str, ...]:
-    """Validate a list of at most SEEDS_MAX "host:port" seeds."""
-    checked = check_strings("seeds", seeds, f"10.0.0.5:{DEFAULT_PORT}", SEEDS_MAX + 1)
+    """Validate a list of at most MAX_SEEDS "host:port" seeds."""
+    checked = check_strings("seeds", seeds, f"10.0.0.5:{DEFAULT_PORT}", MAX_SEEDS + 1)
     check_seed_count(checked)
     for seed in checked:
         check_seed(seed)

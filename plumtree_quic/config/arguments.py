@@ -16,7 +16,7 @@ from plumtree_quic.config.normalize import expand_path, looks_like_pem
 from plumtree_quic.errors import ConfigError, TimedOut, is_document, quote, redact
 from plumtree_quic.ids import NodeId, check_text
 
-TOPIC_BYTES_MAX = 255
+MAX_TOPIC_BYTES = 255
 
 Payload = bytes | bytearray | memoryview
 """The types accepted as a payload."""
@@ -75,7 +75,7 @@ def check_topic(topic: object) -> str:
         topic = check_string("topic", topic)
     if topic:
         try:
-            check_text(topic, TOPIC_BYTES_MAX)
+            check_text(topic, MAX_TOPIC_BYTES)
         except ConfigError as error:
             raise ConfigError(f"topic {quote(topic)}: {error}")
     return topic

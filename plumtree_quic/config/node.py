@@ -11,15 +11,15 @@ from plumtree_quic.config.raw import ENV_PREFIX
 from plumtree_quic.errors import ConfigError, redact
 from plumtree_quic.ids import check_instance_name
 
-SEEDS_MAX = 1_024
+MAX_SEEDS = 1_024
 """The maximum number of seeds in the settings or in one `Node.join` call."""
 
 
 def check_seed_count(seeds: Sized) -> None:
-    """Raise ConfigError for more than SEEDS_MAX seeds."""
-    if len(seeds) > SEEDS_MAX:
+    """Raise ConfigError for more than MAX_SEEDS seeds."""
+    if len(seeds) > MAX_SEEDS:
         raise ConfigError(
-            f"too many seeds: the limit is {SEEDS_MAX:,}; three are enough for any cluster"
+            f"too many seeds: the limit is {MAX_SEEDS:,}; three are enough for any cluster"
         )
 
 

@@ -12,7 +12,7 @@ from plumtree_quic.config.patterns import Topic
 # A subscription can have 65,536 patterns, so ordinary ones bypass the slower `lint_pattern`.
 _SEGMENT = r"(?:\*\*|(?:[\w/:-]|\*(?!\*))+)"
 _ORDINARY = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
-_WARNINGS_MAX = 3
+_MAX_WARNINGS = 3
 _REGEX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
 _LIST_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+(?=\S*[.*])|(?<=\*)\s+")
 # NATS has >, MQTT # and +, AMQP #, and SQL %.
@@ -26,7 +26,7 @@ def lint_subscription(topics: Iterable[str]) -> list[str]:
         topic for topic in topics if not isinstance(topic, Topic) and not _ORDINARY.fullmatch(topic)
     )
     found = (f"topic {topic!r} {problem}" for topic in suspects if (problem := lint_pattern(topic)))
-    return list(islice(found, _WARNINGS_MAX))
+    return list(islice(found, _MAX_WARNINGS))
 
 
 def lint_pattern(pattern: str) -> str:

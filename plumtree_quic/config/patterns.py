@@ -9,14 +9,14 @@ from typing import Generic, TypeVar
 
 import attrs
 
-SUBSCRIPTION_PATTERNS_MAX = 65_536
+MAX_SUBSCRIPTION_PATTERNS = 65_536
 """The maximum number of topics and patterns per subscription."""
-NODE_SEGMENTS_MAX = 524_288
+MAX_NODE_SEGMENTS = 524_288
 """The limit on pattern segments across a node's subscriptions. Each takes about 400 bytes."""
-GUEST_SEGMENTS_MAX = 65_536
+MAX_GUEST_SEGMENTS = 65_536
 """The same limit for each other OS user, counted separately from the node's."""
 # Results are cached for this many strings, so that an active topic costs one lookup.
-CACHED_MATCHES_MAX = 1_024
+MAX_CACHED_MATCHES = 1_024
 
 _T = TypeVar("_T", bound=Hashable)
 
@@ -131,7 +131,7 @@ class PatternTree(Generic[_T]):
         """Return the unique items that have a pattern matching `text`."""
         items = self._cache.get(text)
         if items is None:
-            if len(self._cache) >= CACHED_MATCHES_MAX:
+            if len(self._cache) >= MAX_CACHED_MATCHES:
                 self._cache.clear()
             items = self._cache[text] = tuple(self._search(text))
         return items

@@ -31,7 +31,7 @@ from plumtree_quic.config.sources import (
 )
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.ids import ZONE_BYTES_MAX
+from plumtree_quic.ids import MAX_ZONE_BYTES
 
 
 @suggest_on_typo
@@ -279,7 +279,7 @@ class PlumtreeConfig:
     rejected or dropped, which limits the damage from a stolen key. Use the same value on all nodes.
     Default: 1,000 (estimate)."""
 
-    zone: str = text_field("", ZONE_BYTES_MAX)
+    zone: str = text_field("", MAX_ZONE_BYTES)
     """This node's location, such as a rack, data center or region. Outside a full mesh, nodes
     prefer links within their zone. Normally only one copy of a message enters each other zone."""
 

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 ENV_PREFIX = "PLUMTREE_"
 
-VALUE_CHARACTERS_MAX = 4_096
+MAX_VALUE_CHARACTERS = 4_096
 """The maximum length of a value, equal to PATH_MAX on Linux."""
-HOSTS_CHARACTERS_MAX = 512 << 10
-"""The maximum length of a host list, enough for SEEDS_MAX seeds with the longest names."""
+MAX_HOSTS_CHARACTERS = 512 << 10
+"""The maximum length of a host list, enough for MAX_SEEDS seeds with the longest names."""
 
 # Kubernetes injects these variables into every pod if a Service's name starts with "plumtree". The
 # value is matched too, because an operator's own port variable may have the same name.
@@ -107,7 +107,7 @@ class Written:
         """Reject a value that is too long or that would leak a secret if it were used."""
         values = self.value if isinstance(self.value, list | tuple) else [self.value]
         texts = [value for value in values if isinstance(value, str)]
-        limit = HOSTS_CHARACTERS_MAX if kind == "hosts" else VALUE_CHARACTERS_MAX
+        limit = MAX_HOSTS_CHARACTERS if kind == "hosts" else MAX_VALUE_CHARACTERS
         if kind == "secret" and type(self.value) is not str:
             raise ConfigError(f"{self.subject} must be a string")
         if kind != "secret" and any(map(looks_like_pem, texts)):

@@ -18,14 +18,14 @@ from typing import Any
 
 from plumtree_quic.errors import ConfigError
 
-CONFIG_BYTES_MAX = 1 << 20
+MAX_CONFIG_BYTES = 1 << 20
 """The maximum size of a configuration file."""
 PIPE_TIMEOUT_S = 5.0
 """The timeout for reading a pipe or device that is passed as a file."""
 # tomllib needs quadratic time and memory for a dotted key, and recurses into nested values.
-TOML_DEPTH_MAX = 32
+MAX_TOML_DEPTH = 32
 """The maximum nesting of dotted keys, arrays and inline tables in one TOML statement."""
-TOML_DOTS_MAX = 100_000
+MAX_TOML_DOTS = 100_000
 """The maximum number of dots outside strings and comments. Each can cost tomllib a 1 KB table."""
 
 # Longer marks come first, because the UTF-32 BOM starts with the UTF-16 BOM.
@@ -62,7 +62,7 @@ _LOOKALIKE_QUOTES = (
 
 def read_text(
     path: Path,
-    bytes_max: int = CONFIG_BYTES_MAX,
+    bytes_max: int = MAX_CONFIG_BYTES,
     description: str = "",
     *,
     timeout_s: float = PIPE_TIMEOUT_S,
@@ -168,7 +168,7 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
 
 
 def _check_limits(text: str, name: str) -> None:
-    """Raise ConfigError for a text that exceeds TOML_DEPTH_MAX or TOML_DOTS_MAX."""
+    """Raise ConfigError for a text that exceeds MAX_TOML_DEPTH or MAX_TOML_DOTS."""
     depth, dots, stack = 0, 0, [0]
     for token in _TOKEN.finditer(text):
         match token[0]:
@@ -182,15 +182,15 @@ def _check_limits(text: str, name: str) -> None:
                 depth = stack.pop() - 1
             case "," | "\n":
                 depth = stack[-1]
-        if dots > TOML_DOTS_MAX:
+        if dots > MAX_TOML_DOTS:
             raise ConfigError(
-                f"{name} has too many dotted keys and decimals: the limit is {TOML_DOTS_MAX:,} dots"
+                f"{name} has too many dotted keys and decimals: the limit is {MAX_TOML_DOTS:,} dots"
             )
-        if depth > TOML_DEPTH_MAX:
+        if depth > MAX_TOML_DEPTH:
             line = text.count("\n", 0, token.start()) + 1
             raise ConfigError(
                 f"{name} is not valid TOML: line {line}: keys or values are nested too deeply; the "
-                f"limit is {TOML_DEPTH_MAX} levels"
+                f"limit is {MAX_TOML_DEPTH} levels"
             )
 
 

@@ -17,11 +17,11 @@ from plumtree_quic import system
 
 # The clocks are read in sequence, and a busy machine can preempt the process in between. A jump
 # counts only if the reads took at most this long, or were the fastest of several attempts.
-READ_DURATION_S_MAX = 0.01
-READS_MAX = 5
-SLEPT_S_MIN = 0.5
+MAX_READ_DURATION_S = 0.01
+MAX_READS = 5
+MIN_SLEPT_S = 0.5
 # NTP slews offsets below 0.128 s, and slewing moves both clocks. A leap second is 1 s.
-STEPPED_S_MIN = 1.5
+MIN_STEPPED_S = 1.5
 
 
 class Timer(Protocol):
@@ -113,8 +113,8 @@ class Clocks:
         boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
         stepped_s = self._wall() - now - self._wall_offset
         if (
-            boot_offset - self._boot_offset < SLEPT_S_MIN
-            and -STEPPED_S_MIN < stepped_s < STEPPED_S_MIN
+            boot_offset - self._boot_offset < MIN_SLEPT_S
+            and -MIN_STEPPED_S < stepped_s < MIN_STEPPED_S
         ):
             self._boot_offset = min(self._boot_offset, boot_offset)
             return None
@@ -135,10 +135,10 @@ class Clocks:
         slept_s = 0.0
         if self._boottime is not None:
             slept_s = reading.boot - reading.before - self._boot_offset
-            if slept_s < SLEPT_S_MIN:
+            if slept_s < MIN_SLEPT_S:
                 slept_s = 0.0
         stepped_s = reading.wall - reading.before - self._wall_offset - slept_s
-        return slept_s, stepped_s if abs(stepped_s) >= STEPPED_S_MIN else 0.0
+        return slept_s, stepped_s if abs(stepped_s) >= MIN_STEPPED_S else 0.0
 
     def _read(self) -> _Reading:
         before = self._monotonic()
@@ -147,8 +147,8 @@ class Clocks:
 
     def _read_precisely(self) -> _Reading:
         best = self._read()
-        for _ in range(READS_MAX - 1):
-            if best.duration_s <= READ_DURATION_S_MAX:
+        for _ in range(MAX_READS - 1):
+            if best.duration_s <= MAX_READ_DURATION_S:
                 break
             best = min(best, self._read(), key=lambda reading: reading.duration_s)
         return best

@@ -24,9 +24,9 @@ logger = logging.getLogger("plumtree_quic")
 
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
-REJECTED_BACKOFF_S_MIN = 30.0
+MIN_REJECTED_BACKOFF_S = 30.0
 # Failures to remember. An estimate: enough to span a seed's retry interval at one dial per second.
-FAILURES_MAX = 256
+MAX_FAILURES = 256
 # Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after this many, so that a
 # long seed list does not block the event loop.
 DIAL_BURST = 16
@@ -370,7 +370,7 @@ class Dialer:
             if event.incompatible:
                 self._driver.core.seeds.on_rejected(seed)
             if seed not in self._dials_to:
-                backoff_s_min = REJECTED_BACKOFF_S_MIN if event.cert_rejected else 0.0
+                backoff_s_min = MIN_REJECTED_BACKOFF_S if event.cert_rejected else 0.0
                 self._driver.core.seeds.on_failed(seed, now, backoff_s_min)
         if peer is not None:
             self._driver.perform(self._driver.core.unreachable(peer, now), now)
@@ -378,7 +378,7 @@ class Dialer:
     def _record_failure(self, address: str, event: DialFailed) -> None:
         previous = self._failures.pop(address, None)
         self._failures[address] = event
-        if len(self._failures) > FAILURES_MAX:
+        if len(self._failures) > MAX_FAILURES:
             del self._failures[next(iter(self._failures))]
         # A timeout may be transient, but a rejection persists until an operator acts.
         should_warn = event.incompatible and (

@@ -39,8 +39,8 @@ from plumtree_quic.driver.direct.channel import DirectChannel, LinkLeases
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer, PieceReceiver
 from plumtree_quic.driver.direct.piece_sender import PieceSender
 from plumtree_quic.driver.drain import Drain
-from plumtree_quic.driver.epochs import CLOCK_STEP_S_MIN, EpochCorrector
-from plumtree_quic.driver.link_stats import ACK_DELAY_S_MAX, LinkStats
+from plumtree_quic.driver.epochs import MIN_CLOCK_STEP_S, EpochCorrector
+from plumtree_quic.driver.link_stats import MAX_ACK_DELAY_S, LinkStats
 from plumtree_quic.driver.member_sync import MemberSync
 from plumtree_quic.driver.persistence import PERSISTENCE_EFFECTS, Persistence
 from plumtree_quic.driver.publish.backpressure import Backpressure
@@ -710,7 +710,7 @@ class Driver:
     def on_clock_step(self, stepped_s: float) -> None:
         """Redial after a wall clock step, since peers may have rejected the old timestamps."""
         self._epochs.stepped_s += stepped_s
-        if abs(stepped_s) <= CLOCK_STEP_S_MIN:
+        if abs(stepped_s) <= MIN_CLOCK_STEP_S:
             return
         self.renew_record()
         now = self.loop.time()
@@ -870,7 +870,7 @@ class Driver:
             if link is None:
                 continue
             stats = link.context
-            if type(stats) is LinkStats and now - stats.checked_at > ACK_DELAY_S_MAX:
+            if type(stats) is LinkStats and now - stats.checked_at > MAX_ACK_DELAY_S:
                 stats.check_before_push(link, now)
             link.send(effect.message)
             self.counters.bundles_sent += 1

@@ -13,7 +13,7 @@ from plumtree_quic.messages.link import Hello
 from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 
 # Smaller wall clock steps are within the clock skew that signatures tolerate.
-CLOCK_STEP_S_MIN = 60.0
+MIN_CLOCK_STEP_S = 60.0
 
 
 @attrs.define(eq=False)
@@ -51,7 +51,7 @@ class EpochCorrector:
         ):
             # The abandoned epoch was right after all: both clocks were wrong at the time.
             self.abandoned = None
-        elif self.stepped_s <= CLOCK_STEP_S_MIN or any(member_epochs):
+        elif self.stepped_s <= MIN_CLOCK_STEP_S or any(member_epochs):
             # Keep an established member's epoch: resuming a paused VM also steps the clock.
             return None
         self.stepped_s = 0.0

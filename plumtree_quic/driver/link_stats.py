@@ -7,7 +7,7 @@ from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 
 # QUIC's maximum ACK delay is 25 ms, plus a margin for busy machines.
-ACK_DELAY_S_MAX = 0.05
+MAX_ACK_DELAY_S = 0.05
 # Acknowledge a frame immediately if the link was idle this long. Another frame is unlikely to
 # arrive before the ACK is due, and a delayed ACK needs its own turn, which costs more than the
 # packet.
@@ -72,7 +72,7 @@ class LinkStats:
             # Other nodes push to the peer too, so it is up to date only as of its last frame.
             return has_unacked, self._last_active_at(link)
         # All unacknowledged data was sent after this time.
-        return has_unacked, max(path.last_ack_at - path.rtt_s - ACK_DELAY_S_MAX, self._complete_at)
+        return has_unacked, max(path.last_ack_at - path.rtt_s - MAX_ACK_DELAY_S, self._complete_at)
 
     def _last_active_at(self, link: LinkProtocol) -> float:
         """Return the latest time at which the peer is known to have been running."""

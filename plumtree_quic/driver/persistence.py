@@ -37,17 +37,17 @@ PERSISTENCE_EFFECTS = (Skipped, FloorMoved, BaselineSet, EpochExpired, RepairFro
 
 # Apply backpressure to all links when this much is waiting to be written. An estimate of what a
 # fast link delivers in a second.
-WRITE_BACKLOG_BYTES_MAX = 8 << 20
+MAX_WRITE_BACKLOG_BYTES = 8 << 20
 # Maximum size of one read for a link. Reading also pauses while the link's sync lane has a larger
 # backlog.
 PAGE_BYTES = 64 << 10
 # Maximum queued repair ranges per link. A peer requests 64 per frame and has one or two frames in
 # flight.
-REPAIR_RANGES_MAX = 256
-HOP_MAX = 255
+MAX_REPAIR_RANGES = 256
+MAX_HOP = 255
 # Expire old bundles this many times per retention period, but at most once a second.
 EXPIRIES_PER_RETENTION = 20
-EXPIRE_INTERVAL_S_MIN = 1.0
+MIN_EXPIRE_INTERVAL_S = 1.0
 
 
 @attrs.define
@@ -245,7 +245,7 @@ class Persistence:
     @property
     def is_full(self) -> bool:
         """Whether the write backlog is too large to accept more bundles."""
-        return self._store is not None and self._store.waiting_bytes > WRITE_BACKLOG_BYTES_MAX
+        return self._store is not None and self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES
 
     def is_pending(self, key: StreamKey, seqs: Range | None = None) -> bool:
         """Whether any of `seqs` is uncommitted in the stream `key`. None means the whole stream."""
@@ -275,7 +275,7 @@ class Persistence:
         queue = self._repairs.setdefault(effect.peer, _RepairQueue())
         key = (effect.origin, effect.epoch)
         for seqs in effect.ranges:
-            if len(queue.ranges) >= REPAIR_RANGES_MAX:
+            if len(queue.ranges) >= MAX_REPAIR_RANGES:
                 self.counters.ranges_unserved += 1
                 self._reject(effect.peer, key, seqs, GraftRefusedReason.BUSY)
             elif (key, seqs) not in queue.ranges:
@@ -309,7 +309,7 @@ class Persistence:
         if now >= self._expire_at:
             store.expire(self._wall_ms())
             self._expire_at = now + max(
-                EXPIRE_INTERVAL_S_MIN, store.retention_s / EXPIRIES_PER_RETENTION
+                MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRIES_PER_RETENTION
             )
 
     def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
@@ -347,7 +347,7 @@ class Persistence:
                 self._reject(peer, key, (first, bundle.first - 1), GraftRefusedReason.GONE)
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
-            self._reply(peer, Repair(min(stored.hop + 1, HOP_MAX), bundle))
+            self._reply(peer, Repair(min(stored.hop + 1, MAX_HOP), bundle))
         if page.more and page.kept:
             queue.ranges[0] = (key, (first, last))
         elif not page.more:

@@ -24,9 +24,9 @@ logger = logging.getLogger("plumtree_quic")
 SLOW_S = 4.0
 SLOW_LOG_INTERVAL_S = 60.0
 # Maximum concurrent lookups. Peers control how many names there are to resolve.
-THREADS_MAX = 32
+MAX_THREADS = 32
 # A name can have many addresses, as a Kubernetes headless service does. Use at most this many.
-ADDRESSES_PER_NAME_MAX = 16
+MAX_ADDRESSES_PER_NAME = 16
 
 LookupResult = list[Address] | LinkError
 
@@ -79,7 +79,7 @@ class Resolver:
         self._queue.clear()
 
     def _start_next(self) -> None:
-        while self._queue and self._threads < THREADS_MAX:
+        while self._queue and self._threads < MAX_THREADS:
             name = self._queue.popleft()
             thread = threading.Thread(
                 target=self._run_lookup, args=(name,), name=f"dns {name:.60}", daemon=True
@@ -135,7 +135,7 @@ def resolve(name: str, family: int) -> LookupResult:
         # A peer can send any string, and getaddrinfo raises many different exception types.
         return _unresolved(name, error)
     addresses = dict.fromkeys((str(info[4][0]), int(port)) for info in infos)
-    return list(addresses)[:ADDRESSES_PER_NAME_MAX] or _unresolved(name, OSError("no address"))
+    return list(addresses)[:MAX_ADDRESSES_PER_NAME] or _unresolved(name, OSError("no address"))
 
 
 def _unresolved(name: str, error: Exception) -> LinkError:

@@ -175,7 +175,7 @@ BUCKETS = 256
 HASH_BYTES = 8
 """Anti-entropy and push-pull compare BUCKETS hashes of HASH_BYTES bytes each."""
 
-DIGEST_ROUND_MAX = 31
+MAX_DIGEST_ROUND = 31
 """Anti-entropy rounds on a link are numbered from 1 to this value, then wrap around."""
 
 

@@ -261,8 +261,8 @@ Decode = Callable[[bytes], Bundle]
 """The type of `wire.parse_bundle`, injected into layers that do not import the codec."""
 
 # Limits on partially received large messages, per link and per node.
-LINK_MESSAGES_MAX = 3
-NODE_MESSAGES_MAX = 4
+MAX_LINK_MESSAGES = 3
+MAX_NODE_MESSAGES = 4
 
 
 def chunk_span(index: int, count: int, total: int) -> Range | None:

@@ -45,10 +45,10 @@ from plumtree_quic.security.credentials import Credentials
 logger = logging.getLogger("plumtree_quic")
 
 # Internal errors beyond this number are counted but not logged.
-TRACEBACKS_MAX = 10
+MAX_TRACEBACKS = 10
 # A link's events are held until `PeerLinks` has chosen between it and an older link. If more than
 # this many accumulate, all of them are released.
-HELD_EVENTS_MAX = 64
+MAX_HELD_EVENTS = 64
 _PAYLOAD = itemgetter(0)
 
 
@@ -488,7 +488,7 @@ class Endpoint:
             return
         group = self._by_peer.get(link.peer) if link.was_established else None
         if link.state in (LinkState.UP, LinkState.DRAINING) or link.announced:
-            if link.announced or len(link.held_events) + len(events) > HELD_EVENTS_MAX:
+            if link.announced or len(link.held_events) + len(events) > MAX_HELD_EVENTS:
                 self._events += link.pop_held_events()
                 self._events += events
             else:
@@ -629,7 +629,7 @@ class Endpoint:
 
     def _log_error(self) -> None:
         self.counters.hard_dropped += 1
-        if self.counters.hard_dropped <= TRACEBACKS_MAX:
+        if self.counters.hard_dropped <= MAX_TRACEBACKS:
             logger.warning(
                 "a connection was dropped after an internal error",
                 exc_info=True,

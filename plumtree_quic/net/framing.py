@@ -8,19 +8,19 @@ from collections import deque
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.wire import FRAME_BYTES_MAX, HELLO_BYTES_MAX, varint
+from plumtree_quic.wire import MAX_FRAME_BYTES, MAX_HELLO_BYTES, varint
 
-CONTROL_FRAME_BYTES_MAX = HELLO_BYTES_MAX + 16_384
-_SMALL_FRAME_BYTES_MAX = 65_536
+MAX_CONTROL_FRAME_BYTES = MAX_HELLO_BYTES + 16_384
+_MAX_SMALL_FRAME_BYTES = 65_536
 
 FRAME_BYTES_MAX_BY_LANE: dict[Lane, int] = {
-    Lane.CONTROL: CONTROL_FRAME_BYTES_MAX,
-    Lane.GRAFT: _SMALL_FRAME_BYTES_MAX,
-    Lane.IHAVE: _SMALL_FRAME_BYTES_MAX,
-    Lane.GOSSIP: FRAME_BYTES_MAX,
-    Lane.SYNC: FRAME_BYTES_MAX,
-    Lane.DIRECT: FRAME_BYTES_MAX,
-    Lane.BULK: FRAME_BYTES_MAX,
+    Lane.CONTROL: MAX_CONTROL_FRAME_BYTES,
+    Lane.GRAFT: _MAX_SMALL_FRAME_BYTES,
+    Lane.IHAVE: _MAX_SMALL_FRAME_BYTES,
+    Lane.GOSSIP: MAX_FRAME_BYTES,
+    Lane.SYNC: MAX_FRAME_BYTES,
+    Lane.DIRECT: MAX_FRAME_BYTES,
+    Lane.BULK: MAX_FRAME_BYTES,
 }
 """Maximum frame body size per lane. A longer frame is rejected as soon as its length is read."""
 

@@ -27,13 +27,13 @@ SMALL_LANE_WINDOW = 139_264
 # Window sizes are not negotiated, so credit is granted after half of the smallest window.
 CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
 # Cap on the configured window; below the engine's per-stream buffer limit.
-WINDOW_BYTES_MAX = 2 << 20
-CONTROL_BACKLOG_BYTES_MAX = 1 << 20
-BACKLOG_BYTES_MAX = 4 << 20
+MAX_WINDOW_BYTES = 2 << 20
+MAX_CONTROL_BACKLOG_BYTES = 1 << 20
+MAX_BACKLOG_BYTES = 4 << 20
 # Limit on data received before the Hello. With 64 KiB of handshake data, this bounds a half-open
 # connection at 192 KiB. A well-behaved peer sends at most an initial congestion window before its
 # Hello is acknowledged.
-PRE_HELLO_BYTES_MAX = 131_072
+MAX_PRE_HELLO_BYTES = 131_072
 
 
 @attrs.define
@@ -76,7 +76,7 @@ class SendingLanes:
         self.engine = engine
         self._encoder = wire.LinkEncoder()
         large = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT, Lane.BULK)
-        large_window = min(lane_window, WINDOW_BYTES_MAX)
+        large_window = min(lane_window, MAX_WINDOW_BYTES)
         first_stream = 2 if dialed else 3
         self._lanes = [
             _SendingLane(
@@ -86,7 +86,7 @@ class SendingLanes:
             )
             for lane in Lane
         ]
-        self._in_flight_max = CONTROL_BACKLOG_BYTES_MAX + sum(out.window for out in self._lanes)
+        self._in_flight_max = MAX_CONTROL_BACKLOG_BYTES + sum(out.window for out in self._lanes)
         self.is_blocked = False
         self.queued = 0
         self.over_limit = ""
@@ -104,9 +104,9 @@ class SendingLanes:
         out.queued += size
         self.queued += size
         out.queue.extend(parts)
-        if self.queued > BACKLOG_BYTES_MAX:
+        if self.queued > MAX_BACKLOG_BYTES:
             self.over_limit = "send backlog"
-        elif self._lanes[Lane.CONTROL].queued > CONTROL_BACKLOG_BYTES_MAX:
+        elif self._lanes[Lane.CONTROL].queued > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
 
     def write(self) -> None:
@@ -116,7 +116,7 @@ class SendingLanes:
                 self._write_lane(out)
         control = self._lanes[Lane.CONTROL]
         unacknowledged = control.sent - self.engine.acknowledged_bytes(control.stream_id)
-        if unacknowledged > CONTROL_BACKLOG_BYTES_MAX:
+        if unacknowledged > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
         elif self.engine.unacknowledged_bytes() > self._in_flight_max:
             # The peer granted credit for bytes that it never acknowledged.
@@ -266,7 +266,7 @@ class ReceivingLanes:
         lane = entry.lane
         if not self.hello_received and lane is not Lane.CONTROL:
             self._pre_hello_bytes += len(data)
-            if self._pre_hello_bytes > PRE_HELLO_BYTES_MAX:
+            if self._pre_hello_bytes > MAX_PRE_HELLO_BYTES:
                 raise WireError("too much before hello")
             self._pre_hello.setdefault(stream_id, bytearray()).extend(data)
             return
@@ -281,7 +281,7 @@ class ReceivingLanes:
                 buffered, self._pre_hello = self._pre_hello, {}
                 for buffered_id, buffered_data in buffered.items():
                     yield from self.read(buffered_id, bytes(buffered_data))
-        elif entry.consumed + entry.reader.buffered - entry.granted > WINDOW_BYTES_MAX:
+        elif entry.consumed + entry.reader.buffered - entry.granted > MAX_WINDOW_BYTES:
             raise WireError("more than the credit allows")
 
     def _open(self, stream_id: int, data: bytes) -> tuple[_ReceivingLane, bytes]:

@@ -29,8 +29,8 @@ from plumtree_quic.messages import Frame
 from plumtree_quic.messages.link import Credit, Goodbye, Hello, Lane, LinkWanted
 from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.net.engine import (
-    DATAGRAM_PAYLOAD_BYTES_MAX,
     HANDSHAKE_PACKET_BYTES,
+    MAX_DATAGRAM_PAYLOAD_BYTES,
     ConnectionTerminated,
     DatagramFrameReceived,
     Engine,
@@ -47,9 +47,9 @@ from plumtree_quic.net.pmtud import MtuDiscovery
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 
-QUEUED_DATAGRAMS_MAX = 256
+MAX_QUEUED_DATAGRAMS = 256
 # Limit on Credit and Goodbye frames that change nothing. A well-behaved peer sends none.
-REDUNDANT_FRAMES_MAX = 64
+MAX_REDUNDANT_FRAMES = 64
 PEER_ACTIVE_INTERVAL_S = 0.1
 # Minimum timeout of the liveness check that runs when a newer link could replace this one.
 LIVENESS_TIMEOUT_S = 1.0
@@ -234,7 +234,7 @@ class Link:
         if self.state is not LinkState.UP:
             return
         data = wire.encode((self.legacy_filter and self.legacy_filter(message)) or message)
-        if len(data) > DATAGRAM_PAYLOAD_BYTES_MAX or len(self._datagrams) >= QUEUED_DATAGRAMS_MAX:
+        if len(data) > MAX_DATAGRAM_PAYLOAD_BYTES or len(self._datagrams) >= MAX_QUEUED_DATAGRAMS:
             return
         self._datagrams.append((expires_at, data))
 
@@ -566,7 +566,7 @@ class Link:
     def _count_redundant_frame(self) -> None:
         """Enforce a limit on redundant frames, which never reach the driver's quota."""
         self._redundant_frames += 1
-        if self._redundant_frames > REDUNDANT_FRAMES_MAX:
+        if self._redundant_frames > MAX_REDUNDANT_FRAMES:
             raise WireError("frames that say nothing")
 
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:

@@ -12,7 +12,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
-PEER_LINKS_MAX = 32
+MAX_PEER_LINKS = 32
 """Limit on a peer's links in addition to the active one. Replacement links are exempt.
 
 A DNS name with many addresses can resolve to a single node, which then receives 16 dials at once.
@@ -92,7 +92,7 @@ class PeerLinks:
             self._dirty[link] = None
         elif replaces and replaces in (older.link_id, older.hello.link_id):
             self._replace(group, link, now)
-        elif len(group.links()) > PEER_LINKS_MAX:
+        elif len(group.links()) > MAX_PEER_LINKS:
             # Keep one identity from exhausting the endpoint's link limit.
             self._counters.links_over_pair += 1
             link.close(CloseCode.OVERLOADED, "too many links", now)

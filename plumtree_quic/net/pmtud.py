@@ -3,7 +3,7 @@
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PROBES_PER_SIZE = 2
-LARGE_LOSSES_MAX = 3
+MAX_LARGE_LOSSES = 3
 # Delays between probe attempts; the last one repeats. After a fallback to the base size, only the
 # last two are used (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
@@ -77,7 +77,7 @@ class MtuDiscovery:
         """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
         self._losses_before = min(self._losses_before, losses)
-        if losses - self._losses_before >= LARGE_LOSSES_MAX:
+        if losses - self._losses_before >= MAX_LARGE_LOSSES:
             self.current_size = HANDSHAKE_PACKET_BYTES
             self.engine.set_packet_size(HANDSHAKE_PACKET_BYTES)
             self._attempts = len(PROBE_INTERVALS_S) - 1

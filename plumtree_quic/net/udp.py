@@ -29,14 +29,14 @@ from plumtree_quic.system import Ancillary
 
 DATAGRAMS_PER_WAKEUP = 64
 BUFFER_BYTES = 4 << 20
-UNSENT_MAX = 1_024
+MAX_UNSENT = 1_024
 IPV4_MAPPED_PREFIX = "::ffff:"
 _DATAGRAM_BYTES = 65_535
 _ANCILLARY_BYTES = 128
 _RETURN_ADDRESSES_CACHED = 1_024
 # Linux's limits for UDP_SEGMENT.
-SEGMENTS_MAX = 64
-SEGMENTED_BYTES_MAX = 65_000
+MAX_SEGMENTS = 64
+MAX_SEGMENTED_BYTES = 65_000
 # Errors that mean GSO is unavailable on this path: the device has no checksum offload, or the
 # segments exceed the MTU.
 _GSO_ERRNOS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
@@ -175,7 +175,7 @@ class UdpSocket:
             return 1
         data, address = datagrams[index]
         size = len(data)
-        end = index + min(SEGMENTS_MAX, SEGMENTED_BYTES_MAX // (size or 1))
+        end = index + min(MAX_SEGMENTS, MAX_SEGMENTED_BYTES // (size or 1))
         count = 1
         for data, other in datagrams[index + 1 : end]:
             if len(data) != size or other != address:
@@ -200,7 +200,7 @@ class UdpSocket:
     def _enqueue(
         self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]
     ) -> None:
-        capacity = UNSENT_MAX - len(self._unsent)
+        capacity = MAX_UNSENT - len(self._unsent)
         self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
         self.dropped += max(0, len(datagrams) - capacity)
 

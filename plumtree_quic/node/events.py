@@ -39,7 +39,7 @@ logger = logging.getLogger("plumtree_quic")
 members_logger = logging.getLogger("plumtree_quic.members")
 
 # The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
-EVENTS_MAX = 1_024
+MAX_EVENTS = 1_024
 
 # The membership events that are also logged.
 _LOGGED = {
@@ -179,7 +179,7 @@ class Events:
 
     async def read(self) -> AsyncGenerator[ClusterEvent, None]:
         """Yield future events. See `Node.events`."""
-        queue: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
+        queue: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
         self._queues.append(queue)
         try:
             while queue or not self._is_closed:

@@ -18,7 +18,7 @@ from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
-PORTS_MAX = 16
+MAX_PORTS = 16
 """The number of processes on one host that can share a port setting."""
 
 
@@ -84,7 +84,7 @@ class InstanceSlot:
 
 def next_ports(port: int) -> range:
     """Return the ports to try: `port` and the next 15, or just 0 for an ephemeral port."""
-    return range(port, min(port + PORTS_MAX, 65_536)) if port else range(1)
+    return range(port, min(port + MAX_PORTS, 65_536)) if port else range(1)
 
 
 def is_address_in_use(error: LinkError) -> bool:

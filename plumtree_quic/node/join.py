@@ -8,7 +8,7 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.config.node import SEEDS_MAX
+from plumtree_quic.config.node import MAX_SEEDS
 from plumtree_quic.errors import JoinError, PlumtreeError
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.status import NodeStatus
@@ -31,7 +31,7 @@ POLL_INTERVAL_S = 0.25
 MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
 SILENT_WARNING_S = 10.0
-SILENT_LOGGED_MAX = 10
+MAX_SILENT_LOGGED = 10
 
 
 @attrs.define(eq=False)
@@ -106,7 +106,7 @@ class Joiner:
         # An application may keep calling `join` with new addresses, so evict the oldest.
         configured = set(self._seeds)
         joined = [address for address in driver.dialer.seeds if address not in configured]
-        for seed in joined[:-SEEDS_MAX]:
+        for seed in joined[:-MAX_SEEDS]:
             driver.dialer.drop_seed(seed)
         return others
 
@@ -203,7 +203,7 @@ class Joiner:
             if silent:
                 errors = driver.dialer.seed_errors
                 details = [
-                    _with_reason(seed, errors.get(seed)) for seed in silent[:SILENT_LOGGED_MAX]
+                    _with_reason(seed, errors.get(seed)) for seed in silent[:MAX_SILENT_LOGGED]
                 ]
                 logger.warning(
                     "no response from %d of %d seeds: %s",

@@ -21,7 +21,7 @@ UPDATE_BURST = 20
 """The sustained rate and burst size for new records.
 
 Member data and handler names have separate budgets, so frequent data updates never delay a handler.
-A day's records, including refutations, must stay below INCARNATION_STEP_MAX.
+A day's records, including refutations, must stay below MAX_INCARNATION_STEP.
 """
 # Changes within this interval share a record, so that a quick series does not exhaust the burst.
 COALESCE_S = 0.25

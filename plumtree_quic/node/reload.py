@@ -18,7 +18,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.security.credentials import Credentials, QuicConfig
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
+from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.security.signatures import Signer
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
@@ -61,7 +61,7 @@ class Reloader:
             self.policy = policy
         elif policy is not None:
             self._policy_path = Path(policy)
-            self._policy_text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy")
+            self._policy_text = read_text(self._policy_path, MAX_POLICY_BYTES, "policy")
             self.policy = Policy.from_toml(self._policy_text, str(self._policy_path), quic.node_id)
         self.generation = 0
         self.revocation_reason = ""
@@ -166,7 +166,7 @@ class Reloader:
         policy = None
         try:
             # This runs on the event loop, so it must not block on a pipe.
-            text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy", timeout_s=0)
+            text = read_text(self._policy_path, MAX_POLICY_BYTES, "policy", timeout_s=0)
             if text != self._policy_text:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
         except ConfigError as error:

@@ -45,11 +45,11 @@ FLUSH_DEADLINE = 0.85
 CLOSE_DEADLINE = 0.9
 FINAL_DEADLINE = 0.97
 # Limits on individual waits, also as fractions of `shutdown_timeout`.
-DRAIN_HANDLERS_MAX = 0.25
-FLUSH_MAX = 0.5
-LEAVE_MAX = 0.25
-GOAWAY_MAX = 0.1
-GRACE_MAX = 0.1
+MAX_DRAIN_HANDLERS = 0.25
+MAX_FLUSH = 0.5
+MAX_LEAVE = 0.25
+MAX_GOAWAY = 0.1
+MAX_GRACE = 0.1
 
 POLL_S = 0.005
 # How long `shutdown` waits for the final write of the known peers.
@@ -103,12 +103,12 @@ class Shutdown:
             self._stop_accepting_work()
             try:
                 await self._wait(
-                    self._busy_handlers, started_at + DRAIN_HANDLERS_MAX * self._timeout_s
+                    self._busy_handlers, started_at + MAX_DRAIN_HANDLERS * self._timeout_s
                 )
                 self._rpc.handlers.log_unanswered(self._should_wait_for)
             finally:
                 self._state.accepts_broadcasts = False
-            return await self._flush(started_at + FLUSH_MAX * self._timeout_s)
+            return await self._flush(started_at + MAX_FLUSH * self._timeout_s)
 
     async def leave(self) -> None:
         """See `Node.leave`."""
@@ -163,13 +163,13 @@ class Shutdown:
         await self._finish_handlers()
         await self._finish_subscribers()
         self._is_flushed = await self._flush(
-            min(self._from_now(FLUSH_MAX), self._deadline(FLUSH_DEADLINE))
+            min(self._from_now(MAX_FLUSH), self._deadline(FLUSH_DEADLINE))
         )
         driver = self._driver
         if self._joiner.is_automatic and not driver.counters.links_up:
             self._joiner.log_silent_seeds()
         driver.leave()
-        await self._wait_for_peers(min(self._from_now(LEAVE_MAX), self._deadline(CLOSE_DEADLINE)))
+        await self._wait_for_peers(min(self._from_now(MAX_LEAVE), self._deadline(CLOSE_DEADLINE)))
 
     def _on_left(self, task: asyncio.Task[None]) -> None:
         self._left_at = time.monotonic()
@@ -193,7 +193,7 @@ class Shutdown:
             if self._rpc.handlers.names:
                 await self._wait(
                     has_calls_in_flight,
-                    min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_DEADLINE)),
+                    min(self._from_now(MAX_GOAWAY), self._deadline(CLOSE_DEADLINE)),
                 )
         except asyncio.CancelledError:
             self._is_interrupted = True
@@ -308,7 +308,7 @@ class Shutdown:
             return
         is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
         # If not blocked, the function spawned a task that it may never await: allow a grace period.
-        caller = (call, -inf if is_blocked else self._from_now(GRACE_MAX))
+        caller = (call, -inf if is_blocked else self._from_now(MAX_GRACE))
         self._callers.append(caller)
         try:
             yield

@@ -34,19 +34,19 @@ from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 
 logger = logging.getLogger("plumtree_quic")
 
-PEERS_MAX = 1_000
+MAX_PEERS = 1_000
 """The maximum number of members in the peers file."""
-ADDRESSES_MAX = 8
-ADDRESS_BYTES_MAX = 262
-# The read limit, which is large enough for PEERS_MAX members.
-FILE_BYTES_MAX = 4 << 20
+MAX_ADDRESSES = 8
+MAX_ADDRESS_BYTES = 262
+# The read limit, which is large enough for MAX_PEERS members.
+MAX_FILE_BYTES = 4 << 20
 # The minimum interval between writes of the peers file. Not tuned.
 PEERS_INTERVAL_S = 30.0
 _EPOCH_FILE = "epoch"
 _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
-_EPOCH_DIGITS_MAX = 15
-EPOCH_BYTES_MAX = 4 << 10
+_MAX_EPOCH_DIGITS = 15
+MAX_EPOCH_BYTES = 4 << 10
 
 
 class KnownPeer(NamedTuple):
@@ -196,7 +196,7 @@ class StateDir:
     def read_peers(self) -> list[KnownPeer]:
         """Return the known peers, or log a warning and return [] if the file is unusable."""
         try:
-            self._saved_peers = self._parse(_read(self._peers, FILE_BYTES_MAX))
+            self._saved_peers = self._parse(_read(self._peers, MAX_FILE_BYTES))
             return self._saved_peers
         except FileNotFoundError:
             return []
@@ -215,11 +215,11 @@ class StateDir:
         return []
 
     def write_peers(self, peers: Iterable[KnownPeer]) -> None:
-        """Replace the peers file with the first PEERS_MAX of `peers`. Raises OSError."""
+        """Replace the peers file with the first MAX_PEERS of `peers`. Raises OSError."""
         entries: list[tuple[str, tuple[str, ...]]] = []
         for peer in peers:
             addresses = _valid_addresses(peer.addresses)
-            if addresses and len(entries) < PEERS_MAX:
+            if addresses and len(entries) < MAX_PEERS:
                 entries.append((str(peer.node_id), addresses))
         value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
@@ -237,7 +237,7 @@ class StateDir:
             raise _InvalidPeersFile("it is corrupt: fields are missing")
         if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self._cluster):
             raise _InvalidPeersFile("it belongs to another cluster")
-        peers = [self._parse_peer(entry) for entry in value["peers"][:PEERS_MAX]]
+        peers = [self._parse_peer(entry) for entry in value["peers"][:MAX_PEERS]]
         return [peer for peer in peers if peer is not None]
 
     def _parse_peer(self, value: object) -> KnownPeer | None:
@@ -264,12 +264,12 @@ def read_epoch(directory: Path) -> int | None:
     """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
     path, fix = directory / _EPOCH_FILE, "check the system clock, then delete the file"
     try:
-        text = _read(path, EPOCH_BYTES_MAX).strip()
+        text = _read(path, MAX_EPOCH_BYTES).strip()
     except FileNotFoundError:
         return None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}; {fix}")
-    if not text.isdigit() or len(text) > _EPOCH_DIGITS_MAX:
+    if not text.isdigit() or len(text) > _MAX_EPOCH_DIGITS:
         raise ConfigError(
             f"{path} is corrupt: it must contain the time of the last start, in milliseconds; {fix}"
         )
@@ -315,20 +315,20 @@ def _known_peers(members: Sequence[Member], me: NodeId) -> list[KnownPeer]:
         for states in ((MemberState.ALIVE, MemberState.SUSPECT), (MemberState.DEAD,))
         for member in members
         if member.state in states and member.node_id != me and member.addresses
-    ][:PEERS_MAX]
+    ][:MAX_PEERS]
 
 
 def _valid_addresses(addresses: Sequence[object]) -> tuple[str, ...]:
     # Both advertised addresses and the file's contents are untrusted.
     return tuple(
         address
-        for address in addresses[:ADDRESSES_MAX]
+        for address in addresses[:MAX_ADDRESSES]
         if isinstance(address, str) and _is_address(address)
     )
 
 
 def _is_address(value: str) -> bool:
-    if len(value) > ADDRESS_BYTES_MAX or not (value.isascii() and value.isprintable()):
+    if len(value) > MAX_ADDRESS_BYTES or not (value.isascii() and value.isprintable()):
         return False
     try:
         host, port = parse_address(value)

@@ -44,7 +44,7 @@ logger = logging.getLogger("plumtree_quic")
 
 # Publishers control sampling, but every node pays: a span costs as much as ten messages. Spans over
 # this untuned limit are skipped, and counted in the next span's `plumtree.spans_left_out`.
-SPANS_PER_SECOND_MAX = 500
+MAX_SPANS_PER_SECOND = 500
 # How long to wait for the collector at process exit.
 FLUSH_S = 2.0
 
@@ -193,7 +193,7 @@ class Spans:
         if second != self._second:
             self._second, self._span_count = second, 0
         self._span_count += 1
-        if self._span_count > SPANS_PER_SECOND_MAX:
+        if self._span_count > MAX_SPANS_PER_SECOND:
             self._skipped += 1
             return False
         return True

@@ -6,7 +6,7 @@ from plumtree_quic.observe.windows import WINDOW_S
 
 # Report a callback after this many consecutive errors. An estimate: a handler may legitimately
 # raise to reject a single bad request.
-CONSECUTIVE_ERRORS_MIN = 5
+MIN_CONSECUTIVE_ERRORS = 5
 # Report a callback that spends this long on one message while others wait. An estimate.
 STUCK_S = 30.0
 # Report saturation only after requests have queued this long, so that bursts raise no alarm.
@@ -72,7 +72,7 @@ class CallbackMonitor:
         running calls whose callers have given up.
         """
         is_failing = (
-            self._consecutive_errors >= CONSECUTIVE_ERRORS_MIN and now - self._raised_at <= WINDOW_S
+            self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS and now - self._raised_at <= WINDOW_S
         )
         has_blocked = now - self._blocked_at <= WINDOW_S
         started_at = self.started_at

@@ -10,7 +10,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.windows import RecentNodes
 
-SKEW_S_MAX = 60.0
+MAX_SKEW_S = 60.0
 """The tolerated clock skew. security/cert_cache.py rejects timestamps that are further ahead."""
 # Report a member once its messages have been late by a constant amount (within AGE_TOLERANCE_S) for
 # REPORT_AFTER_S. Messages fetched after a restart are late by varying amounts. Both are estimates.
@@ -57,7 +57,7 @@ class ClockSkewDetector:
 
     def on_message(self, origin: NodeId, age_s: float, now: float) -> None:
         """Record a message whose timestamp was `age_s` seconds old on arrival."""
-        if age_s <= SKEW_S_MAX:
+        if age_s <= MAX_SKEW_S:
             self._jump = (0.0, 0.0)
             if self._late:
                 self._late.pop(origin, None)
@@ -73,11 +73,11 @@ class ClockSkewDetector:
             streak.last_at = now
 
     def ahead(self, now: float) -> tuple[NodeId, ...]:
-        """Return the members whose clocks are more than SKEW_S_MAX ahead of the local one."""
+        """Return the members whose clocks are more than MAX_SKEW_S ahead of the local one."""
         return self._future.nodes(now)
 
     def behind(self, now: float) -> tuple[NodeId, ...]:
-        """Return the members whose clocks are more than SKEW_S_MAX behind the local one."""
+        """Return the members whose clocks are more than MAX_SKEW_S behind the local one."""
         for origin, streak in tuple(self._late.items()):
             if now - streak.last_at >= self._window_s:
                 del self._late[origin]

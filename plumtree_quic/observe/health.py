@@ -16,11 +16,11 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.partition import format_members
 from plumtree_quic.observe.publish_stall import Bottleneck
-from plumtree_quic.proto.membership.local_health import SCORE_MAX
+from plumtree_quic.proto.membership.local_health import MAX_SCORE
 
 # Minimum sample sizes for a ratio to be meaningful.
-GRAFTS_MIN = 10
-BUNDLES_MIN = 50
+MIN_GRAFTS = 10
+MIN_BUNDLES = 50
 # At this Lifeguard score, failure detection is seven times slower. An estimate: a single refutation
 # or a half-second callback should not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
@@ -323,7 +323,7 @@ def _flow(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
 
 def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     requested = snapshot.grafts_failed + snapshot.repaired
-    share = snapshot.grafts_failed / requested if requested >= GRAFTS_MIN else 0.0
+    share = snapshot.grafts_failed / requested if requested >= MIN_GRAFTS else 0.0
     if share > limits.graft_failure_rate_degraded:
         yield (
             _UNHEALTHY if share > limits.graft_failure_rate_unhealthy else _DEGRADED,
@@ -340,7 +340,7 @@ def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
 
 
 def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= BUNDLES_MIN else 0.0
+    share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= MIN_BUNDLES else 0.0
     if share > limits.repair_rate_degraded:
         yield (
             _DEGRADED,
@@ -425,7 +425,7 @@ def _event_loop(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Findi
         yield (
             _DEGRADED,
             f"this process was stalled, suspended or cut off: its local health score is {score} of "
-            f"{SCORE_MAX} (0 is healthy), so failure detection takes {1 + score} times as long",
+            f"{MAX_SCORE} (0 is healthy), so failure detection takes {1 + score} times as long",
         )
 
 

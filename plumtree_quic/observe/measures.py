@@ -20,7 +20,7 @@ SIZE_BYTES = (64, 256, 1_024, 4_096, 16_384, 65_536, 1 << 20, 8 << 20, 64 << 20)
 HOPS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
 ANNOUNCEMENTS = (1, 2, 4, 8, 16, 32, 64)
 # Maximum number of grafts being timed at once. Beyond this, the oldest are dropped.
-PENDING_GRAFTS_MAX = 1_024
+MAX_PENDING_GRAFTS = 1_024
 
 
 @attrs.define(eq=False)
@@ -46,7 +46,7 @@ class GraftTimes:
                 if key in sent_at:
                     self.retries += 1
                     continue
-                if len(sent_at) >= PENDING_GRAFTS_MAX:
+                if len(sent_at) >= MAX_PENDING_GRAFTS:
                     del sent_at[next(iter(sent_at))]
                 sent_at[key] = now
 

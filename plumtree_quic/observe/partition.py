@@ -19,7 +19,7 @@ FAILURE_WINDOW_S = 60.0
 """Failures within this window are counted together."""
 LOST_TTL_S = 1_800.0
 """A member that has not returned after this long is assumed to be permanently removed."""
-NAMES_MAX = 5
+MAX_NAMES = 5
 
 
 @attrs.frozen
@@ -118,6 +118,6 @@ class PartitionDetector:
 
 
 def format_members(members: Sequence[NodeId]) -> str:
-    """List the first NAMES_MAX members, and count the others."""
-    more = len(members) - NAMES_MAX
-    return ", ".join(members[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+    """List the first MAX_NAMES members, and count the others."""
+    more = len(members) - MAX_NAMES
+    return ", ".join(members[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -4,10 +4,10 @@ Nodes prefer low-cost peers as tree parents and graft targets. RTT alone would f
 lossy path.
 """
 
-LOSS_MAX = 0.9
+MAX_LOSS = 0.9
 """Cap on the loss rate used for the cost. A link that loses more is treated as unresponsive."""
 # Minimum packets per loss sample; fewer are too noisy. An idle link sends about one per second.
-SAMPLE_PACKETS_MIN = 32
+MIN_SAMPLE_PACKETS = 32
 # EWMA weight of a new sample. For comparison, RFC 9002 uses 1/8 for the RTT.
 SAMPLE_WEIGHT = 1 / 4
 
@@ -26,7 +26,7 @@ class LossMeter:
     def update(self, sent: int, lost: int) -> float:
         """Update and return `loss_rate`, given the path's cumulative packet counts."""
         packets = sent - self._sent
-        if packets >= SAMPLE_PACKETS_MIN:
+        if packets >= MIN_SAMPLE_PACKETS:
             sample = min(1.0, (lost - self._lost) / packets)
             self.loss_rate += (sample - self.loss_rate) * SAMPLE_WEIGHT
             self._sent, self._lost = sent, lost
@@ -39,5 +39,5 @@ def expected_latency_s(rtt_s: float, pto_s: float, loss: float) -> float:
     This is half the RTT plus one probe timeout (RFC 9002, section 6.2) per retransmission. A frame
     needs loss / (1 - loss) retransmissions on average.
     """
-    loss = min(loss, LOSS_MAX)
+    loss = min(loss, MAX_LOSS)
     return rtt_s / 2 + pto_s * loss / (1 - loss)

@@ -46,12 +46,12 @@ OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 """Events caused by the operator, which are not logged as warnings."""
 
 RECORDS_PER_MINUTE = 10
-SOURCES_MAX = 4_096
-TEXT_CHARACTERS_MAX = 300
+MAX_SOURCES = 4_096
+MAX_TEXT_CHARACTERS = 300
 # Evidence is useless if truncated. The signature of the largest RSA key takes 1,024 characters.
-EVIDENCE_CHARACTERS_MAX = 8_192
+MAX_EVIDENCE_CHARACTERS = 8_192
 _EVIDENCE_FIELDS = frozenset({"header", "signature", "held_header", "held_signature"})
-FILE_BYTES_MAX = 16 << 20
+MAX_FILE_BYTES = 16 << 20
 
 
 @attrs.frozen
@@ -131,7 +131,7 @@ class AuditLog:
         source = self._limiters.get(key)
         if source is None:
             source = self._limiters[key] = _SourceLimiter()
-            if len(self._limiters) > SOURCES_MAX:
+            if len(self._limiters) > MAX_SOURCES:
                 self._limiters.popitem(last=False)
         else:
             self._limiters.move_to_end(key)
@@ -140,7 +140,7 @@ class AuditLog:
     def _append(self, path: Path, line: bytes) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            if os.fstat(descriptor).st_size + len(line) > FILE_BYTES_MAX:
+            if os.fstat(descriptor).st_size + len(line) > MAX_FILE_BYTES:
                 os.replace(path, path.with_name(path.name + ".1"))
                 os.close(descriptor)
                 descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -153,5 +153,5 @@ class AuditLog:
 def _sanitize(name: str, value: object) -> str | int | float | bool | None:
     if value is None or isinstance(value, bool | int | float):
         return value
-    limit = EVIDENCE_CHARACTERS_MAX if name in _EVIDENCE_FIELDS else TEXT_CHARACTERS_MAX
+    limit = MAX_EVIDENCE_CHARACTERS if name in _EVIDENCE_FIELDS else MAX_TEXT_CHARACTERS
     return ascii(str(value))[1:-1][:limit]

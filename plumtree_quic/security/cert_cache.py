@@ -42,9 +42,9 @@ CLOCK_SKEW_MS = 60_000
 """How far a signing time may be ahead of the local clock."""
 LIFETIME_MS = 24 * 3600 * 1000
 """The lifetime of a record or state update. Nodes renew theirs twice per lifetime."""
-KEYS_MAX = 16_384
+MAX_KEYS = 16_384
 """The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
-KEYS_PER_IDENTITY_MAX = 1_000
+MAX_KEYS_PER_IDENTITY = 1_000
 """Stops one identity from evicting all others. Certificates of live members do not count. The limit
 still lets all instances rotate at once while older messages are in flight."""
 # Grace period for messages that arrive after the retention window.
@@ -304,14 +304,14 @@ class CertificateCache:
         if previous is not None:
             self._remove(previous)
         siblings = self._by_member.get(key.member, ())
-        if len(siblings) >= KEYS_PER_IDENTITY_MAX:
+        if len(siblings) >= MAX_KEYS_PER_IDENTITY:
             evictable = [sibling for sibling in siblings if not self._is_pinned(sibling)]
-            if len(evictable) >= KEYS_PER_IDENTITY_MAX:
+            if len(evictable) >= MAX_KEYS_PER_IDENTITY:
                 self._evict(min(evictable, key=lambda sibling: sibling.used_at))
         self._keys[key.key_id] = key
         self._by_member.setdefault(key.member, []).append(key)
         self.counters.keys_learnt += 1
-        if len(self._keys) > KEYS_MAX:
+        if len(self._keys) > MAX_KEYS:
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:

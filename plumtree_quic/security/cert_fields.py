@@ -14,7 +14,7 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 from plumtree_quic.config.normalize import clean
 
 # Serial numbers have at most 20 bytes (RFC 5280, section 4.1.2.2).
-SERIAL_MAX = 1 << 160
+MAX_SERIAL = 1 << 160
 
 _NAME_LABEL = re.compile(r"(?:(?:issuer|subject)(?: name)?\s*[:=]|[is]:)\s*", re.IGNORECASE)
 _SERIAL_LABEL = re.compile(r"serial\s*(?:number|no\.?)?\s*[:=]?\s*", re.IGNORECASE)
@@ -151,7 +151,7 @@ def parse_serial(text: str) -> tuple[int, ...]:
     candidates = [int(digits, 16)]
     if digits == text and digits.isdigit() and not digits.startswith("0"):
         candidates.append(int(digits))
-    valid = tuple(dict.fromkeys(serial for serial in candidates if serial < SERIAL_MAX))
+    valid = tuple(dict.fromkeys(serial for serial in candidates if serial < MAX_SERIAL))
     if not valid:
         raise ValueError("invalid serial number")
     return valid

@@ -26,7 +26,7 @@ from OpenSSL.crypto import (
 # and certificates without authorityKeyIdentifier, both of which RFC 5280 lets a verifier accept.
 _FLAGS = X509StoreFlags.PARTIAL_CHAIN | X509StoreFlags.POLICY_CHECK
 # An unauthenticated peer controls the names in its chain, and thus the number of candidate paths.
-ATTEMPTS_MAX = 16
+MAX_ATTEMPTS = 16
 
 
 class NoPath(Exception):
@@ -52,7 +52,7 @@ def find_paths(
     # Comparing names rejects most foreign chains at a tenth of the cost of a validation.
     reason = "" if candidates else "not issued by a trusted CA"
     found = False
-    for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), ATTEMPTS_MAX):
+    for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), MAX_ATTEMPTS):
         try:
             path = _validate(leaf, certs, trusted, when)
         except X509StoreContextError as error:

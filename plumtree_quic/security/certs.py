@@ -18,7 +18,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.security.credentials import QuicConfig, load_certificates, read_file
 from plumtree_quic.security.crl import crl_number
 
-__all__ = ["CA_DAYS", "DAYS_MAX", "KEY_TYPES", "LEAF_DAYS", "DevCa", "Issued", "check_name"]
+__all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
 
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
@@ -26,7 +26,7 @@ CRL_DAYS = 30
 """Long enough not to be a burden, short enough that an overdue CRL is noticed."""
 CA_DAYS = 3650
 """Longer than any development cluster is likely to live."""
-DAYS_MAX = 3650
+MAX_DAYS = 3650
 
 # Assumed maximum clock skew between machines that share a development CA.
 _BACKDATE = datetime.timedelta(minutes=5)
@@ -381,8 +381,8 @@ def _now() -> datetime.datetime:
 
 
 def _check_days(days: int) -> None:
-    if not 1 <= days <= DAYS_MAX:
-        raise ConfigError(f"days is {days}; must be 1 to {DAYS_MAX}")
+    if not 1 <= days <= MAX_DAYS:
+        raise ConfigError(f"days is {days}; must be 1 to {MAX_DAYS}")
 
 
 def _generate_key(key_type: str) -> _PrivateKey:

@@ -28,12 +28,12 @@ from plumtree_quic.config.arguments import (
 )
 from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, quote
-from plumtree_quic.ids import INSTANCE_BYTES_MAX, ZONE_BYTES_MAX, NodeId
-from plumtree_quic.security.crl import CRL_FILE_BYTES_MAX, CrlFile, read_crls
+from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
+from plumtree_quic.security.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
 from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca, public_key_of
 from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key
 from plumtree_quic.security.identity import (
-    CHAIN_CERTIFICATES_MAX,
+    MAX_CHAIN_CERTIFICATES,
     CheckFailed,
     check_chain,
     check_clock,
@@ -49,11 +49,11 @@ logger = logging.getLogger("plumtree_quic.security")
 
 PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPrivateKey
 
-CLUSTER_BYTES_MAX = 64
-FILE_BYTES_MAX = 1 << 20
+MAX_CLUSTER_BYTES = 64
+MAX_FILE_BYTES = 1 << 20
 """The maximum size of a certificate, key or CA file."""
 TOO_LARGE = "is too large to sign with"
-CAS_MAX = 1_024
+MAX_CAS = 1_024
 """The maximum number of certificates in `ca_path`. The Web PKI has about 150 roots."""
 
 
@@ -529,8 +529,8 @@ def _reject_optimized_mode() -> None:
 
 
 def _check_cluster(cluster: str) -> None:
-    if not 1 <= len(cluster.encode("utf-8", "replace")) <= CLUSTER_BYTES_MAX:
-        raise ConfigError(f"cluster is {quote(cluster)}; must be 1 to {CLUSTER_BYTES_MAX} bytes")
+    if not 1 <= len(cluster.encode("utf-8", "replace")) <= MAX_CLUSTER_BYTES:
+        raise ConfigError(f"cluster is {quote(cluster)}; must be 1 to {MAX_CLUSTER_BYTES} bytes")
     # Peers would reject this name, so a node must not start with it.
     if not cluster.isprintable():
         raise ConfigError(f"cluster is {quote(cluster)}; must contain only printable characters")
@@ -560,7 +560,7 @@ def _der(cert: x509.Certificate) -> bytes:
 def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
     """Return the contents and `stat` result of a file."""
     try:
-        content, status = read_bytes(path, FILE_BYTES_MAX + 1, timeout_s), path.stat()
+        content, status = read_bytes(path, MAX_FILE_BYTES + 1, timeout_s), path.stat()
     except FileNotFoundError:
         raise CredentialsError(
             f"{path} ({argument}) does not exist; "
@@ -574,7 +574,7 @@ def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_r
         ) from None
     except OSError as error:
         raise CredentialsError(f"{path} ({argument}) cannot be read: {error.strerror}") from None
-    if len(content) > FILE_BYTES_MAX:
+    if len(content) > MAX_FILE_BYTES:
         raise CredentialsError(f"{path} ({argument}) is larger than 1 MiB; is it the right file?")
     return content, status
 
@@ -595,11 +595,11 @@ def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]
 def read_file(path: Path) -> bytes:
     """Read a certificate, key or CRL file for the CLI. Raises CredentialsError."""
     try:
-        content = read_bytes(path, CRL_FILE_BYTES_MAX + 1)
+        content = read_bytes(path, MAX_CRL_FILE_BYTES + 1)
     except OSError as error:
         raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
-    if len(content) > CRL_FILE_BYTES_MAX:
-        raise CredentialsError(f"{path} is larger than {CRL_FILE_BYTES_MAX >> 20} MiB")
+    if len(content) > MAX_CRL_FILE_BYTES:
+        raise CredentialsError(f"{path} is larger than {MAX_CRL_FILE_BYTES >> 20} MiB")
     return content
 
 
@@ -630,10 +630,10 @@ def load_anchors(
         CredentialsError: The file contains no CA or is truncated.
     """
     parsed = read_certificates(pem, name, password)
-    if len(parsed.certificates) > CAS_MAX:
+    if len(parsed.certificates) > MAX_CAS:
         raise CredentialsError(
             f"{name} contains {len(parsed.certificates):,} certificates (the limit is "
-            f"{CAS_MAX:,}); keep only the CAs that issue your nodes' certificates"
+            f"{MAX_CAS:,}); keep only the CAs that issue your nodes' certificates"
         )
     skipped = [f"{name}: {item}; using the other certificates" for item in parsed.errors]
     anchors = []
@@ -691,10 +691,10 @@ def intermediates_to_send(
     # Omit roots, which the peer must already have. Keep all intermediates, because nodes may have
     # their trust anchors at different levels.
     chain = [cert for cert in chain if not is_issued_by(cert, cert)]
-    if 1 + len(chain) > CHAIN_CERTIFICATES_MAX:
+    if 1 + len(chain) > MAX_CHAIN_CERTIFICATES:
         raise CredentialsError(
             f"{cert_name} contains {1 + len(chain)} certificates; at most "
-            f"{CHAIN_CERTIFICATES_MAX} can be sent, the leaf and 3 intermediates; remove any that "
+            f"{MAX_CHAIN_CERTIFICATES} can be sent, the leaf and 3 intermediates; remove any that "
             "are not on its path, or add the upper intermediates to every node's ca_path"
         )
     return chain
@@ -703,18 +703,18 @@ def intermediates_to_send(
 def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
     """Return why this chain might not fit in a node's signed record, or ""."""
     # Imported lazily so that `plumtree-quic certs` does not load the codecs.
-    from plumtree_quic.wire.signed import ADDRESS_BYTES_MAX, POLICY_DIGEST_BYTES, build_record
+    from plumtree_quic.wire.signed import MAX_ADDRESS_BYTES, POLICY_DIGEST_BYTES, build_record
 
     key = public_key_of(leaf)
     signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139  # P-521
     try:
         # Assume the maximum length for all other fields.
         build_record(
-            node_id=parse_identity(leaf, None).with_instance("x" * INSTANCE_BYTES_MAX),
+            node_id=parse_identity(leaf, None).with_instance("x" * MAX_INSTANCE_BYTES),
             epoch=1 << 40,
             incarnation=0,
-            addresses=("x" * ADDRESS_BYTES_MAX,),
-            zone="x" * ZONE_BYTES_MAX,
+            addresses=("x" * MAX_ADDRESS_BYTES,),
+            zone="x" * MAX_ZONE_BYTES,
             valid_until=1 << 40,
             chain=tuple(map(_der, (leaf, *chain))),
             minor=1,

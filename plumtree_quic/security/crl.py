@@ -20,11 +20,11 @@ from plumtree_quic.security.formats import extract_crls
 from plumtree_quic.security.identity import NOT_BEFORE_GRACE
 from plumtree_quic.security.issuers import Signature, normalize_name
 
-CRL_FILE_BYTES_MAX = 4 << 20
-FILES_MAX = 256
+MAX_CRL_FILE_BYTES = 4 << 20
+MAX_FILES = 256
 # These totals are limited because a running node rereads all files every second.
-TOTAL_BYTES_MAX = 16 << 20
-CRLS_MAX = 1_024
+MAX_TOTAL_BYTES = 16 << 20
+MAX_CRLS = 1_024
 
 # Ed25519 has no separate hash.
 _STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
@@ -174,8 +174,8 @@ class CrlFile:
     def parse(cls, name: str, content: bytes) -> "CrlFile":
         """Parse a file. Raises CredentialsError if it contains too many CRLs."""
         parts, crls = extract_crls(content, name), []
-        if len(parts) > CRLS_MAX:
-            raise CredentialsError(f"{name} (crl_path) contains more than {CRLS_MAX:,} CRLs")
+        if len(parts) > MAX_CRLS:
+            raise CredentialsError(f"{name} (crl_path) contains more than {MAX_CRLS:,} CRLs")
         for part in parts:
             try:
                 crls.append(Crl.parse(name, part))
@@ -201,30 +201,30 @@ def read_crls(
     for name, content in _read_contents(path, timeout_s):
         file = cached.get(name)
         files.append(file if file and file.content == content else CrlFile.parse(name, content))
-        if sum(len(entry.crls) for entry in files) > CRLS_MAX:
-            raise CredentialsError(f"{path} (crl_path) contains more than {CRLS_MAX:,} CRLs")
+        if sum(len(entry.crls) for entry in files) > MAX_CRLS:
+            raise CredentialsError(f"{path} (crl_path) contains more than {MAX_CRLS:,} CRLs")
     return tuple(files)
 
 
 def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
     try:
         files = _files_in(path) if path.is_dir() else [path]
-        if len(files) > FILES_MAX:
-            raise CredentialsError(f"{path} (crl_path) contains more than {FILES_MAX} files")
+        if len(files) > MAX_FILES:
+            raise CredentialsError(f"{path} (crl_path) contains more than {MAX_FILES} files")
         if not files:
             raise CredentialsError(f"{path} (crl_path) contains no CRL; add one, even an empty one")
         contents = []
-        remaining = TOTAL_BYTES_MAX
+        remaining = MAX_TOTAL_BYTES
         for file in files:
-            content = b"" if file.is_dir() else read_bytes(file, CRL_FILE_BYTES_MAX + 1, timeout_s)
-            if len(content) > CRL_FILE_BYTES_MAX:
+            content = b"" if file.is_dir() else read_bytes(file, MAX_CRL_FILE_BYTES + 1, timeout_s)
+            if len(content) > MAX_CRL_FILE_BYTES:
                 raise CredentialsError(
-                    f"{file} (crl_path) is larger than {CRL_FILE_BYTES_MAX >> 20} MiB"
+                    f"{file} (crl_path) is larger than {MAX_CRL_FILE_BYTES >> 20} MiB"
                 )
             remaining -= len(content)
             if remaining < 0:
                 raise CredentialsError(
-                    f"{path} (crl_path) contains more than {TOTAL_BYTES_MAX >> 20} MiB"
+                    f"{path} (crl_path) contains more than {MAX_TOTAL_BYTES >> 20} MiB"
                 )
             contents.append((str(file), content))
     except FileNotFoundError as error:

@@ -22,12 +22,12 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.cert_path import NoPath, find_paths
 
-CHAIN_CERTIFICATES_MAX = 4
+MAX_CHAIN_CERTIFICATES = 4
 """The leaf certificate plus three intermediates."""
-CHAIN_BYTES_MAX = 16_384
-RSA_BITS_MIN = 2048
-RSA_BITS_MAX = 4096
-RSA_EXPONENT_MAX = 1 << 32
+MAX_CHAIN_BYTES = 16_384
+MIN_RSA_BITS = 2048
+MAX_RSA_BITS = 4096
+MAX_RSA_EXPONENT = 1 << 32
 """Keys normally use 65537 or 3. An exponent as long as the modulus verifies 60 times slower."""
 OWN_IDENTITY = "that is our own identity"
 """Step 12 reason: the peer has our NodeId, so this node dialed itself or its key was copied."""
@@ -36,8 +36,8 @@ UNSUPPORTED_KEY = "it cannot check our kind of key"
 """Step 3 reason: the acceptor runs release 0.1.0, which does not support our P-521 key."""
 
 CLOCK_IS_WRONG = "our own clock is wrong"
-"""Step 8 reason: the local clock is earlier than CLOCK_MIN."""
-CLOCK_MIN = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+"""Step 8 reason: the local clock is earlier than MIN_CLOCK."""
+MIN_CLOCK = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 """This release did not exist before this date, so an earlier clock must be wrong."""
 
 _ALLOWED_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
@@ -144,7 +144,7 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
     """
     if not ders:
         raise CheckFailed(4, Alert.CERTIFICATE_REQUIRED, "no certificate was sent")
-    if len(ders) > CHAIN_CERTIFICATES_MAX or sum(map(len, ders)) > CHAIN_BYTES_MAX:
+    if len(ders) > MAX_CHAIN_CERTIFICATES or sum(map(len, ders)) > MAX_CHAIN_BYTES:
         raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate list is too long")
     try:
         with warnings.catch_warnings():
@@ -181,7 +181,7 @@ def check_key(public_key: object) -> None:
 
 def _is_rsa_within_limits(key: rsa.RSAPublicKey) -> bool:
     return (
-        RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX and key.public_numbers().e <= RSA_EXPONENT_MAX
+        MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS and key.public_numbers().e <= MAX_RSA_EXPONENT
     )
 
 
@@ -201,9 +201,9 @@ def check_clock(now: datetime.datetime) -> None:
     """Step 8, first part: reject a clock that was reset, which would revive expired certificates.
 
     Raises:
-        CheckFailed: `now` is before CLOCK_MIN. The reason is CLOCK_IS_WRONG.
+        CheckFailed: `now` is before MIN_CLOCK. The reason is CLOCK_IS_WRONG.
     """
-    if now < CLOCK_MIN:
+    if now < MIN_CLOCK:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, CLOCK_IS_WRONG)
 
 
@@ -266,7 +266,7 @@ def is_strong(ca_key: object) -> bool:
         case ec.EllipticCurvePublicKey():
             return isinstance(ca_key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
         case rsa.RSAPublicKey():
-            return ca_key.key_size >= RSA_BITS_MIN
+            return ca_key.key_size >= MIN_RSA_BITS
     return isinstance(ca_key, ed25519.Ed25519PublicKey)
 
 

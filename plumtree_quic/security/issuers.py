@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from plumtree_quic.security.cert_fields import attributes_of
 
 # The number of CAs for which a signature caches its verification result.
-CACHED_RESULTS_MAX = 1_024
+MAX_CACHED_RESULTS = 1_024
 
 
 class Signature:
@@ -43,7 +43,7 @@ class Signature:
         """Whether this signature verifies with the public key of `ca`."""
         result = self._results.get(ca)
         if result is None:
-            if len(self._results) >= CACHED_RESULTS_MAX:
+            if len(self._results) >= MAX_CACHED_RESULTS:
                 self._results.clear()
             result = self._results[ca] = self._verify(ca)
         return result

@@ -62,7 +62,7 @@ from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_pat
 __all__ = ["ACTIONS", "Policy", "Rule"]
 
 # Decisions are cached so that a bundle costs one lookup. Only members' identities are looked up.
-DECISIONS_MAX = 65_536
+MAX_DECISIONS = 65_536
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -236,7 +236,7 @@ class Policy:
         allowed = self._answers.get(query)
         if allowed is None:
             allowed, _ = self.explain(*query)
-            if len(self._answers) >= DECISIONS_MAX:
+            if len(self._answers) >= MAX_DECISIONS:
                 self._answers.clear()
             self._answers[query] = allowed
         return allowed

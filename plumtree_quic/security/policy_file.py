@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from plumtree_quic.config.arguments import TOPIC_BYTES_MAX, check_string
+from plumtree_quic.config.arguments import MAX_TOPIC_BYTES, check_string
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.pattern_lint import lint_pattern
 from plumtree_quic.config.textfiles import parse_toml
@@ -14,14 +14,14 @@ from plumtree_quic.ids import NodeId, check_text
 from plumtree_quic.security.cert_fields import parse_digest, parse_issuer, parse_serial
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, Rule, compile_patterns
 
-POLICY_BYTES_MAX = 1 << 20
-RULES_MAX = 256
+MAX_POLICY_BYTES = 1 << 20
+MAX_RULES = 256
 """The limit on allow rules and, separately, on deny rules."""
-PATTERNS_MAX = 1_024
+MAX_PATTERNS = 1_024
 """The limit on patterns per list."""
-DENIED_MAX = 10_000
+MAX_DENIED = 10_000
 """The limit on entries per list in `deny_certificates`."""
-ENTRY_LENGTH_MAX = 4_096
+MAX_ENTRY_LENGTH = 4_096
 
 _HANDLER_PATTERN = re.compile(r"[A-Za-z0-9._*-]*")
 
@@ -34,8 +34,8 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
     Raises:
         ConfigError: The text is not valid TOML, or has an unknown key or an invalid value.
     """
-    if len(check_string("text", text)) > POLICY_BYTES_MAX:
-        raise ConfigError(f"{name} is larger than {POLICY_BYTES_MAX >> 20} MiB")
+    if len(check_string("text", text)) > MAX_POLICY_BYTES:
+        raise ConfigError(f"{name} is larger than {MAX_POLICY_BYTES >> 20} MiB")
     document = parse_toml(text, name)
     if not document:
         raise ConfigError(f"{name} has no rules, so no node could join; is it the right file?")
@@ -79,14 +79,14 @@ def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> No
             raise ConfigError(f"{label} has no setting {quote_name(key)!r}{hint}")
 
 
-def _parse_strings(value: object, label: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
+def _parse_strings(value: object, label: str, limit: int = MAX_PATTERNS) -> tuple[str, ...]:
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
         raise ConfigError(f"{label} is not a list of strings")
     if len(value) > limit:
         raise ConfigError(f"{label} has {len(value):,} entries; the limit is {limit:,}")
-    if any(len(item) > ENTRY_LENGTH_MAX for item in value):
+    if any(len(item) > MAX_ENTRY_LENGTH for item in value):
         raise ConfigError(
-            f"{label} has an entry longer than the limit of {ENTRY_LENGTH_MAX:,} characters"
+            f"{label} has an entry longer than the limit of {MAX_ENTRY_LENGTH:,} characters"
         )
     return tuple(clean(item) for item in value)
 
@@ -97,8 +97,8 @@ def _parse_rules(
     tables, label = document.get(kind, []), f"{name}: {kind}"
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
         raise ConfigError(f"{label} is not a list of rules; write [[{kind}]]")
-    if len(tables) > RULES_MAX:
-        raise ConfigError(f"{label} has {len(tables)} rules; the limit is {RULES_MAX}")
+    if len(tables) > MAX_RULES:
+        raise ConfigError(f"{label} has {len(tables)} rules; the limit is {MAX_RULES}")
     return tuple(
         _parse_rule(table, f"{label}[{number}]", warnings, is_deny=kind == "deny")
         for number, table in enumerate(tables)
@@ -159,7 +159,7 @@ def _parse_patterns(
         warnings.append(f'{label} is empty, so it matches nothing; write ["**"] to match all')
     for pattern in patterns:
         try:
-            check_text(pattern.replace("*", ""), TOPIC_BYTES_MAX)
+            check_text(pattern.replace("*", ""), MAX_TOPIC_BYTES)
         except ConfigError as error:
             noun = "topic" if key == "topics" else "handler"
             raise ConfigError(f"{label}: {quote(pattern)} can match no {noun}: {error}")
@@ -210,7 +210,7 @@ def _unmatchable_reason(pattern: str) -> str:
 
 def _parse_digests(value: object, label: str) -> frozenset[bytes]:
     digests = []
-    for number, text in enumerate(_parse_strings(value, label, DENIED_MAX)):
+    for number, text in enumerate(_parse_strings(value, label, MAX_DENIED)):
         try:
             digests.append(parse_digest(text))
         except ValueError:
@@ -242,7 +242,7 @@ def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[
             raise ConfigError(
                 f'{entry}.serials: write each serial number in quotes, like "0x1f042b"'
             )
-        for text in _parse_strings(serials, f"{entry}.serials", DENIED_MAX):
+        for text in _parse_strings(serials, f"{entry}.serials", MAX_DENIED):
             try:
                 candidates = parse_serial(text)
             except ValueError:
@@ -263,7 +263,7 @@ def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[
 def _parse_identities(
     value: object, name: str, trust_domain: str | None, warnings: list[str]
 ) -> frozenset[str]:
-    texts = _parse_strings(value, f"{name}: deny_certificates.identities", DENIED_MAX)
+    texts = _parse_strings(value, f"{name}: deny_certificates.identities", MAX_DENIED)
     try:
         node_ids = [NodeId.parse(text.lower()) for text in texts]
     except ConfigError as error:

@@ -27,17 +27,17 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.signatures import key_id_of
 
 # Per-link limits on frames that are waiting for a certificate.
-PENDING_MAX = 64
-PENDING_BYTES_MAX = 1 << 20
+MAX_PENDING = 64
+MAX_PENDING_BYTES = 1 << 20
 PENDING_TIMEOUT_S = 2.0
 # Limits on one certificate request and one reply (docs/wire.md).
-REQUESTED_MAX = 64
-CERTIFICATES_BYTES_MAX = 30_720
+MAX_REQUESTED = 64
+MAX_CERTIFICATES_BYTES = 30_720
 # Minimum interval between requests for the same certificate on one link.
 REQUEST_INTERVAL_S = 2.0
 # Verified state updates are cached because each arrives over several links. The size is an
 # estimate: a large cluster may have 80,000 updates, but a miss only costs another verification.
-VERIFIED_UPDATES_MAX = 4_096
+MAX_VERIFIED_UPDATES = 4_096
 # Per-link rate limit for serving certificates. An honest peer requests each one only once.
 SERVED_PER_S = 64.0
 SERVED_BURST = 256.0
@@ -398,7 +398,7 @@ class MessageVerifier:
         verdict = self._check(self._checker.check_update, update, now)
         if verdict is SignatureVerdict.GOOD:
             self._verified_updates[update.raw] = None
-            if len(self._verified_updates) > VERIFIED_UPDATES_MAX:
+            if len(self._verified_updates) > MAX_VERIFIED_UPDATES:
                 self._verified_updates.popitem(last=False)
         return verdict
 
@@ -416,7 +416,7 @@ class MessageVerifier:
         link = self._links.get(peer)
         if link is None:
             return
-        if len(link.pending) >= PENDING_MAX or link.pending_bytes + size > PENDING_BYTES_MAX:
+        if len(link.pending) >= MAX_PENDING or link.pending_bytes + size > MAX_PENDING_BYTES:
             # The bundle is not marked as seen, so an IHAVE on another link will trigger a fetch.
             self.counters.gate_wait_refused += 1
             return
@@ -427,7 +427,7 @@ class MessageVerifier:
         for key_id in [key for key, retry_at in link.requested.items() if retry_at <= now]:
             del link.requested[key_id]
         unrequested = [key for key in sorted(key_ids) if key not in link.requested]
-        capacity = REQUESTED_MAX - len(link.requested)
+        capacity = MAX_REQUESTED - len(link.requested)
         requested = tuple(unrequested[: max(0, capacity)])
         if requested:
             link.requested.update(dict.fromkeys(requested, now + REQUEST_INTERVAL_S))
@@ -441,7 +441,7 @@ class MessageVerifier:
         if link is None:
             return
         chains: list[tuple[bytes, ...]] = []
-        remaining = CERTIFICATES_BYTES_MAX - 16
+        remaining = MAX_CERTIFICATES_BYTES - 16
         for key_id in dict.fromkeys(key_ids):
             chain = self._checker.chain(key_id)
             if chain is None or not link.serve_limit.take(now):
@@ -449,7 +449,7 @@ class MessageVerifier:
             size = 4 + sum(len(der) + 4 for der in chain)
             if size > remaining:
                 result.replies.append(Certificates(tuple(chains)))
-                chains, remaining = [], CERTIFICATES_BYTES_MAX - 16
+                chains, remaining = [], MAX_CERTIFICATES_BYTES - 16
             chains.append(chain)
             remaining -= size
             self.counters.gate_certificates_served += 1

@@ -6,7 +6,7 @@ from random import Random
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.driver.persistence import WRITE_BACKLOG_BYTES_MAX
+from plumtree_quic.driver.persistence import MAX_WRITE_BACKLOG_BYTES
 from plumtree_quic.errors import LinkError
 from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.settings import NetSettings
@@ -303,7 +303,7 @@ class Cluster(World[Host]):
             case "full_disk" if host.disk is not None:
                 host.disk.fill(fault.seconds)
             case "busy_disk" if host.disk is not None:
-                host.disk.fill(fault.seconds, 2 * WRITE_BACKLOG_BYTES_MAX)
+                host.disk.fill(fault.seconds, 2 * MAX_WRITE_BACKLOG_BYTES)
             case "flood":
                 host.flood(sim_id(fault.names[1]), fault.seconds)
             case "debt":

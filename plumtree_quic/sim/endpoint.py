@@ -42,7 +42,7 @@ from plumtree_quic.sim.network import ACK_DELAY_S, Connection, LinkEnd, Network
 
 Address = tuple[str, int]
 
-DATAGRAM_BYTES_MAX = 1_200
+MAX_DATAGRAM_BYTES = 1_200
 
 
 class Process(Protocol):
@@ -483,7 +483,7 @@ class SimEndpoint:
             features=self._features,
             cluster="sim",
             record=self._delegate.local_record(),
-            datagram_bytes_max=DATAGRAM_BYTES_MAX,
+            datagram_bytes_max=MAX_DATAGRAM_BYTES,
             link_id=self._rng.randbytes(16),
             wanted=self._reconnector.wants_link(peer),
             yours=self._delegate.peer_record(peer),

@@ -20,7 +20,7 @@ from plumtree_quic.sim.journal import ProcessRun, Violation
 HOLD_S = 60.0
 """How long to wait for a missing message. Longer than most generated partitions."""
 QUIET_S = 0.5
-ITEMS_MAX = 100_000
+MAX_ITEMS = 100_000
 FLUSH_INTERVAL_S = 0.25
 
 _Item = tuple[MemberKey, int, int]
@@ -51,7 +51,7 @@ class FifoChecker:
         subscriber = self._subscribers.get(run)
         if subscriber is None:
             queue: HoldBackQueue[_Item] = HoldBackQueue(
-                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=ITEMS_MAX
+                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=MAX_ITEMS
             )
             subscriber = self._subscribers[run] = _OrderedSubscriber(queue)
         bundle = effect.bundle

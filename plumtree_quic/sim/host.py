@@ -44,7 +44,7 @@ from plumtree_quic.store.contract import Kept
 from plumtree_quic.store.factory import max_message_age_s
 
 # Maximum number of announced messages that a node may be waiting for, per link.
-ANNOUNCED_IDS_MAX = 1_000
+MAX_ANNOUNCED_IDS = 1_000
 # How long a leaving node keeps its links open, so that its leave message can spread.
 LEAVE_S = 0.5
 REPLAY_DELAY_S = (0.01, 5.0)
@@ -540,6 +540,6 @@ class Host:
                 f"{self.name} knows {known} members, but only {len(self.world.identities)} exist"
             )
         ranges = self.core.broadcasts.pending_range_count()
-        ranges_max = (ANNOUNCED_IDS_MAX + self.config.sync.max_batch_size) * (len(self.links) + 1)
+        ranges_max = (MAX_ANNOUNCED_IDS + self.config.sync.max_batch_size) * (len(self.links) + 1)
         if ranges > ranges_max:
             raise Violation(f"{self.name} is waiting for too many ranges: {ranges}")

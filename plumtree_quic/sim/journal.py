@@ -41,7 +41,7 @@ from plumtree_quic.proto.effects import (
 from plumtree_quic.sim.network import LinkEnd
 
 DEADLINE_SLACK_S = 0.001
-UNHASHED_MAX = 10_000
+MAX_UNHASHED = 10_000
 _BUNDLES = (Gossip, Chunk, Repair)
 _MEMBER_EVENTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, MemberLeft)
 
@@ -187,7 +187,7 @@ class Journal:
         head = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed
         unhashed += (head, source.trace_id, target.trace_id, body)
-        if len(unhashed) > UNHASHED_MAX:
+        if len(unhashed) > MAX_UNHASHED:
             self._flush_hash()
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:

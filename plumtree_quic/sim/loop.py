@@ -12,7 +12,7 @@ from plumtree_quic.sim.network import VirtualClock
 
 # Timers are delayed by this much, so that floating-point rounding never makes them early.
 ROUNDING_S = 1e-9
-TIMERS_PER_INSTANT_MAX = 1_000
+MAX_TIMERS_PER_INSTANT = 1_000
 _NEVER = float("inf")
 
 
@@ -172,7 +172,7 @@ class SimLoop:
         now, fired = self.time(), 0
         while timers and timers[0][0] <= now:
             fired += 1
-            if fired > TIMERS_PER_INSTANT_MAX:
+            if fired > MAX_TIMERS_PER_INSTANT:
                 raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
             if paused_s := process.pause_remaining_s():
                 # On resume, buffered packets are read before timers fire.

@@ -24,17 +24,17 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 
 IDLE_S = 15.0
 """The idle timeout of a link."""
-DATAGRAM_BYTES_MAX = 1_100
+MAX_DATAGRAM_BYTES = 1_100
 FRAME_OVERHEAD_BYTES = 4
 # Maximum backoff for retransmissions to an unreachable receiver.
 RETRY_MAX_S = 3.0
-LOSSES_MAX = 12
+MAX_LOSSES = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
 REPLAY_DELAY_S = (0.05, 5.0)
 # A small frame that reaches many nodes is decoded only once. These limit the size of that cache.
-DECODE_CACHE_MAX = 20_000
-CACHED_FRAME_BYTES_MAX = 2_048
+MAX_DECODE_CACHE = 20_000
+MAX_CACHED_FRAME_BYTES = 2_048
 SLOTS_PER_S = 1_000
 
 
@@ -291,7 +291,7 @@ class LinkEnd:
         kind = LANE_OF[type(message)]
         parts = self._encoder.encode(message)
         body = parts[0] if len(parts) == 1 else b"".join(parts)
-        if len(body) > wire.FRAME_BYTES_MAX:
+        if len(body) > wire.MAX_FRAME_BYTES:
             raise AssertionError(f"{type(message).__name__} frame too large: {len(body)} bytes")
         lane = self._lanes[kind] or self._open(kind)
         bandwidth = self.bandwidth
@@ -382,7 +382,7 @@ class LinkEnd:
         self.packets += 1
         if conditions.loss:
             pto, losses = self.pto_s, 0
-            while losses < LOSSES_MAX and network.random() < conditions.loss:
+            while losses < MAX_LOSSES and network.random() < conditions.loss:
                 delay += min(pto * (1 << losses), RETRY_MAX_S)
                 losses += 1
             self.packets += losses
@@ -486,7 +486,7 @@ class LinkEnd:
         network = self.network
         conditions, time = network.conditions, network.time
         body = wire.encode(message)
-        if len(body) > DATAGRAM_BYTES_MAX:
+        if len(body) > MAX_DATAGRAM_BYTES:
             raise AssertionError(f"datagram too large: {len(body)} bytes")
         wait = 0.0
         if self.bandwidth is not None:
@@ -723,7 +723,7 @@ class Network:
         total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
         for _ in range(4):
             losses = 0
-            while conditions.loss and losses < LOSSES_MAX and self.random() < conditions.loss:
+            while conditions.loss and losses < MAX_LOSSES and self.random() < conditions.loss:
                 # The initial probe timeout (RFC 9002, section 6.2.2).
                 total += 0.333 * (1 << losses)
                 losses += 1
@@ -737,8 +737,8 @@ class Network:
         message = self._decoded.get(body)
         if message is None:
             message = decoder.decode(lane, body)
-            if len(body) <= CACHED_FRAME_BYTES_MAX and not isinstance(message, Digest):
-                if len(self._decoded) >= DECODE_CACHE_MAX:
+            if len(body) <= MAX_CACHED_FRAME_BYTES and not isinstance(message, Digest):
+                if len(self._decoded) >= MAX_DECODE_CACHE:
                     self._decoded.clear()
                 self._decoded[body] = message
         return message

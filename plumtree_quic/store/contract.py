@@ -49,7 +49,7 @@ stored bundle and the last acknowledgment.
 """
 READER_NAME_BYTES_MAX = 255
 # Longer retention periods, including infinity, are clamped to 100 years.
-RETENTION_S_MAX = 100 * 365 * 86_400.0
+MAX_RETENTION_S = 100 * 365 * 86_400.0
 
 
 @attrs.frozen(eq=False)
@@ -297,8 +297,8 @@ class MessageStore(Protocol):
 
 
 def check_retention(value: object) -> float:
-    """Validate a retention period in seconds, and clamp it to RETENTION_S_MAX."""
-    return min(check_number("retention_s", value, "seconds, 0 or more"), RETENTION_S_MAX)
+    """Validate a retention period in seconds, and clamp it to MAX_RETENTION_S."""
+    return min(check_number("retention_s", value, "seconds, 0 or more"), MAX_RETENTION_S)
 
 
 def check_reader(name: str, others: int) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore, check_reader
 
-GUEST_USERS_MAX = 64
+MAX_GUEST_USERS = 64
 """Maximum guests with subscriptions in one store. Like the owner, each may have READERS_MAX."""
 _SEPARATOR = "\0"
 
@@ -49,8 +49,8 @@ def check_new_key(key: str, existing: Iterable[str]) -> None:
     counts = Counter(split_key(other)[0] for other in existing)
     check_reader(name, counts[uid])
     guests = counts.keys() - {None}
-    if uid is not None and uid not in guests and len(guests) >= GUEST_USERS_MAX:
+    if uid is not None and uid not in guests and len(guests) >= MAX_GUEST_USERS:
         raise StoreError(
-            f"uid {uid} cannot create a durable subscription: the limit is {GUEST_USERS_MAX} users "
+            f"uid {uid} cannot create a durable subscription: the limit is {MAX_GUEST_USERS} users "
             "besides the node's owner; delete one user's subscriptions with Node.forget_reader"
         )

@@ -31,14 +31,14 @@ MOVE_AWAY_HINT = (
 
 # "PltQ": identifies our files, whatever their schema version.
 APPLICATION_ID = 0x506C7451
-PAGE_BYTES_MIN = 512
+MIN_PAGE_BYTES = 512
 # How long to wait for another process's lock, such as a backup's, before failing.
 BUSY_TIMEOUT_S = 1.0
 # Size to which the write-ahead log is truncated when it resets.
-WAL_BYTES_MAX = 16 << 20
+MAX_WAL_BYTES = 16 << 20
 # Each file is limited to this size or this multiple of `bytes_max`, whichever is larger. The
 # minimum is generous because files do not shrink when `bytes_max` is lowered.
-FILE_BYTES_MAX = 64 << 30
+MAX_FILE_BYTES = 64 << 30
 FILE_BYTES_FACTOR = 4
 # SQLite opens all of these if they exist.
 _SUFFIXES = ("", "-wal", "-shm", "-journal")
@@ -185,7 +185,7 @@ def acquire_lock(path: Path, bytes_max: int) -> int:
 
 def _check_files(path: Path, bytes_max: int) -> None:
     """Reject files that would block SQLite, such as a FIFO, or keep it reading for hours."""
-    limit = max(FILE_BYTES_MAX, FILE_BYTES_FACTOR * bytes_max)
+    limit = max(MAX_FILE_BYTES, FILE_BYTES_FACTOR * bytes_max)
     for file in (path.with_name(path.name + suffix) for suffix in _SUFFIXES):
         try:
             info = file.stat()
@@ -196,7 +196,7 @@ def _check_files(path: Path, bytes_max: int) -> None:
         if info.st_size > limit:
             problem = f"{file.name} is larger than the limit of {limit >> 30} GiB"
             raise store_error(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY_HINT)
-        if file == path and 0 < info.st_size < PAGE_BYTES_MIN:
+        if file == path and 0 < info.st_size < MIN_PAGE_BYTES:
             # SQLite would treat it as empty and overwrite it.
             raise store_error(path, "the file is not a database", MOVE_AWAY_HINT)
 
@@ -252,7 +252,7 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
             )
         db.execute(f"PRAGMA synchronous = {synchronous}")
         db.execute("PRAGMA fullfsync = ON")  # SQLite's equivalent of `system.sync`
-        db.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
+        db.execute(f"PRAGMA journal_size_limit = {MAX_WAL_BYTES}")
         db.execute("PRAGMA cell_size_check = ON")
         db.execute("PRAGMA trusted_schema = OFF")
     except BaseException:

@@ -42,7 +42,7 @@ _MemberRef = Node | BlockingNode | NodeId | str
 
 START_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.01
-NODES_MAX = 26
+MAX_NODES = 26
 
 
 def _name_of(member: _MemberRef) -> str:
@@ -308,9 +308,9 @@ class cluster:  # noqa: N801 - it is used like a function
 
     def __init__(self, count: int = 1, *, config: PlumtreeConfig | None = None) -> None:
         self._count = check_count("count", count, 0, "nodes")
-        if self._count > NODES_MAX:
+        if self._count > MAX_NODES:
             raise invalid_argument(
-                "count", count, f"at most {NODES_MAX} nodes, because they share a thread"
+                "count", count, f"at most {MAX_NODES} nodes, because they share a thread"
             )
         self._config = config
 

@@ -19,7 +19,7 @@ from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.convergence import message_differences, record_differences, skip_baseline
 from plumtree_quic.testing.sim_transport import World
 
-NODES_MAX = 26
+MAX_NODES = 26
 DELIVERY_TIMEOUT_S = 10.0
 """How long a broadcast waits for subscribers."""
 # Poll this many times without sleeping, then at POLL_INTERVAL_S.
@@ -39,8 +39,8 @@ def fake_nodes(count: int = 2) -> list[Node]:
     Raises:
         LocalProtocolError: no event loop is running in this thread.
     """
-    if check_count("count", count, 0, "nodes") > NODES_MAX:
-        raise invalid_argument("count", count, f"at most {NODES_MAX} nodes")
+    if check_count("count", count, 0, "nodes") > MAX_NODES:
+        raise invalid_argument("count", count, f"at most {MAX_NODES} nodes")
     if running_loop() is None:
         raise LocalProtocolError(
             "fake_nodes() needs a running event loop: call it in an `async def`, like "

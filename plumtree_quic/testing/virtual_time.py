@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 # Each loop iteration advances the clock by this much, so time also passes for a test that polls.
 ITERATION_S = 1e-5
 # A test that polls for this many consecutive iterations is considered stuck.
-BUSY_ITERATIONS_MAX = 1_000_000
+MAX_BUSY_ITERATIONS = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.
 CLEANUP_TIMEOUT_S = 60.0
 # An idle LAN.
@@ -113,7 +113,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if timeout == 0:
             self._busy_iterations += 1
             self.now += ITERATION_S
-            if self._busy_iterations > BUSY_ITERATIONS_MAX:
+            if self._busy_iterations > MAX_BUSY_ITERATIONS:
                 self.abort_test("it keeps polling for something that never happens")
             return
         self._busy_iterations = 0

@@ -6,7 +6,7 @@ from typing import Any
 
 import zstandard
 
-from plumtree_quic.config.arguments import TOPIC_BYTES_MAX
+from plumtree_quic.config.arguments import MAX_TOPIC_BYTES
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.signed import (
@@ -22,15 +22,15 @@ from plumtree_quic.wire.headers import HeaderRun, pack_runs, read_runs
 from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_instance
 from plumtree_quic.wire.traces import read_traces
 from plumtree_quic.wire.values import (
-    BUNDLE_BYTES_MAX,
-    BUNDLE_MESSAGES_MAX,
-    CHUNKS_MAX,
-    MESSAGE_BYTES_MAX,
-    MILLISECONDS_MAX,
-    PAYLOAD_BYTES_MAX,
-    SEQ_MAX,
-    SIGNATURE_BYTES_MAX,
-    VARINT_2_BYTE_MIN,
+    MAX_BUNDLE_BYTES,
+    MAX_BUNDLE_MESSAGES,
+    MAX_CHUNKS,
+    MAX_MESSAGE_BYTES,
+    MAX_MILLISECONDS,
+    MAX_PAYLOAD_BYTES,
+    MAX_SEQ,
+    MAX_SIGNATURE_BYTES,
+    MIN_VARINT_2_BYTE,
     pack,
     pull_varint,
     read_array,
@@ -43,19 +43,19 @@ from plumtree_quic.wire.values import (
     varint,
 )
 
-TOPICS_MAX = 16
+MAX_TOPICS = 16
 # Large enough for any body. A larger zstd window would only waste memory.
-ZSTD_WINDOW_BYTES_MAX = 1 << 17
+MAX_ZSTD_WINDOW_BYTES = 1 << 17
 
 _compressors: dict[int, zstandard.ZstdCompressor] = {}
-_decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX)
+_decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES)
 
 # Interns the header fields that an origin's bundles have in common, which saves a fifth of a small
 # cached bundle's memory. The table is kept small because any member can fill it.
 _interned: dict[
     tuple[MemberKey, int, tuple[str, ...], bytes], tuple[MemberKey, int, tuple[str, ...], bytes]
 ] = {}
-_INTERNED_MAX = 512
+_MAX_INTERNED = 512
 
 
 @lru_cache(maxsize=4_096)
@@ -84,7 +84,7 @@ def build_bundle(
 ) -> Bundle:
     """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
-    The caller validates sizes and topics, and passes 1 to BUNDLE_MESSAGES_MAX messages. The body is
+    The caller validates sizes and topics, and passes 1 to MAX_BUNDLE_MESSAGES messages. The body is
     compressed before signing if `zstd_level` is set, it has at least `zstd_bytes_min` bytes, and
     compression makes it smaller.
 
@@ -160,7 +160,7 @@ def _compress(body: bytes, level: int) -> tuple[bytes, Compression]:
 
 def parse_bundle(raw: bytes) -> Bundle:
     """Decode a bundle's header without decoding its body. Raises WireError."""
-    if len(raw) > BUNDLE_BYTES_MAX + 1_024:
+    if len(raw) > MAX_BUNDLE_BYTES + 1_024:
         raise WireError("bundle is too large")
     header_end = 2 + int.from_bytes(raw[:2], "big")
     header = raw[2:header_end]
@@ -168,33 +168,33 @@ def parse_bundle(raw: bytes) -> Bundle:
     if signature_end > len(raw):
         raise WireError("truncated bundle header")
     signature = raw[header_end + 2 : signature_end]
-    if len(signature) > SIGNATURE_BYTES_MAX:
+    if len(signature) > MAX_SIGNATURE_BYTES:
         raise WireError("bundle's signature is too long")
     fields = unpack_array(header, 13)
-    first = read_integer(fields[2], 1, SEQ_MAX)
-    count = read_integer(fields[3], 1, BUNDLE_MESSAGES_MAX)
-    if first + count - 1 > SEQ_MAX:
+    first = read_integer(fields[2], 1, MAX_SEQ)
+    count = read_integer(fields[3], 1, MAX_BUNDLE_MESSAGES)
+    if first + count - 1 > MAX_SEQ:
         raise WireError("sequence number overflow")
-    topics = tuple(read_text(item, TOPIC_BYTES_MAX) for item in read_array(fields[4], TOPICS_MAX))
+    topics = tuple(read_text(item, MAX_TOPIC_BYTES) for item in read_array(fields[4], MAX_TOPICS))
     if not topics or len(set(topics)) != len(topics):
         raise WireError("bundle has no topics or a duplicate topic")
-    chunk_index = read_integer(fields[5], 0, CHUNKS_MAX - 1)
-    chunk_count = read_integer(fields[6], 1, CHUNKS_MAX)
+    chunk_index = read_integer(fields[5], 0, MAX_CHUNKS - 1)
+    chunk_count = read_integer(fields[6], 1, MAX_CHUNKS)
     if chunk_index >= chunk_count:
         raise WireError("chunk index is not below the chunk count")
-    chunk_bytes = read_integer(fields[7], 0, MESSAGE_BYTES_MAX)
-    body_bytes = read_integer(fields[9], 1, BUNDLE_BYTES_MAX)
+    chunk_bytes = read_integer(fields[7], 0, MAX_MESSAGE_BYTES)
+    body_bytes = read_integer(fields[9], 1, MAX_BUNDLE_BYTES)
     if chunk_count > 1:
         if count != 1 or len(topics) != 1:
             raise WireError("chunk has more than one message or topic")
-        if first <= chunk_index or first - chunk_index + chunk_count - 1 > SEQ_MAX:
+        if first <= chunk_index or first - chunk_index + chunk_count - 1 > MAX_SEQ:
             raise WireError("chunk sequence numbers are out of range")
         if body_bytes != _chunk_body_bytes(chunk_index, chunk_count, chunk_bytes):
             raise WireError("chunk has the wrong size")
     elif chunk_bytes:
         raise WireError("chunk size set on an unchunked bundle")
     compression = Compression(read_integer(fields[8], 0, max(Compression)))
-    if len(_interned) >= _INTERNED_MAX:
+    if len(_interned) >= _MAX_INTERNED:
         _interned.clear()
     common = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
     origin, epoch, topics, key_id = _interned.setdefault(common, common)
@@ -210,7 +210,7 @@ def parse_bundle(raw: bytes) -> Bundle:
         uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
         algorithm=read_algorithm(fields[10]),
         key_id=key_id,
-        signed_at=read_integer(fields[12], 0, MILLISECONDS_MAX),
+        signed_at=read_integer(fields[12], 0, MAX_MILLISECONDS),
         raw=raw,
         extras=_extras(
             (chunk_index, chunk_count, chunk_bytes),
@@ -278,7 +278,7 @@ def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | No
     """
     if fields[0] is None and fields[1] is None:
         return None
-    return (read_integer(fields[0], 1, epoch - 1), read_integer(fields[1], 1, SEQ_MAX))
+    return (read_integer(fields[0], 1, epoch - 1), read_integer(fields[1], 1, MAX_SEQ))
 
 
 def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
@@ -286,7 +286,7 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
 
     Raises:
         WireError: the body does not match the header. Decompression stops at the size declared in
-            the header, which is at most BUNDLE_BYTES_MAX.
+            the header, which is at most MAX_BUNDLE_BYTES.
     """
     body = bundle.raw[bundle.body_offset :]
     if bundle.compression is Compression.ZSTD:
@@ -297,16 +297,16 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     try:
         for _ in range(bundle.count):
             index, size = body[offset], body[offset + 1]
-            if index < VARINT_2_BYTE_MIN and size < 2 * VARINT_2_BYTE_MIN:
+            if index < MIN_VARINT_2_BYTE and size < 2 * MIN_VARINT_2_BYTE:
                 # Fast path: decode short varints inline.
                 offset += 2
-                if size >= VARINT_2_BYTE_MIN:
-                    size = (size - VARINT_2_BYTE_MIN) << 8 | body[offset]
+                if size >= MIN_VARINT_2_BYTE:
+                    size = (size - MIN_VARINT_2_BYTE) << 8 | body[offset]
                     offset += 1
             else:
                 index, offset = pull_varint(body, offset)
                 size, offset = pull_varint(body, offset)
-                if size > PAYLOAD_BYTES_MAX:
+                if size > MAX_PAYLOAD_BYTES:
                     raise WireError("a message in the bundle is too large")
             end = offset + size
             messages.append((topics[index], body[offset:end]))
@@ -338,7 +338,7 @@ def _decompress(packed: bytes, size: int) -> bytes:
     # max_output_size.
     try:
         declared = zstandard.get_frame_parameters(packed)
-        if declared.content_size != size or declared.window_size > ZSTD_WINDOW_BYTES_MAX:
+        if declared.content_size != size or declared.window_size > MAX_ZSTD_WINDOW_BYTES:
             raise WireError("zstd frame has a wrong content size or too large a window")
         body = _decompressor.decompress(packed, max_output_size=size, allow_extra_data=False)
     except zstandard.ZstdError:

@@ -17,19 +17,19 @@ import attrs
 from plumtree_quic.config.arguments import check_string
 from plumtree_quic.errors import ConfigError, WireError, quote
 from plumtree_quic.messages.direct import DirectKind, RejectReason
-from plumtree_quic.wire.headers import HEADERS_BYTES_MAX
+from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
 from plumtree_quic.wire.values import (
-    MESSAGE_BYTES_MAX,
-    PAYLOAD_BYTES_MAX,
+    MAX_MESSAGE_BYTES,
+    MAX_PAYLOAD_BYTES,
     pull_varint,
     varint,
 )
 
-HANDLER_BYTES_MAX = 63
+MAX_HANDLER_BYTES = 63
 """The maximum length of a handler name."""
-HANDLERS_BYTES_MAX = 512
+MAX_HANDLERS_BYTES = 512
 """The maximum length of all of a member's handler names, joined by spaces."""
-CALL_SECONDS_MAX = 3_600
+MAX_CALL_SECONDS = 3_600
 """The maximum timeout of a call."""
 PIECE_BYTES = 32_768
 """The size of each piece of a large call or reply. The last piece may be shorter."""
@@ -53,7 +53,7 @@ def check_handler_name(name: object) -> str:
     text = check_string("handler", name)
     if not _NAME.match(text):
         raise ConfigError(
-            f"handler {quote(text)}: the name must have 1 to {HANDLER_BYTES_MAX} characters from "
+            f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_BYTES} characters from "
             "A-Z, a-z, 0-9, '.', '_' and '-'"
         )
     return text
@@ -61,7 +61,7 @@ def check_handler_name(name: object) -> str:
 
 def pack_call(call: CallPayload) -> bytes:
     """Return the payload of a CALL."""
-    timeout_ms = min(max(round(1000 * call.timeout_s), 1), 1000 * CALL_SECONDS_MAX)
+    timeout_ms = min(max(round(1000 * call.timeout_s), 1), 1000 * MAX_CALL_SECONDS)
     name = call.name.encode()
     prefix = varint(timeout_ms) + bytes((len(name),)) + name + varint(len(call.headers))
     return prefix + call.headers + call.payload
@@ -76,9 +76,9 @@ def read_call(data: bytes) -> CallPayload:
     headers_bytes, headers_start = pull_varint(data, name_end)
     payload_start = headers_start + headers_bytes
     if (
-        not 1 <= timeout_ms <= 1000 * CALL_SECONDS_MAX
+        not 1 <= timeout_ms <= 1000 * MAX_CALL_SECONDS
         or not _NAME_BYTES.match(name)
-        or headers_bytes > HEADERS_BYTES_MAX
+        or headers_bytes > MAX_HEADERS_BYTES
         or payload_start > len(data)
     ):
         raise WireError("malformed call")
@@ -94,7 +94,7 @@ def pack_large(size: int, call: bytes = b"") -> bytes:
 def read_large(data: bytes) -> tuple[int, bytes]:
     """Return the announced payload size and the packed call, if any. Raises WireError."""
     size, offset = pull_varint(data, 0)
-    if not PAYLOAD_BYTES_MAX < size <= MESSAGE_BYTES_MAX:
+    if not MAX_PAYLOAD_BYTES < size <= MAX_MESSAGE_BYTES:
         raise WireError("large call or reply size is out of range")
     return size, data[offset:]
 
@@ -111,7 +111,7 @@ def check_direct(kind: DirectKind, payload: bytes) -> None:
             raise WireError("large reply has an inline payload")
     elif kind is DirectKind.PIECES_WANTED and payload not in (b"\x00", b"\x01"):
         raise WireError("invalid call/reply flag in a request for pieces")
-    if len(payload) > PAYLOAD_BYTES_MAX:
+    if len(payload) > MAX_PAYLOAD_BYTES:
         raise WireError("a direct message is too large")
 
 

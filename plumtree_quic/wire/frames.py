@@ -45,8 +45,8 @@ from plumtree_quic.messages.membership import (
 from plumtree_quic.wire.bundles import parse_bundle
 from plumtree_quic.wire.calls import PIECE_BYTES, check_direct
 from plumtree_quic.wire.signed import (
-    ADDRESS_BYTES_MAX,
-    RECORD_BYTES_MAX,
+    MAX_ADDRESS_BYTES,
+    MAX_RECORD_BYTES,
     pack_record,
     parse_record,
     read_chain,
@@ -54,11 +54,11 @@ from plumtree_quic.wire.signed import (
     read_updates,
 )
 from plumtree_quic.wire.values import (
-    CHUNKS_MAX,
-    INCARNATION_MAX,
-    ITEMS_MAX,
-    RANGES_MAX,
-    SEQ_MAX,
+    MAX_CHUNKS,
+    MAX_INCARNATION,
+    MAX_ITEMS,
+    MAX_RANGES,
+    MAX_SEQ,
     pack,
     pull_varint,
     read_array,
@@ -75,17 +75,17 @@ from plumtree_quic.wire.values import (
 )
 
 _HASHES_BYTES = BUCKETS * HASH_BYTES
-HELLO_BYTES_MAX = 16_384
-RECORDS_FRAME_BYTES_MAX = 61_440
-FAILURE_BYTES_MAX = 1_024
-CERTIFICATES_PER_REQUEST_MAX = 64
-CERTIFICATES_FRAME_BYTES_MAX = 30_720
-HOP_MAX = 255
+MAX_HELLO_BYTES = 16_384
+MAX_RECORDS_FRAME_BYTES = 61_440
+MAX_FAILURE_BYTES = 1_024
+MAX_CERTIFICATES_PER_REQUEST = 64
+MAX_CERTIFICATES_FRAME_BYTES = 30_720
+MAX_HOP = 255
 
 # Limits on a coverage query's round and timeout, and on the keys in a reply.
-COVERAGE_ROUND_MAX = (1 << 32) - 1
-COVERAGE_MS_MAX = 60_000
-COVERAGE_KEYS_MAX = 4_096
+MAX_COVERAGE_ROUND = (1 << 32) - 1
+MAX_COVERAGE_MS = 60_000
+MAX_COVERAGE_KEYS = 4_096
 
 # Type bytes. The high nibble is the lane; datagrams have 0x7_.
 _HELLO, _CREDIT, _LINK_WANTED, _STATE_UPDATES, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
@@ -109,12 +109,12 @@ _PING, _ACK = 0x71, 0x72
 
 def pack_failure(kind: str, text: str) -> bytes:
     """Return the payload of a `DirectKind.FAILURE`: the error's class name and message."""
-    return f"{kind}\n{text}".encode("utf-8", "replace")[:FAILURE_BYTES_MAX]
+    return f"{kind}\n{text}".encode("utf-8", "replace")[:MAX_FAILURE_BYTES]
 
 
 def read_failure(payload: bytes) -> tuple[str, str]:
     """Return the class name and message of a peer's error, escaped. Never raises."""
-    kind, _, text = payload[:FAILURE_BYTES_MAX].decode("utf-8", "replace").partition("\n")
+    kind, _, text = payload[:MAX_FAILURE_BYTES].decode("utf-8", "replace").partition("\n")
     return _escaped(kind), _escaped(text)
 
 
@@ -129,11 +129,11 @@ def encode(frame: Frame) -> bytes:
     """
     match frame:
         case Gossip(hop, bundle):
-            return bytes((GOSSIP_TYPE, min(hop, HOP_MAX))) + bundle.raw
+            return bytes((GOSSIP_TYPE, min(hop, MAX_HOP))) + bundle.raw
         case Chunk(hop, bundle):
-            return bytes((CHUNK_TYPE, min(hop, HOP_MAX))) + bundle.raw
+            return bytes((CHUNK_TYPE, min(hop, MAX_HOP))) + bundle.raw
         case Repair(hop, bundle):
-            return bytes((REPAIR_TYPE, min(hop, HOP_MAX))) + bundle.raw
+            return bytes((REPAIR_TYPE, min(hop, MAX_HOP))) + bundle.raw
         case Credit(consumed):
             return bytes((_CREDIT,)) + b"".join(
                 bytes((lane,)) + varint(count) for lane, count in consumed
@@ -157,7 +157,7 @@ def encode(frame: Frame) -> bytes:
             oldest = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
             return bytes((_DIGEST_HASHES, answer | joins << 1 | round_ << 3)) + hashes + oldest
         case CoverageQuery(origin, epoch, seq, round_, wide, timeout_s, last, since):
-            timeout_ms = min(max(round(1000 * timeout_s), 1), COVERAGE_MS_MAX)
+            timeout_ms = min(max(round(1000 * timeout_s), 1), MAX_COVERAGE_MS)
             fields = (origin, epoch, seq, round_, wide, timeout_ms, last - seq)
             # Version 1.1 ignores the extra field.
             return bytes((_COVERAGE_QUERY,)) + pack((*fields, since) if since else fields)
@@ -273,7 +273,7 @@ def _decode_link_wanted(body: bytes) -> LinkWanted:
 
 
 def _decode_state_updates(body: bytes) -> StateUpdates:
-    return StateUpdates(read_updates(unpack_array(body[1:], 0), ITEMS_MAX))
+    return StateUpdates(read_updates(unpack_array(body[1:], 0), MAX_ITEMS))
 
 
 def _decode_goodbye(body: bytes) -> Goodbye:
@@ -282,24 +282,24 @@ def _decode_goodbye(body: bytes) -> Goodbye:
 
 
 def _decode_certificates_request(body: bytes) -> CertificatesRequest:
-    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * CERTIFICATES_PER_REQUEST_MAX:
+    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * MAX_CERTIFICATES_PER_REQUEST:
         raise WireError("malformed key ID list in CertificatesRequest")
     return CertificatesRequest(tuple(body[i : i + 16] for i in range(1, len(body), 16)))
 
 
 def _decode_certificates(body: bytes) -> Certificates:
-    if len(body) > CERTIFICATES_FRAME_BYTES_MAX:
+    if len(body) > MAX_CERTIFICATES_FRAME_BYTES:
         raise WireError("Certificates frame is too large")
     return Certificates(tuple(read_chain(item, 1) for item in unpack_array(body[1:], 0)))
 
 
 def _decode_undialable(body: bytes) -> Undialable:
-    return Undialable(read_text(unpack_array(body[1:], 1)[0], ADDRESS_BYTES_MAX))
+    return Undialable(read_text(unpack_array(body[1:], 1)[0], MAX_ADDRESS_BYTES))
 
 
 def _decode_graft(body: bytes) -> Graft:
     entries: list[GraftEntry] = []
-    ranges_left = RANGES_MAX
+    ranges_left = MAX_RANGES
     for item in unpack_array(body[1:], 1):
         fields = read_array(item, 16)
         if len(fields) < 4:
@@ -309,13 +309,13 @@ def _decode_graft(body: bytes) -> Graft:
         entries.append(
             GraftEntry(read_key(fields[0]), read_epoch(fields[1]), ranges, read_flag(fields[3]))
         )
-        if len(entries) > RANGES_MAX:
+        if len(entries) > MAX_RANGES:
             raise WireError("graft has too many origins")
     return Graft(tuple(entries))
 
 
 def _decode_prune(body: bytes) -> Prune:
-    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
+    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * MAX_ITEMS:
         raise WireError("malformed key list in Prune")
     return Prune(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
@@ -339,15 +339,15 @@ def _decode_digest_hashes(body: bytes) -> DigestHashes:
 
 def _decode_coverage_query(body: bytes) -> CoverageQuery:
     fields = unpack_array(body[1:], 7)
-    seq = read_integer(fields[2], 1, SEQ_MAX)
+    seq = read_integer(fields[2], 1, MAX_SEQ)
     return CoverageQuery(
         read_key(fields[0]),
         read_epoch(fields[1]),
         seq,
-        read_integer(fields[3], 1, COVERAGE_ROUND_MAX),
+        read_integer(fields[3], 1, MAX_COVERAGE_ROUND),
         read_flag(fields[4]),
-        read_integer(fields[5], 1, COVERAGE_MS_MAX) / 1000,
-        seq + read_integer(fields[6], 0, min(CHUNKS_MAX - 1, SEQ_MAX - seq)),
+        read_integer(fields[5], 1, MAX_COVERAGE_MS) / 1000,
+        seq + read_integer(fields[6], 0, min(MAX_CHUNKS - 1, MAX_SEQ - seq)),
         read_integer(fields[7], 0, seq) if len(fields) > 7 else 0,
     )
 
@@ -357,8 +357,8 @@ def _decode_coverage_reply(body: bytes) -> CoverageReply:
     return CoverageReply(
         read_key(fields[0]),
         read_epoch(fields[1]),
-        read_integer(fields[2], 1, SEQ_MAX),
-        read_integer(fields[3], 1, COVERAGE_ROUND_MAX),
+        read_integer(fields[2], 1, MAX_SEQ),
+        read_integer(fields[3], 1, MAX_COVERAGE_ROUND),
         _read_key_prefixes(fields[4], 0),
         read_flag(fields[5]),
     )
@@ -369,15 +369,15 @@ def _decode_behind(body: bytes) -> Behind:
     return Behind(
         read_key(fields[0]),
         read_epoch(fields[1]),
-        read_integer(fields[2], 1, SEQ_MAX),
-        read_integer(fields[3], 1, COVERAGE_ROUND_MAX),
+        read_integer(fields[2], 1, MAX_SEQ),
+        read_integer(fields[3], 1, MAX_COVERAGE_ROUND),
         _read_key_prefixes(fields[4], 1),
     )
 
 
 def _read_key_prefixes(value: object, count_min: int) -> bytes:
     """Read at least `count_min` concatenated 8-byte member key prefixes."""
-    keys = read_bytes(value, 8 * count_min, 8 * COVERAGE_KEYS_MAX)
+    keys = read_bytes(value, 8 * count_min, 8 * MAX_COVERAGE_KEYS)
     if len(keys) % 8:
         raise WireError("truncated member key prefix")
     return keys
@@ -386,38 +386,38 @@ def _read_key_prefixes(value: object, count_min: int) -> bytes:
 def _decode_member_entries(body: bytes) -> MemberEntries:
     fields = unpack_array(body[1:], 3)
     entries: list[MemberEntry] = []
-    for item in read_array(fields[1], ITEMS_MAX):
+    for item in read_array(fields[1], MAX_ITEMS):
         entry = read_array(item, 16)
         if len(entry) < 4:
             raise WireError("member entry has too few fields")
         state = read_state(entry[3])
-        incarnation = read_integer(entry[2], 0, INCARNATION_MAX)
+        incarnation = read_integer(entry[2], 0, MAX_INCARNATION)
         entries.append(MemberEntry(read_key(entry[0]), read_epoch(entry[1]), incarnation, state))
     return MemberEntries(tuple(read_bytes(fields[0], 0, 256)), tuple(entries), read_flag(fields[2]))
 
 
 def _decode_records_request(body: bytes) -> RecordsRequest:
-    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
+    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * MAX_ITEMS:
         raise WireError("malformed key list in RecordsRequest")
     return RecordsRequest(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
 
 def _decode_records(body: bytes) -> Records:
-    if len(body) > RECORDS_FRAME_BYTES_MAX:
+    if len(body) > MAX_RECORDS_FRAME_BYTES:
         raise WireError("Records frame is too large")
     fields = unpack_array(body[1:], 3)
     records = tuple(
-        parse_record(read_bytes(item, 1, RECORD_BYTES_MAX)) for item in read_array(fields[0], 256)
+        parse_record(read_bytes(item, 1, MAX_RECORD_BYTES)) for item in read_array(fields[0], 256)
     )
-    addresses = tuple(read_text(item, ADDRESS_BYTES_MAX) for item in read_array(fields[2], 16))
-    return Records(records, read_updates(fields[1], ITEMS_MAX), addresses)
+    addresses = tuple(read_text(item, MAX_ADDRESS_BYTES) for item in read_array(fields[2], 16))
+    return Records(records, read_updates(fields[1], MAX_ITEMS), addresses)
 
 
-_DIRECT_KIND_MAX = max(DirectKind)
+_MAX_DIRECT_KIND = max(DirectKind)
 
 
 def _decode_direct(body: bytes) -> Direct:
-    if len(body) < 3 or body[1] > _DIRECT_KIND_MAX:
+    if len(body) < 3 or body[1] > _MAX_DIRECT_KIND:
         raise WireError("malformed Direct frame")
     seq, offset = pull_varint(body, 2)
     kind = DirectKind(body[1])
@@ -435,16 +435,16 @@ def _decode_piece(body: bytes) -> Piece:
 
 
 def _decode_hello(body: bytes) -> Hello:
-    if len(body) > HELLO_BYTES_MAX:
+    if len(body) > MAX_HELLO_BYTES:
         raise WireError("hello is too large")
     fields = unpack_array(body[1:], 10)
-    yours = read_bytes(fields[9], 0, RECORD_BYTES_MAX)
+    yours = read_bytes(fields[9], 0, MAX_RECORD_BYTES)
     return Hello(
         major=read_integer(fields[0], 0, 255),
         minor=read_integer(fields[1], 0, 255),
         features=read_integer(fields[2], 0, (1 << 62) - 1),
         cluster=read_text(fields[3], 64),
-        record=parse_record(read_bytes(fields[4], 1, RECORD_BYTES_MAX)),
+        record=parse_record(read_bytes(fields[4], 1, MAX_RECORD_BYTES)),
         datagram_bytes_max=read_integer(fields[5], 1_200, 65_527),
         link_id=read_bytes(fields[6], 16, 16),
         wanted=read_flag(fields[7]),

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import check_text
 
-HEADERS_BYTES_MAX = 1_024
+MAX_HEADERS_BYTES = 1_024
 """The maximum size of one message's packed headers."""
 
 HeaderRun = tuple[int, int, bytes]
@@ -29,7 +29,7 @@ def pack_headers(headers: object) -> bytes:
 
     Raises:
         ConfigError: `headers` is not a mapping of strings, a name or value has invalid characters,
-            or the total size exceeds HEADERS_BYTES_MAX.
+            or the total size exceeds MAX_HEADERS_BYTES.
     """
     if headers is None:
         return b""
@@ -39,9 +39,9 @@ def pack_headers(headers: object) -> bytes:
             "{'content-type': 'text/plain'}"
         )
     packed = b"".join(_pack_header(name, value) for name, value in headers.items())
-    if len(packed) > HEADERS_BYTES_MAX:
+    if len(packed) > MAX_HEADERS_BYTES:
         raise ConfigError(
-            f"headers are {len(packed)} bytes long, the limit is {HEADERS_BYTES_MAX} (names and "
+            f"headers are {len(packed)} bytes long, the limit is {MAX_HEADERS_BYTES} (names and "
             "values, plus two bytes per header)"
         )
     return packed
@@ -62,7 +62,7 @@ def _pack_header(name: object, value: object) -> bytes:
             f"headers[{name!r:.80}] is of type {type(value).__name__}: must be a string"
         )
     try:
-        check_text(value, HEADERS_BYTES_MAX)
+        check_text(value, MAX_HEADERS_BYTES)
     except ConfigError as error:
         raise ConfigError(f"headers[{name!r:.80}]: {error}")
     return f"{name}:{value}\n".encode()
@@ -75,14 +75,14 @@ def read_headers(packed: bytes) -> dict[str, str]:
     message may be too old to validate headers.
     """
     headers: dict[str, str] = {}
-    if len(packed) > HEADERS_BYTES_MAX or packed[-1:] != b"\n":
+    if len(packed) > MAX_HEADERS_BYTES or packed[-1:] != b"\n":
         return headers
     try:
         for line in packed[:-1].decode().split("\n"):
             name, colon, value = line.partition(":")
             if not colon or name in headers or not _NAME.match(name):
                 return {}
-            headers[name] = check_text(value, HEADERS_BYTES_MAX)
+            headers[name] = check_text(value, MAX_HEADERS_BYTES)
     except (UnicodeDecodeError, ConfigError):
         return {}
     return headers

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.wire.signed import META_BYTES_MAX
+from plumtree_quic.wire.signed import MAX_META_BYTES
 
 
 def pack_data(data: Mapping[str, object]) -> bytes:
     """Encode `data` as a JSON object, or as b"" if it is empty.
 
     Raises:
-        ConfigError: a value is not JSON-serializable, or the result exceeds META_BYTES_MAX.
+        ConfigError: a value is not JSON-serializable, or the result exceeds MAX_META_BYTES.
     """
     if not data:
         return b""
@@ -26,9 +26,9 @@ def pack_data(data: Mapping[str, object]) -> bytes:
         except (TypeError, ValueError, RecursionError) as error:
             raise ConfigError(f"member data {name!r:.80} cannot be written as JSON: {error}")
     packed = b"{" + b",".join(parts) + b"}"
-    if len(packed) > META_BYTES_MAX:
+    if len(packed) > MAX_META_BYTES:
         raise ConfigError(
-            f"member data is {len(packed)} bytes of JSON, the limit is {META_BYTES_MAX}: "
+            f"member data is {len(packed)} bytes of JSON, the limit is {MAX_META_BYTES}: "
             "set a value to None to remove it, or publish large values as messages"
         )
     return packed

@@ -23,22 +23,22 @@ from plumtree_quic.wire.frames import (
     CHUNK_TYPE,
     DIGEST_TYPE,
     GOSSIP_TYPE,
-    HOP_MAX,
     IHAVE_TYPE,
+    MAX_HOP,
     REPAIR_TYPE,
     decode,
     encode,
 )
 from plumtree_quic.wire.values import (
-    ITEMS_MAX,
-    SEQ_MAX,
-    VARINT_2_BYTE_MIN,
+    MAX_ITEMS,
+    MAX_SEQ,
+    MIN_VARINT_2_BYTE,
     pull_varint,
     read_epoch,
     varint,
 )
 
-ORIGINS_PER_LINK_MAX = 16_384
+MAX_ORIGINS_PER_LINK = 16_384
 _DEFINE, _RESET, _FIRST_INDEX = 0, 1, 2
 
 
@@ -58,14 +58,14 @@ class LinkEncoder:
                     _push_origin(out, self._ihave, entry.origin, entry.epoch)
                     out += varint(entry.first)
                     out += varint(entry.last - entry.first)
-                    out.append(min(entry.hop, HOP_MAX))
+                    out.append(min(entry.hop, MAX_HOP))
                 return (bytes(out),)
             case Gossip(hop, bundle):
-                return (bytes((GOSSIP_TYPE, min(hop, HOP_MAX))), bundle.raw)
+                return (bytes((GOSSIP_TYPE, min(hop, MAX_HOP))), bundle.raw)
             case Chunk(hop, bundle):
-                return (bytes((CHUNK_TYPE, min(hop, HOP_MAX))), bundle.raw)
+                return (bytes((CHUNK_TYPE, min(hop, MAX_HOP))), bundle.raw)
             case Repair(hop, bundle):
-                return (bytes((REPAIR_TYPE, min(hop, HOP_MAX))), bundle.raw)
+                return (bytes((REPAIR_TYPE, min(hop, MAX_HOP))), bundle.raw)
             case Digest(entries):
                 flags = frame.last | frame.past << 2
                 out = bytearray((DIGEST_TYPE, flags | frame.round << 3))
@@ -88,7 +88,7 @@ def _push_origin(
     if index is not None:
         out += varint(index + _FIRST_INDEX)
         return
-    if len(table) >= ORIGINS_PER_LINK_MAX:
+    if len(table) >= MAX_ORIGINS_PER_LINK:
         table.clear()
         out.append(_RESET)
     table[(origin, epoch)] = len(table)
@@ -123,11 +123,11 @@ class LinkDecoder:
                 extra, offset = 0, offset + 1
             else:
                 extra, offset = pull_varint(body, offset)
-            if first < 1 or first + extra > SEQ_MAX or offset >= size:
+            if first < 1 or first + extra > MAX_SEQ or offset >= size:
                 raise WireError("announcement is out of range or truncated")
             announcements.append(Announcement(origin, epoch, first, first + extra, body[offset]))
             offset += 1
-            if len(announcements) > ITEMS_MAX:
+            if len(announcements) > MAX_ITEMS:
                 raise WireError("too many announcements in one frame")
         return IHave(tuple(announcements))
 
@@ -142,7 +142,7 @@ class LinkDecoder:
         while offset < len(body):
             origin, epoch, offset = _pull_origin(body, offset, self._sync)
             count, offset = pull_varint(body, offset)
-            if count > ITEMS_MAX or len(entries) >= ITEMS_MAX:
+            if count > MAX_ITEMS or len(entries) >= MAX_ITEMS:
                 raise WireError("too many entries or ranges in a digest")
             held: list[Range] = []
             last = 0
@@ -151,7 +151,7 @@ class LinkDecoder:
                 extra, offset = pull_varint(body, offset)
                 first = last + skip
                 last = first + extra
-                if skip < 1 or last > SEQ_MAX:
+                if skip < 1 or last > MAX_SEQ:
                     raise WireError("digest ranges are not ascending")
                 held.append((first, last))
             entries.append(DigestEntry(origin, epoch, tuple(held)))
@@ -161,8 +161,8 @@ class LinkDecoder:
 def _pull_origin(
     body: bytes, offset: int, table: list[tuple[MemberKey, int]]
 ) -> tuple[MemberKey, int, int]:
-    code = body[offset] if offset < len(body) else VARINT_2_BYTE_MIN
-    if code < VARINT_2_BYTE_MIN:
+    code = body[offset] if offset < len(body) else MIN_VARINT_2_BYTE
+    if code < MIN_VARINT_2_BYTE:
         # Fast path: decode a one-byte varint inline.
         offset += 1
     else:
@@ -176,7 +176,7 @@ def _pull_origin(
         except IndexError:
             raise WireError("undefined origin index")
         return origin, epoch, offset
-    if code != _DEFINE or offset + 22 > len(body) or len(table) >= ORIGINS_PER_LINK_MAX:
+    if code != _DEFINE or offset + 22 > len(body) or len(table) >= MAX_ORIGINS_PER_LINK:
         raise WireError("invalid origin definition")
     origin = MemberKey(body[offset : offset + 16])
     epoch = read_epoch(int.from_bytes(body[offset + 16 : offset + 22], "big"))

@@ -6,19 +6,19 @@ from typing import Any, TypedDict
 
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import (
-    INSTANCE_BYTES_MAX,
-    NODE_ID_BYTES_MAX,
-    ZONE_BYTES_MAX,
+    MAX_INSTANCE_BYTES,
+    MAX_NODE_ID_BYTES,
+    MAX_ZONE_BYTES,
     MemberKey,
     NodeId,
     check_instance_name,
 )
 from plumtree_quic.messages.signed import MemberState, Record, SignatureAlgorithm, StateUpdate
-from plumtree_quic.wire.calls import HANDLERS_BYTES_MAX
+from plumtree_quic.wire.calls import MAX_HANDLERS_BYTES
 from plumtree_quic.wire.values import (
-    INCARNATION_MAX,
-    MILLISECONDS_MAX,
-    SIGNATURE_BYTES_MAX,
+    MAX_INCARNATION,
+    MAX_MILLISECONDS,
+    MAX_SIGNATURE_BYTES,
     pack,
     read_array,
     read_bytes,
@@ -31,32 +31,32 @@ from plumtree_quic.wire.values import (
 )
 
 # Two must fit in a Hello: the sender's record and its copy of the receiver's.
-RECORD_BYTES_MAX = 8_000
+MAX_RECORD_BYTES = 8_000
 # Version 1.1 accepts 640 bytes, and is never sent updates whose signer has an instance name.
-UPDATE_BYTES_MAX = 640 + 1 + INSTANCE_BYTES_MAX
-META_BYTES_MAX = 512
+MAX_UPDATE_BYTES = 640 + 1 + MAX_INSTANCE_BYTES
+MAX_META_BYTES = 512
 POLICY_DIGEST_BYTES = 8
-ADDRESSES_MAX = 8
-ADDRESS_BYTES_MAX = 262
-CHAIN_CERTIFICATES_MAX = 4
-CERTIFICATE_BYTES_MAX = 4_096
+MAX_ADDRESSES = 8
+MAX_ADDRESS_BYTES = 262
+MAX_CHAIN_CERTIFICATES = 4
+MAX_CERTIFICATE_BYTES = 4_096
 
 # Every neighbor sends the same records and updates, so parse results are cached. With at most 8,000
 # bytes per record and 704 per update, these counts also bound the memory.
 RECORD_CACHE_SIZE = 1_024
 UPDATE_CACHE_SIZE = 4_096
-_ALGORITHM_MAX = max(SignatureAlgorithm)
-_STATE_MAX = max(MemberState)
+_MAX_ALGORITHM = max(SignatureAlgorithm)
+_MAX_STATE = max(MemberState)
 
 
 def read_algorithm(value: object) -> SignatureAlgorithm:
     """Read a signature algorithm."""
-    return SignatureAlgorithm(read_integer(value, 0, _ALGORITHM_MAX))
+    return SignatureAlgorithm(read_integer(value, 0, _MAX_ALGORITHM))
 
 
 def read_state(value: object) -> MemberState:
     """Read a member state."""
-    return MemberState(read_integer(value, 0, _STATE_MAX))
+    return MemberState(read_integer(value, 0, _MAX_STATE))
 
 
 Sign = Callable[[bytes, bytes], bytes]
@@ -79,7 +79,7 @@ def no_signature(_header: bytes, _body: bytes) -> bytes:
 
 def read_instance(value: object) -> str:
     """Read a signer's instance name, which may be empty."""
-    name = read_text(value, INSTANCE_BYTES_MAX)
+    name = read_text(value, MAX_INSTANCE_BYTES)
     if name:
         try:
             check_instance_name(name)
@@ -98,14 +98,14 @@ def _pull_signed(
     # If these bytes occur twice in `raw`, either span is valid.
     start = raw.index(signed)
     span = (start, start + len(signed))
-    return unpack_array(signed, fields_min), read_bytes(fields[1], 0, SIGNATURE_BYTES_MAX), span
+    return unpack_array(signed, fields_min), read_bytes(fields[1], 0, MAX_SIGNATURE_BYTES), span
 
 
 def read_chain(value: object, count_min: int) -> tuple[bytes, ...]:
     """Read a chain of at least `count_min` DER certificates."""
     chain = tuple(
-        read_bytes(item, 1, CERTIFICATE_BYTES_MAX)
-        for item in read_array(value, CHAIN_CERTIFICATES_MAX)
+        read_bytes(item, 1, MAX_CERTIFICATE_BYTES)
+        for item in read_array(value, MAX_CHAIN_CERTIFICATES)
     )
     if len(chain) < count_min:
         raise WireError("a certificate chain is empty")
@@ -157,16 +157,16 @@ def build_record(
         )
     )
     for number, der in enumerate(chain):
-        if len(der) > CERTIFICATE_BYTES_MAX:
+        if len(der) > MAX_CERTIFICATE_BYTES:
             label = f"intermediate {number}" if number else "the certificate"
             raise ConfigError(
-                f"{label} is {len(der)} bytes long, the limit is {CERTIFICATE_BYTES_MAX}: "
+                f"{label} is {len(der)} bytes long, the limit is {MAX_CERTIFICATE_BYTES}: "
                 "use a smaller key (P-256), or fewer names and extensions"
             )
     raw = pack((signed, sign(signed, b"")))
-    if len(raw) > RECORD_BYTES_MAX:
+    if len(raw) > MAX_RECORD_BYTES:
         raise ConfigError(
-            f"this node's record is {len(raw)} bytes long, the limit is {RECORD_BYTES_MAX}; its "
+            f"this node's record is {len(raw)} bytes long, the limit is {MAX_RECORD_BYTES}; its "
             f"certificate chain takes {sum(map(len, chain))}: use smaller keys (P-256), or move "
             "the upper intermediates to ca_path on every node"
         )
@@ -181,34 +181,34 @@ def build_record(
 @lru_cache(maxsize=RECORD_CACHE_SIZE)
 def parse_record(raw: bytes) -> Record:
     """Decode and validate a record, except for its signature. Raises WireError."""
-    fields, signature, span = _pull_signed(raw, RECORD_BYTES_MAX, 11)
-    text = read_text(fields[0], NODE_ID_BYTES_MAX)
+    fields, signature, span = _pull_signed(raw, MAX_RECORD_BYTES, 11)
+    text = read_text(fields[0], MAX_NODE_ID_BYTES)
     try:
         node_id = NodeId.parse(text)
     except ConfigError:
         raise WireError("a record's subject is not a well-formed identity")
     addresses = tuple(
-        read_text(item, ADDRESS_BYTES_MAX) for item in read_array(fields[3], ADDRESSES_MAX)
+        read_text(item, MAX_ADDRESS_BYTES) for item in read_array(fields[3], MAX_ADDRESSES)
     )
     digest = fields[13] if len(fields) > 13 else None
     return Record(
         node_id=node_id,
         epoch=read_epoch(fields[1]),
-        incarnation=read_integer(fields[2], 0, INCARNATION_MAX),
+        incarnation=read_integer(fields[2], 0, MAX_INCARNATION),
         addresses=addresses,
-        zone=read_text(fields[4], ZONE_BYTES_MAX),
-        meta=read_bytes(fields[5], 0, META_BYTES_MAX),
-        valid_until=read_integer(fields[6], 0, MILLISECONDS_MAX),
+        zone=read_text(fields[4], MAX_ZONE_BYTES),
+        meta=read_bytes(fields[5], 0, MAX_META_BYTES),
+        valid_until=read_integer(fields[6], 0, MAX_MILLISECONDS),
         chain=read_chain(fields[7], 0),
         algorithm=read_algorithm(fields[8]),
         key_id=read_id(fields[9]),
-        signed_at=read_integer(fields[10], 0, MILLISECONDS_MAX),
+        signed_at=read_integer(fields[10], 0, MAX_MILLISECONDS),
         signature=signature,
         raw=raw,
         signed_span=span,
         minor=read_integer(fields[11], 0, 255) if len(fields) > 11 else 1,
         handlers=(
-            tuple(read_text(fields[12], HANDLERS_BYTES_MAX).split()) if len(fields) > 12 else ()
+            tuple(read_text(fields[12], MAX_HANDLERS_BYTES).split()) if len(fields) > 12 else ()
         ),
         # Older nodes relay any value in this field, so a malformed one must not close the link.
         policy_digest=digest
@@ -242,24 +242,24 @@ def build_update(
 
 
 def _parse_update(raw: object) -> StateUpdate:
-    return _parse_update_bytes(read_bytes(raw, 1, UPDATE_BYTES_MAX))
+    return _parse_update_bytes(read_bytes(raw, 1, MAX_UPDATE_BYTES))
 
 
 @lru_cache(maxsize=UPDATE_CACHE_SIZE)
 def _parse_update_bytes(blob: bytes) -> StateUpdate:
-    fields, signature, span = _pull_signed(blob, UPDATE_BYTES_MAX, 8)
+    fields, signature, span = _pull_signed(blob, MAX_UPDATE_BYTES, 8)
     state = read_state(fields[3])
     if state is MemberState.DEAD:
         raise WireError("DEAD is not allowed in a state update")
     return StateUpdate(
         subject=read_key(fields[0]),
         epoch=read_epoch(fields[1]),
-        incarnation=read_integer(fields[2], 0, INCARNATION_MAX),
+        incarnation=read_integer(fields[2], 0, MAX_INCARNATION),
         state=state,
         signer=read_key(fields[4]),
         algorithm=read_algorithm(fields[5]),
         key_id=read_id(fields[6]),
-        signed_at=read_integer(fields[7], 0, MILLISECONDS_MAX),
+        signed_at=read_integer(fields[7], 0, MAX_MILLISECONDS),
         signature=signature,
         raw=blob,
         signed_span=span,

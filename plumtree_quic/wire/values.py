@@ -16,30 +16,30 @@ MAJOR, MINOR = 1, 2
 VERSIONS = Versions(MAJOR, (MINOR,))
 
 # Limits of the wire format. Settings can lower them but never raise them.
-PAYLOAD_BYTES_MAX = 65_536
-MESSAGE_BYTES_MAX = 64 << 20
-BUNDLE_BYTES_MAX = 65_536 + 1_024
-BUNDLE_MESSAGES_MAX = 1_024
-FRAME_BYTES_MAX = 65_536 + 2_048
-SIGNATURE_BYTES_MAX = 512
-ITEMS_MAX = 4_096
-NESTING_MAX = 8
-RANGES_MAX = 64
-CHUNKS_MAX = 4_096
-SEQ_MAX = (1 << 62) - 1
-EPOCH_MAX = (1 << 48) - 1
-INCARNATION_MAX = (1 << 48) - 1
-MILLISECONDS_MAX = (1 << 48) - 1
+MAX_PAYLOAD_BYTES = 65_536
+MAX_MESSAGE_BYTES = 64 << 20
+MAX_BUNDLE_BYTES = 65_536 + 1_024
+MAX_BUNDLE_MESSAGES = 1_024
+MAX_FRAME_BYTES = 65_536 + 2_048
+MAX_SIGNATURE_BYTES = 512
+MAX_ITEMS = 4_096
+MAX_NESTING = 8
+MAX_RANGES = 64
+MAX_CHUNKS = 4_096
+MAX_SEQ = (1 << 62) - 1
+MAX_EPOCH = (1 << 48) - 1
+MAX_INCARNATION = (1 << 48) - 1
+MAX_MILLISECONDS = (1 << 48) - 1
 
 
 # The smallest number whose varint takes two bytes.
-VARINT_2_BYTE_MIN = 0x40
-_ONE_BYTE_VARINTS = tuple(bytes((value,)) for value in range(VARINT_2_BYTE_MIN))
+MIN_VARINT_2_BYTE = 0x40
+_ONE_BYTE_VARINTS = tuple(bytes((value,)) for value in range(MIN_VARINT_2_BYTE))
 
 
 def varint(value: int) -> bytes:
     """Encode 0 <= value < 2**62 (RFC 9000, section 16)."""
-    if 0 <= value < VARINT_2_BYTE_MIN:
+    if 0 <= value < MIN_VARINT_2_BYTE:
         return _ONE_BYTE_VARINTS[value]
     if value < 0x4000:
         return (value | 0x4000).to_bytes(2, "big")
@@ -54,7 +54,7 @@ def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
         first = data[offset]
     except IndexError:
         raise WireError("truncated varint")
-    if first < VARINT_2_BYTE_MIN:
+    if first < MIN_VARINT_2_BYTE:
         return first, offset + 1
     size = 1 << (first >> 6)
     end = offset + size
@@ -88,11 +88,11 @@ def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
             strict_map_key=True,
             object_pairs_hook=_reject_map,
             ext_hook=_reject_extension,
-            max_array_len=ITEMS_MAX,
+            max_array_len=MAX_ITEMS,
             max_map_len=0,
             max_ext_len=0,
-            max_str_len=FRAME_BYTES_MAX,
-            max_bin_len=FRAME_BYTES_MAX,
+            max_str_len=MAX_FRAME_BYTES,
+            max_bin_len=MAX_FRAME_BYTES,
         )
     except WireError:
         raise
@@ -102,13 +102,13 @@ def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
         raise WireError("not an array, or fields are missing")
     for item in value:
         if type(item) is tuple:
-            _check_nesting(item, NESTING_MAX - 1)
+            _check_nesting(item, MAX_NESTING - 1)
     return value
 
 
 def _check_nesting(value: tuple[Any, ...], levels: int) -> None:
     if levels == 0:
-        raise WireError(f"nested deeper than {NESTING_MAX}")
+        raise WireError(f"nested deeper than {MAX_NESTING}")
     for item in value:
         if type(item) is tuple:
             _check_nesting(item, levels - 1)
@@ -166,10 +166,10 @@ def read_key(value: object) -> MemberKey:
 
 def read_epoch(value: object) -> int:
     """Read an epoch."""
-    return read_integer(value, 1, EPOCH_MAX)
+    return read_integer(value, 1, MAX_EPOCH)
 
 
-def read_ranges(value: object, high: int = RANGES_MAX) -> tuple[Range, ...]:
+def read_ranges(value: object, high: int = MAX_RANGES) -> tuple[Range, ...]:
     """Read at most `high` ascending, disjoint ranges of sequence numbers."""
     ranges: list[Range] = []
     previous_last = 0
@@ -177,8 +177,8 @@ def read_ranges(value: object, high: int = RANGES_MAX) -> tuple[Range, ...]:
         pair = read_array(item, 2)
         if len(pair) != 2:
             raise WireError("a range is not a pair")
-        first = read_integer(pair[0], previous_last + 1, SEQ_MAX)
-        last = read_integer(pair[1], first, SEQ_MAX)
+        first = read_integer(pair[0], previous_last + 1, MAX_SEQ)
+        last = read_integer(pair[1], first, MAX_SEQ)
         ranges.append((first, last))
         previous_last = last
     return tuple(ranges)

@@ -10,7 +10,7 @@ import pytest
 from plumtree_quic import AsyncClient, MemoryStore, Node, PlumtreeConfig, ReplyLost
 from plumtree_quic.admin import client_feed, client_quota, client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.client.frames import HEADER_BYTES_MAX, FrameReader, control_socket_path, pack
+from plumtree_quic.client.frames import MAX_HEADER_BYTES, FrameReader, control_socket_path, pack
 from tests.rigs import inside, nodes
 from tests.rigs.clients import serving
 from tests.rigs.waiting import WAIT_S, until
@@ -50,7 +50,7 @@ async def read_until_closed(frames):
     "frame",
     [
         b"\xff\xff\xff\xff",
-        (HEADER_BYTES_MAX + 65_537).to_bytes(4, "big"),
+        (MAX_HEADER_BYTES + 65_537).to_bytes(4, "big"),
         b"\0\0\0\0",
         b"\0\0\0\x02{}",
         b"\0\0\0\x03{]\n",
@@ -130,7 +130,7 @@ async def write_until_closed(writer):
 
 
 async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_sessions, "MESSAGES_MAX", 10)
+    monkeypatch.setattr(client_sessions, "MAX_MESSAGES", 10)
     monkeypatch.setattr(client_feed, "_POLL_INTERVAL_S", 0.01)
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
@@ -145,7 +145,7 @@ async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monke
 
 
 async def test_client_that_reads_no_replies_is_disconnected(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_quota, "_FRAME_BYTES_MIN", 1)
+    monkeypatch.setattr(client_quota, "_MIN_FRAME_BYTES", 1)
     node.handler("large", lambda _request: bytes(60_000))
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (_, writer):
         for number in range(1, 65):
@@ -222,7 +222,7 @@ async def test_another_user_cannot_use_the_node(node, tmp_path, monkeypatch):
 
 
 async def test_client_connections_are_limited(node, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(client_sessions, "MAX_CLIENTS", 1)
     async with raw_client(tmp_path):
         reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
         assert await reader.read() == b""
@@ -243,7 +243,7 @@ async def test_slow_requests_block_no_other_call_and_can_be_canceled(node, tmp_p
     node.handler("slow", slow, concurrency=1_000)
     node.handler("quick", lambda _request: b"quick")
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
-        count = 2 * client_sessions.CALLS_MAX
+        count = 2 * client_sessions.MAX_CALLS
         calls = [asyncio.create_task(client.request_any(b"", handler="slow")) for _ in range(count)]
         await until(lambda: len(running) > 200)
         await client.broadcast(b"")

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemberState, Node
-from plumtree_quic.admin.dashboard import DETAIL_CHARACTERS_MAX, MEMBERS_MAX, Recorder, view
+from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, Recorder, view
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Branch, Member, Peer
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
@@ -55,7 +55,7 @@ async def recorded(pki):
 async def test_large_cluster_lists_only_neighbors_and_failing_members(page_data):
     shown = {each["id"]: each for each in page_data["members"]}
     assert set(shown) == {page_data["id"], *NEIGHBORS, SUSPECT, FAILED}
-    assert len(shown) <= MEMBERS_MAX
+    assert len(shown) <= MAX_MEMBERS
     assert page_data["members_known"] == 501
     assert len(page_data["zones"]) == 20
     assert len(page_data["trees"]) == 50
@@ -71,7 +71,7 @@ async def test_security_event_is_a_sentence_with_elided_details(recorded):
     assert short["what"] == "a handshake failed because this node rejected the peer"
     assert short["detail"] == "address=x:1, issuer=CN=a"
     assert long["detail"].endswith("bbb…")
-    assert len(long["detail"]) == DETAIL_CHARACTERS_MAX
+    assert len(long["detail"]) == MAX_DETAIL_CHARACTERS
 
 
 async def test_lagging_events_name_the_slow_side(recorded):

@@ -27,7 +27,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import NO_ID, PeerUser
 from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.store.contract import READERS_MAX
-from plumtree_quic.store.names import GUEST_USERS_MAX, key_of
+from plumtree_quic.store.names import MAX_GUEST_USERS, key_of
 from tests.rigs import nodes, outsiders
 from tests.rigs.clients import read
 from tests.rigs.other_user import GROUP
@@ -199,7 +199,7 @@ async def test_guests_cannot_use_up_the_names_of_others(host):
                 await create(bob, str(number))
             with pytest.raises(StoreError, match=r"limit is 64 durable subscription names"):
                 await create(bob)
-        for uid in range(BOB + 1, BOB + GUEST_USERS_MAX - 1):
+        for uid in range(BOB + 1, BOB + MAX_GUEST_USERS - 1):
             store.reader(key_of(store, "x", uid))
         async with host.client(BOB + 1_000) as late:
             with pytest.raises(StoreError, match="limit is 64 users"):
@@ -244,8 +244,8 @@ async def test_unmapped_users_get_no_names(host):
 
 
 async def test_guest_cannot_hold_the_connections_of_others(host, monkeypatch):
-    monkeypatch.setattr(permissions, "GUEST_CONNECTIONS_MAX", 3)
-    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(permissions, "MAX_GUEST_CONNECTIONS", 3)
+    monkeypatch.setattr(client_sessions, "MAX_CLIENTS", 1)
     async with host.node(), contextlib.AsyncExitStack() as stack:
         *survivors, newest = [await stack.enter_async_context(host.raw(ALICE)) for _ in range(3)]
         survivors += [await stack.enter_async_context(host.raw(uid)) for uid in (BOB, OWNER)]

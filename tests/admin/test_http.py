@@ -226,7 +226,7 @@ async def test_invalid_host_name_is_a_config_error(node, serve):
 async def test_probe_succeeds_when_every_connection_is_held(node, serve):
     address = await serve(node)
     host, port = address.split(":")
-    held = [await asyncio.open_connection(host, port) for _ in range(http.CONNECTIONS_MAX)]
+    held = [await asyncio.open_connection(host, port) for _ in range(http.MAX_CONNECTIONS)]
     assert (await http_request(address, "/healthz")).status == 200
     # The oldest connection was evicted for it.
     async with asyncio.timeout(WAIT_S):
@@ -268,7 +268,7 @@ async def test_connections_are_accepted_in_small_batches(node):
 
 async def test_connection_limit_holds_during_a_burst(node, monkeypatch):
     monkeypatch.setattr(http, "ACCEPT_BATCH", 100)
-    monkeypatch.setattr(http, "CONNECTIONS_MAX", 10)
+    monkeypatch.setattr(http, "MAX_CONNECTIONS", 10)
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
     sockets = dial_at_once(server.address, 60)
@@ -312,7 +312,7 @@ async def test_unread_responses_use_bounded_memory(node, monkeypatch):
         readers[-1][1].write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
         async with asyncio.timeout(WAIT_S):
             await readers[-1][0].readexactly(1)
-        assert sum(each.unsent_bytes for each in server._connections) <= http.UNREAD_BYTES_MAX
+        assert sum(each.unsent_bytes for each in server._connections) <= http.MAX_UNREAD_BYTES
     async with asyncio.timeout(WAIT_S):
         assert len(await readers[-1][0].read()) > len(response.body), "the newest is complete"
     for _, writer in readers:

@@ -231,12 +231,12 @@ async def test_unauthorized_user_cannot_hold_a_connection_by_not_reading(
 
 async def test_guest_connection_limit_does_not_affect_the_owner(serve, state_dir, monkeypatch):
     await serve(GROUP)
-    monkeypatch.setattr(permissions, "GUEST_CONNECTIONS_MAX", 0)
+    monkeypatch.setattr(permissions, "MAX_GUEST_CONNECTIONS", 0)
     own, guest = (
         permissions.get_peer_user,
         permissions.PeerUser(os.getuid() + 1, frozenset([GROUP])),
     )
-    assert client_sessions.CLIENTS_MAX > 240
+    assert client_sessions.MAX_CLIENTS > 240
     for get_peer, is_served in ((lambda _connection: guest, False), (own, True)):
         monkeypatch.setattr(permissions, "get_peer_user", get_peer)
         reader, writer = await asyncio.open_unix_connection(str(control_socket_path(state_dir)))

@@ -149,7 +149,7 @@ async def test_unreferenced_subscription_is_closed(node, tmp_path):
 
 
 async def test_all_threads_share_one_connection(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(client_sessions, "MAX_CLIENTS", 1)
     with Client(tmp_path) as client:
         calls = [asyncio.to_thread(client.broadcast, b"") for _ in range(50)]
         assert len({each.id for each in await asyncio.gather(*calls)}) == 50

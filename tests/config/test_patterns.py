@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from plumtree_quic import Topic
-from plumtree_quic.config.patterns import CACHED_MATCHES_MAX, PatternTree
+from plumtree_quic.config.patterns import MAX_CACHED_MATCHES, PatternTree
 from tests.rigs.marks import rest_slow
 
 
@@ -119,6 +119,6 @@ def test_cost_of_add_find_and_remove_is_at_most_linear(pattern):
 
 def test_match_cache_is_bounded():
     tree = PatternTree()
-    for number in range(3 * CACHED_MATCHES_MAX):
+    for number in range(3 * MAX_CACHED_MATCHES):
         tree.find(str(number))
-    assert len(tree._cache) <= CACHED_MATCHES_MAX
+    assert len(tree._cache) <= MAX_CACHED_MATCHES

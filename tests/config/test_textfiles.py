@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.config import PlumtreeConfig, Settings
-from plumtree_quic.config.raw import HOSTS_CHARACTERS_MAX, VALUE_CHARACTERS_MAX
+from plumtree_quic.config.raw import MAX_HOSTS_CHARACTERS, MAX_VALUE_CHARACTERS
 from plumtree_quic.config.textfiles import (
-    CONFIG_BYTES_MAX,
-    TOML_DEPTH_MAX,
-    TOML_DOTS_MAX,
+    MAX_CONFIG_BYTES,
+    MAX_TOML_DEPTH,
+    MAX_TOML_DOTS,
     decode,
     parse_toml,
     read_text,
@@ -134,7 +134,7 @@ def test_input_that_overwhelms_the_parser_is_a_config_error():
 )
 def test_huge_or_endless_file_reports_the_size_limit(read, tmp_path):
     path = tmp_path / "node.toml"
-    path.write_bytes(b"[plumtree]\n".ljust(CONFIG_BYTES_MAX, b"#"))
+    path.write_bytes(b"[plumtree]\n".ljust(MAX_CONFIG_BYTES, b"#"))
     read(path)
     os.truncate(path, 1 << 36)  # sparse
     for each in (path, "/dev/zero"):
@@ -173,16 +173,16 @@ NESTED = {
 
 @pytest.mark.parametrize("make", NESTED.values(), ids=NESTED)
 def test_deep_nesting_is_rejected_before_parsing(make, monkeypatch):
-    assert parse_toml(make(TOML_DEPTH_MAX), "node.toml")
+    assert parse_toml(make(MAX_TOML_DEPTH), "node.toml")
     monkeypatch.delattr(tomllib, "loads")
-    for depth in (TOML_DEPTH_MAX + 1, 20_000):
-        with pytest.raises(ConfigError, match=rf"line \d+: .* limit is {TOML_DEPTH_MAX} levels"):
+    for depth in (MAX_TOML_DEPTH + 1, 20_000):
+        with pytest.raises(ConfigError, match=rf"line \d+: .* limit is {MAX_TOML_DEPTH} levels"):
             parse_toml(make(depth), "node.toml")
 
 
 @given(st.sampled_from(['"', "'", '"""', "'''"]), st.text("\"'\\#\n[a", max_size=6), st.booleans())
 def test_strings_and_comments_neither_add_nor_hide_nesting(quote, text, is_first):
-    deep = ".[{" * TOML_DEPTH_MAX
+    deep = ".[{" * MAX_TOML_DEPTH
     toml = f"a = {quote}{deep + text if is_first else text + deep}{quote} # {deep}\n"
     try:
         expected = tomllib.loads(toml)
@@ -190,12 +190,12 @@ def test_strings_and_comments_neither_add_nor_hide_nesting(quote, text, is_first
         return
     assert parse_toml(toml, "node.toml") == expected
     with pytest.raises(ConfigError, match="nested too deeply"):
-        parse_toml(toml + "b." * 2 * TOML_DEPTH_MAX + "b = 1", "node.toml")
+        parse_toml(toml + "b." * 2 * MAX_TOML_DEPTH + "b = 1", "node.toml")
 
 
 def test_too_many_dotted_keys_are_rejected():
-    text = "".join(f"key{number}{'.a' * 20} = 1\n" for number in range(TOML_DOTS_MAX // 20 + 1))
-    with pytest.raises(ConfigError, match=f"the limit is {TOML_DOTS_MAX:,} dots"):
+    text = "".join(f"key{number}{'.a' * 20} = 1\n" for number in range(MAX_TOML_DOTS // 20 + 1))
+    with pytest.raises(ConfigError, match=f"the limit is {MAX_TOML_DOTS:,} dots"):
         parse_toml(text, "node.toml")
 
 
@@ -211,7 +211,7 @@ def test_long_flat_file_is_accepted():
 )
 def test_long_invalid_line_does_not_hang(start, filler):
     """With backtracking, these inputs would exceed the test timeout."""
-    content = start + filler * (CONFIG_BYTES_MAX // len(filler)) + "!"
+    content = start + filler * (MAX_CONFIG_BYTES // len(filler)) + "!"
     with pytest.raises(ConfigError, match="not valid TOML"):
         parse_toml(decode(content.encode(), "node.toml"), "node.toml")
 
@@ -219,11 +219,11 @@ def test_long_invalid_line_does_not_hang(start, filler):
 @pytest.mark.parametrize(
     ("variable", "limit"),
     [
-        ("PLUMTREE_CERT", VALUE_CHARACTERS_MAX),
-        ("PLUMTREE_LINGER", VALUE_CHARACTERS_MAX),
-        ("PLUMTREE_KEY_PASSWORD", VALUE_CHARACTERS_MAX),
-        ("PLUMTREE_SOCKET_GROUP", VALUE_CHARACTERS_MAX),
-        ("PLUMTREE_SEEDS", HOSTS_CHARACTERS_MAX),
+        ("PLUMTREE_CERT", MAX_VALUE_CHARACTERS),
+        ("PLUMTREE_LINGER", MAX_VALUE_CHARACTERS),
+        ("PLUMTREE_KEY_PASSWORD", MAX_VALUE_CHARACTERS),
+        ("PLUMTREE_SOCKET_GROUP", MAX_VALUE_CHARACTERS),
+        ("PLUMTREE_SEEDS", MAX_HOSTS_CHARACTERS),
     ],
 )
 def test_overlong_value_reports_the_limit(variable, limit):

@@ -191,7 +191,7 @@ def test_duplicate_repair_requests_are_served_once():
 
 
 def test_excess_repair_requests_are_rejected_as_busy(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.driver.persistence.REPAIR_RANGES_MAX", 2)
+    monkeypatch.setattr("plumtree_quic.driver.persistence.MAX_REPAIR_RANGES", 2)
     rig = Rig()
     rig.links.backlogs[P] = 1 << 20
     rig.request_repair((1, 1), (3, 3), (5, 5))

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from plumtree_quic import JoinError
-from plumtree_quic.driver.resolver import THREADS_MAX, Resolver
+from plumtree_quic.driver.resolver import MAX_THREADS, Resolver
 from plumtree_quic.errors import LinkError
 from plumtree_quic.proto.membership.seeds import SEED_BACKOFF_MIN_S
 from tests.rigs import inside
@@ -142,16 +142,16 @@ async def test_excess_lookups_are_queued_and_seeds_go_first(dns):
     def find(name, **options):
         resolver.lookup(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
 
-    for number in range(THREADS_MAX):
+    for number in range(MAX_THREADS):
         find(f"{number}.slow")
     find("later.quick")
     find("seed.slow", urgent=True)
-    await until(lambda: len(dns.queried) == THREADS_MAX)
+    await until(lambda: len(dns.queried) == MAX_THREADS)
     dns.answer(1)
-    await until(lambda: len(dns.queried) > THREADS_MAX)
-    assert dns.queried[THREADS_MAX:] == ["seed.slow"]
+    await until(lambda: len(dns.queried) > MAX_THREADS)
+    assert dns.queried[MAX_THREADS:] == ["seed.slow"]
     dns.answer()
-    await until(lambda: len(found) == THREADS_MAX + 2)
+    await until(lambda: len(found) == MAX_THREADS + 2)
     assert found["later.quick"] == [("127.0.0.1", 9)]
 
 

@@ -16,8 +16,8 @@ with atheris.instrument_imports(include=["plumtree_quic", "aioquic"]):
     from tests.fuzz.corpus import FOLDER, seed_inputs
     from tests.fuzz.targets import TARGETS
 
-CORPUS_FILES_MAX = 60
-FILE_BYTES_MAX = 1_024
+MAX_CORPUS_FILES = 60
+MAX_FILE_BYTES = 1_024
 
 
 def update_corpus(target: str, found: Path) -> None:
@@ -25,11 +25,11 @@ def update_corpus(target: str, found: Path) -> None:
     corpus_dir = FOLDER / target
     corpus_dir.mkdir(parents=True, exist_ok=True)
     files = sorted((*corpus_dir.iterdir(), *found.iterdir()), key=lambda path: path.stat().st_size)
-    contents = {path.read_bytes() for path in files[: 2 * CORPUS_FILES_MAX]}
+    contents = {path.read_bytes() for path in files[: 2 * MAX_CORPUS_FILES]}
     for old in corpus_dir.iterdir():
         old.unlink()
-    for data in sorted(contents, key=lambda data: (len(data), data))[:CORPUS_FILES_MAX]:
-        if len(data) <= FILE_BYTES_MAX:
+    for data in sorted(contents, key=lambda data: (len(data), data))[:MAX_CORPUS_FILES]:
+        if len(data) <= MAX_FILE_BYTES:
             (corpus_dir / hashlib.sha1(data).hexdigest()[:12]).write_bytes(data)
 
 

@@ -25,7 +25,7 @@ def receive(link, stream_id, data):
 
 @pytest.fixture
 def established(monkeypatch):
-    monkeypatch.setattr(lanes, "WINDOW_BYTES_MAX", 100_000)
+    monkeypatch.setattr(lanes, "MAX_WINDOW_BYTES", 100_000)
     link = Link(None, NetSettings(), None, ("127.0.0.1", 1), 0.0, dialed=True)
     link.hello = object()
     link._receiving.hello_received = True

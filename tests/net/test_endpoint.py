@@ -715,7 +715,7 @@ def test_send_on_a_closed_link_is_ignored():
 
 def test_links_per_identity_are_bounded(monkeypatch):
     """Repeated dials cannot exhaust the link table, and one link survives."""
-    monkeypatch.setattr(peer_links, "PEER_LINKS_MAX", 3)
+    monkeypatch.setattr(peer_links, "MAX_PEER_LINKS", 3)
     net = Net()
     a, b = net.linked()
     for _ in range(3):

@@ -7,13 +7,13 @@ import pytest
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.framing import (
-    CONTROL_FRAME_BYTES_MAX,
     FRAME_BYTES_MAX_BY_LANE,
+    MAX_CONTROL_FRAME_BYTES,
     FrameReader,
     add_length_prefix,
 )
 from plumtree_quic.net.lanes import CREDIT_STEP_BYTES, SMALL_LANE_WINDOW
-from plumtree_quic.wire import HELLO_BYTES_MAX, varint
+from plumtree_quic.wire import MAX_HELLO_BYTES, varint
 
 pytestmark = pytest.mark.aioquic
 
@@ -125,7 +125,7 @@ def test_large_frame_in_small_chunks_is_reassembled():
 
 def test_every_lane_has_a_frame_limit_and_a_hello_fits():
     assert set(FRAME_BYTES_MAX_BY_LANE) == set(Lane)
-    assert HELLO_BYTES_MAX <= CONTROL_FRAME_BYTES_MAX == FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL]
+    assert MAX_HELLO_BYTES <= MAX_CONTROL_FRAME_BYTES == FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL]
 
 
 def test_smallest_window_fits_the_largest_frame_plus_a_credit_step():

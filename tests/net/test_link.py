@@ -20,9 +20,9 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net import lanes, pmtud
 from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable
-from plumtree_quic.net.link import QUEUED_DATAGRAMS_MAX, CloseCode, Link, LinkState
+from plumtree_quic.net.link import MAX_QUEUED_DATAGRAMS, CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.identity import CLOCK_IS_WRONG, CLOCK_MIN
+from plumtree_quic.security.identity import CLOCK_IS_WRONG, MIN_CLOCK
 from plumtree_quic.wire import LinkEncoder, encode
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
@@ -233,7 +233,7 @@ def test_frames_that_overtake_the_hello_are_buffered(monkeypatch):
 
 
 def test_data_before_the_hello_is_bounded(monkeypatch):
-    withhold_hello(monkeypatch, bytes(lanes.PRE_HELLO_BYTES_MAX + 2))
+    withhold_hello(monkeypatch, bytes(lanes.MAX_PRE_HELLO_BYTES + 2))
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
@@ -242,7 +242,7 @@ def test_data_before_the_hello_is_bounded(monkeypatch):
         net.run(0.01)
         kept = max(kept, sum(map(len, link._receiving._pre_hello.values())))
     assert link.close_code == CloseCode.PROTOCOL_ERROR
-    assert 0 < kept <= lanes.PRE_HELLO_BYTES_MAX
+    assert 0 < kept <= lanes.MAX_PRE_HELLO_BYTES
 
 
 # --- timeouts -------------------------------------------------------------------------------------
@@ -496,7 +496,7 @@ def test_clock_before_the_release_date_rejects_every_certificate():
     a, b = net.pair()
     lifelong = {"not_before": utc(days=-3_650), "not_after": utc(days=3_650)}
     b.creds = credentials_of(PKI.node("b", **lifelong))
-    a.wall_offset_s = (CLOCK_MIN - net.wall_start).total_seconds() - 60.0
+    a.wall_offset_s = (MIN_CLOCK - net.wall_start).total_seconds() - 60.0
     a.dial(b)
     net.run(7.0)
     assert a.ups == b.ups == []
@@ -772,10 +772,10 @@ def test_send_backlog_above_4_mib_closes_and_frees_the_link():
     b.link(a).withhold_credit(Lane.DIRECT, True)
     link = a.link(b)
     queued = 0
-    while queued <= lanes.BACKLOG_BYTES_MAX + 2_000_000:
+    while queued <= lanes.MAX_BACKLOG_BYTES + 2_000_000:
         link.send(direct(1, 60_000))
         queued += 60_000
-    assert link.backlog(Lane.DIRECT) <= lanes.BACKLOG_BYTES_MAX + 70_000
+    assert link.backlog(Lane.DIRECT) <= lanes.MAX_BACKLOG_BYTES + 70_000
     assert a.link(b) is link
     a.pump()
     assert a.downs[0].code == CloseCode.LIMIT_EXCEEDED
@@ -813,11 +813,11 @@ def test_unacknowledged_control_lane_is_limited_to_1_mib():
     assert a.downs[0].code == CloseCode.LIMIT_EXCEEDED
     assert link.close_reason == "control backlog"
     control = inside.outgoing_lane(link, Lane.CONTROL)
-    assert lanes.CONTROL_BACKLOG_BYTES_MAX < control.sent <= lanes.CONTROL_BACKLOG_BYTES_MAX + 8_192
+    assert lanes.MAX_CONTROL_BACKLOG_BYTES < control.sent <= lanes.MAX_CONTROL_BACKLOG_BYTES + 8_192
 
 
 def test_credit_without_acks_cannot_grow_the_send_buffer(monkeypatch):
-    monkeypatch.setattr(lanes, "CONTROL_BACKLOG_BYTES_MAX", 65_536)
+    monkeypatch.setattr(lanes, "MAX_CONTROL_BACKLOG_BYTES", 65_536)
     net = Net()
     a, b = net.linked()
     link = a.link(b)
@@ -876,7 +876,7 @@ def test_datagram_queue_is_limited_to_256():
     link = a.link(b)
     for number in range(400):
         link.send_datagram(Ping(nonce(number)), net.now + 1)
-    assert len(link._datagrams) == QUEUED_DATAGRAMS_MAX
+    assert len(link._datagrams) == MAX_QUEUED_DATAGRAMS
 
 
 def test_expired_datagram_is_dropped():

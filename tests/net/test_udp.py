@@ -143,13 +143,13 @@ async def test_full_kernel_buffer_queues_a_bounded_number_in_order(bind_socket):
     datagrams = [(number.to_bytes(4, "big"), b.address) for number in range(1500)]
     a.send(datagrams[:10])
     a.send(datagrams[10:])
-    assert len(a._unsent) == udp.UNSENT_MAX
-    assert a.dropped == 1500 - udp.UNSENT_MAX
+    assert len(a._unsent) == udp.MAX_UNSENT
+    assert a.dropped == 1500 - udp.MAX_UNSENT
     full.open = True
-    got = await inbox.wait(udp.UNSENT_MAX)
-    assert [int.from_bytes(data, "big") for data, _ in got] == list(range(udp.UNSENT_MAX))
+    got = await inbox.wait(udp.MAX_UNSENT)
+    assert [int.from_bytes(data, "big") for data, _ in got] == list(range(udp.MAX_UNSENT))
     a.send([(b"next", b.address)])
-    assert (await inbox.wait(udp.UNSENT_MAX + 1))[-1][0] == b"next"
+    assert (await inbox.wait(udp.MAX_UNSENT + 1))[-1][0] == b"next"
 
 
 async def test_close_frees_the_address_and_is_idempotent(bind_socket):

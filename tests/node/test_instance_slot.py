@@ -66,7 +66,7 @@ async def test_port_in_use_is_an_error_without_instance(pki, listen):
 
 
 async def test_error_names_all_ports_that_were_tried(pki, listen, monkeypatch):
-    monkeypatch.setattr(instance, "PORTS_MAX", 2)
+    monkeypatch.setattr(instance, "MAX_PORTS", 2)
     async with worker(pki, listen), worker(pki, listen):
         with pytest.raises(LinkError, match=f"{listen} and the next 1 ports are in use"):
             await worker(pki, listen).start()

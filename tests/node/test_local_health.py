@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic import HealthStatus, PlumtreeConfig
 from plumtree_quic.driver.clocks import ClockJump
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect
-from plumtree_quic.proto.membership.local_health import SCORE_MAX
+from plumtree_quic.proto.membership.local_health import MAX_SCORE
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster
@@ -48,8 +48,8 @@ async def test_subscriber_gets_a_gap_after_its_node_stalls(pki, is_asleep):
 
 async def test_bad_local_health_degrades_the_node(pki):
     async with cluster(pki, "ab") as (a, _b):
-        inside.swim(inside.core(a)).health.score = SCORE_MAX
-        assert a.stats()["local_health"] == SCORE_MAX
+        inside.swim(inside.core(a)).health.score = MAX_SCORE
+        assert a.stats()["local_health"] == MAX_SCORE
         assert a.health().status is HealthStatus.DEGRADED
         (reason,) = a.health().reasons
         assert "local health score is 8 of 8" in reason

@@ -9,16 +9,16 @@ import pytest
 
 from plumtree_quic import ConfigError, JoinError
 from plumtree_quic.config import Settings, Written
-from plumtree_quic.config.addresses import HOST_CHARACTERS_MAX, check_seeds
-from plumtree_quic.config.node import SEEDS_MAX
+from plumtree_quic.config.addresses import MAX_HOST_CHARACTERS, check_seeds
+from plumtree_quic.config.node import MAX_SEEDS
 from plumtree_quic.driver.dialer import DIAL_BURST
-from plumtree_quic.driver.resolver import ADDRESSES_PER_NAME_MAX, resolve
+from plumtree_quic.driver.resolver import MAX_ADDRESSES_PER_NAME, resolve
 from tests.rigs import inside
 from tests.rigs.nodes import node, silent_address
 from tests.rigs.waiting import WAIT_S
 
-TOO_MANY = [f"127.0.0.1:{port}" for port in range(1, SEEDS_MAX + 2)]
-LIMIT = f"too many seeds: the limit is {SEEDS_MAX:,}"
+TOO_MANY = [f"127.0.0.1:{port}" for port in range(1, MAX_SEEDS + 2)]
+LIMIT = f"too many seeds: the limit is {MAX_SEEDS:,}"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ async def test_no_queued_seed_is_dialed_after_shutdown(pki, silent):
 
 
 async def test_repeated_joins_evict_the_oldest_unconfigured_seeds(pki, silent, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.join.SEEDS_MAX", 2)
+    monkeypatch.setattr("plumtree_quic.node.join.MAX_SEEDS", 2)
     configured, first, second, third = silent[:4]
     async with node(pki, "a", seeds=[configured]) as a:
         for seed in (first, second, first, third):
@@ -63,7 +63,7 @@ async def test_repeated_joins_evict_the_oldest_unconfigured_seeds(pki, silent, m
 
 
 def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
-    assert len(Settings.read({"PLUMTREE_SEEDS": ",".join(TOO_MANY[1:])}).node.seeds) == SEEDS_MAX
+    assert len(Settings.read({"PLUMTREE_SEEDS": ",".join(TOO_MANY[1:])}).node.seeds) == MAX_SEEDS
     path = tmp_path / "node.toml"
     path.write_text(f"[node]\nseeds = {TOO_MANY}")
     for source, environ, arguments in (
@@ -78,7 +78,7 @@ def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
 async def test_constructor_and_join_reject_too_many_seeds(pki):
     # They are all the node's own address, so nothing is dialed if the check is missing.
     async with node(pki) as a:
-        seeds = [a.address] * (SEEDS_MAX + 1)
+        seeds = [a.address] * (MAX_SEEDS + 1)
         with pytest.raises(ConfigError, match=LIMIT):
             node(pki, seeds=seeds)
         with pytest.raises(ConfigError, match=LIMIT):
@@ -88,11 +88,11 @@ async def test_constructor_and_join_reject_too_many_seeds(pki):
 def test_endless_iterator_or_overlong_name_is_rejected():
     with pytest.raises(ConfigError, match=LIMIT):
         check_seeds(itertools.repeat("127.0.0.1:1"))
-    with pytest.raises(ConfigError, match=f"host name is {HOST_CHARACTERS_MAX} characters"):
-        check_seeds(["a" * (HOST_CHARACTERS_MAX + 1) + ":1"])
+    with pytest.raises(ConfigError, match=f"host name is {MAX_HOST_CHARACTERS} characters"):
+        check_seeds(["a" * (MAX_HOST_CHARACTERS + 1) + ":1"])
 
 
 def test_only_the_first_addresses_of_a_name_are_used(monkeypatch):
     answers = [(0, 0, 0, "", (f"127.0.0.{host}", 1)) for host in range(1, 255)]
     monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: answers)
-    assert len(resolve("many.example:1", socket.AF_INET)) == ADDRESSES_PER_NAME_MAX
+    assert len(resolve("many.example:1", socket.AF_INET)) == MAX_ADDRESSES_PER_NAME

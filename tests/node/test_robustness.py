@@ -677,7 +677,7 @@ async def test_shed_link_closes_as_overloaded_and_causes_no_suspicion(pki):
 async def test_shed_joiner_tries_the_suggested_peers_until_one_has_capacity(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
         cores = [inside.core(each) for each in (a, b)]
-        monkeypatch.setattr(core, "JOINERS_MAX", 0)
+        monkeypatch.setattr(core, "MAX_JOINERS", 0)
         monkeypatch.setattr(core.Core, "_is_near_link_limit", lambda _: True)
         for each in cores:
             # In such a small cluster every member is a neighbor. Keep the joiner from becoming one.

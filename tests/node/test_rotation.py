@@ -425,7 +425,7 @@ async def test_member_data_is_dropped_if_a_longer_chain_fills_the_record(
         await a.describe(note="x" * 400)
         await until(lambda: any(member.data for member in b.members()))
         monkeypatch.setattr(
-            "plumtree_quic.wire.signed.RECORD_BYTES_MAX", len(inside.core(a).record.raw) - 200
+            "plumtree_quic.wire.signed.MAX_RECORD_BYTES", len(inside.core(a).record.raw) - 200
         )
         site.issue("a")
         await until(lambda: not any(member.data for member in b.members()))

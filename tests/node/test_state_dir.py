@@ -13,9 +13,9 @@ import pytest
 from plumtree_quic import JoinError, system
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.state_dir import (
-    ADDRESSES_MAX,
-    FILE_BYTES_MAX,
-    PEERS_MAX,
+    MAX_ADDRESSES,
+    MAX_FILE_BYTES,
+    MAX_PEERS,
     KnownPeer,
     StateDir,
 )
@@ -181,27 +181,27 @@ def test_invalid_entries_are_skipped(state, tmp_path, entry):
 
 
 def test_peers_and_addresses_are_bounded_on_write_and_read(state, tmp_path):
-    many = [peer(f"n{number}") for number in range(PEERS_MAX + 5)]
+    many = [peer(f"n{number}") for number in range(MAX_PEERS + 5)]
     state.write_peers(many)
-    assert state.read_peers() == many[:PEERS_MAX]
+    assert state.read_peers() == many[:MAX_PEERS]
     write_file(tmp_path, document([[str(each.node_id), list(each.addresses)] for each in many]))
-    assert state.read_peers() == many[:PEERS_MAX]
+    assert state.read_peers() == many[:MAX_PEERS]
     addresses = [f"10.0.0.1:{port}" for port in range(1, 30)]
     write_file(tmp_path, document([["spiffe://test/node/a", addresses]]))
-    assert state.read_peers() == [peer("a", *addresses[:ADDRESSES_MAX])]
+    assert state.read_peers() == [peer("a", *addresses[:MAX_ADDRESSES])]
 
 
 def test_largest_written_file_is_within_the_read_limit(state, tmp_path):
-    addresses = [f"{number}{'x' * 255}:7946" for number in range(ADDRESSES_MAX)]
-    many = [peer(f"{number:04}{'y' * 100}", *addresses) for number in range(PEERS_MAX)]
+    addresses = [f"{number}{'x' * 255}:7946" for number in range(MAX_ADDRESSES)]
+    many = [peer(f"{number:04}{'y' * 100}", *addresses) for number in range(MAX_PEERS)]
     state.write_peers(many)
-    assert (tmp_path / "peers").stat().st_size < FILE_BYTES_MAX
+    assert (tmp_path / "peers").stat().st_size < MAX_FILE_BYTES
     assert state.read_peers() == many
 
 
 def test_oversized_file_is_not_read_in_full(state, tmp_path, caplog):
     with (tmp_path / "peers").open("wb") as out:
-        out.truncate(FILE_BYTES_MAX * 1_000)
+        out.truncate(MAX_FILE_BYTES * 1_000)
     assert state.read_peers() == []
     assert "larger than" in caplog.text
 

@@ -33,16 +33,16 @@ def sparse(path, size):
     ("name", "limit"), [("epoch", "4,096 bytes"), *((each, "64 GiB") for each in STORE_FILES)]
 )
 async def test_oversized_file_is_rejected_with_its_limit(pki, tmp_path, name, limit):
-    sparse(tmp_path / name, sqlite_schema.FILE_BYTES_MAX + 1)
+    sparse(tmp_path / name, sqlite_schema.MAX_FILE_BYTES + 1)
     with pytest.raises((ConfigError, StoreError), match=f"{name} .*limit of {limit}") as raised:
         await start(pki, tmp_path)
     assert SECRET not in str(raised.value)
 
 
 def test_store_size_limit_grows_with_its_capacity(tmp_path):
-    sparse(tmp_path / "store.db", sqlite_schema.FILE_BYTES_MAX + 1)
+    sparse(tmp_path / "store.db", sqlite_schema.MAX_FILE_BYTES + 1)
     with pytest.raises(StoreError, match="not a database"):
-        sqlite_store(tmp_path, bytes_max=sqlite_schema.FILE_BYTES_MAX).open(None, 0)
+        sqlite_store(tmp_path, bytes_max=sqlite_schema.MAX_FILE_BYTES).open(None, 0)
 
 
 @pytest.mark.parametrize("name", ["epoch", *STORE_FILES, "messages.db.lock"])

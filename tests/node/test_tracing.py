@@ -259,7 +259,7 @@ async def test_validate_and_delegate_error_logs_get_the_trace(pki, caplog):
 def test_spans_per_second_are_limited_and_drops_are_counted(traced):
     now = [1.0]
     spans = tracing.Spans(traced.tracer, ALPHA, lambda: now[0])
-    count = tracing.SPANS_PER_SECOND_MAX + 20
+    count = tracing.MAX_SPANS_PER_SECOND + 20
     bundle = wire.build_bundle(
         origin=KEY_B,
         epoch=1,
@@ -269,13 +269,13 @@ def test_spans_per_second_are_limited_and_drops_are_counted(traced):
     )
     with spans.deliver(Kept(0, bundle, 1, BETA)):
         pass
-    assert len(traced.spans()) == tracing.SPANS_PER_SECOND_MAX
+    assert len(traced.spans()) == tracing.MAX_SPANS_PER_SECOND
     reported = [each.attributes.get("plumtree.spans_left_out") for each in traced.spans()]
     assert [each for each in reported if each] == [20]
     now[0] = 2.0
     with spans.deliver(Kept(0, bundle, 1, BETA)):
         pass
-    assert len(traced.spans()) == 2 * tracing.SPANS_PER_SECOND_MAX
+    assert len(traced.spans()) == 2 * tracing.MAX_SPANS_PER_SECOND
 
 
 def test_node_without_a_tracer_does_not_import_opentelemetry():

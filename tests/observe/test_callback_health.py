@@ -1,7 +1,7 @@
 """`CallbackMonitor`: callbacks that keep raising, block the loop or are stuck."""
 
 from plumtree_quic.observe.callback_health import (
-    CONSECUTIVE_ERRORS_MIN,
+    MIN_CONSECUTIVE_ERRORS,
     STUCK_S,
     CallbackIssue,
     CallbackMonitor,
@@ -11,7 +11,7 @@ from plumtree_quic.observe.windows import WINDOW_S
 
 def test_repeated_errors_are_reported_until_a_success_or_idle_window():
     monitor = CallbackMonitor("f")
-    for now in range(CONSECUTIVE_ERRORS_MIN - 1):
+    for now in range(MIN_CONSECUTIVE_ERRORS - 1):
         monitor.record_error(KeyError("tea"), now)
     assert monitor.check(now) is None
     monitor.record_error(ValueError("tea"), now)

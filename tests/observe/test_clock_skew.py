@@ -1,6 +1,6 @@
 """Clock skew is detected in both directions, and delayed messages are not mistaken for it."""
 
-from plumtree_quic.observe.clock_skew import REPORT_AFTER_S, SKEW_S_MAX, ClockSkewDetector
+from plumtree_quic.observe.clock_skew import MAX_SKEW_S, REPORT_AFTER_S, ClockSkewDetector
 
 
 def test_future_timestamps_mark_a_member_as_ahead_for_a_minute():
@@ -14,9 +14,9 @@ def test_future_timestamps_mark_a_member_as_ahead_for_a_minute():
 
 def test_constant_delay_marks_a_member_as_behind():
     detector = ClockSkewDetector(60.0)
-    detector.on_message("b", SKEW_S_MAX + 60.0, 0.0)
+    detector.on_message("b", MAX_SKEW_S + 60.0, 0.0)
     assert detector.behind(1.0) == (), "a single message may just be delayed"
-    detector.on_message("b", SKEW_S_MAX + 61.0, REPORT_AFTER_S)
+    detector.on_message("b", MAX_SKEW_S + 61.0, REPORT_AFTER_S)
     assert detector.behind(6.0) == ("b",)
     assert detector.behind(66.0) == ()
 

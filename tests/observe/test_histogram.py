@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from plumtree_quic.messages.broadcast import Graft, GraftEntry
 from plumtree_quic.observe.histogram import Histogram, quantile_bound
-from plumtree_quic.observe.measures import PENDING_GRAFTS_MAX, GraftTimes
+from plumtree_quic.observe.measures import MAX_PENDING_GRAFTS, GraftTimes
 
 
 def test_bucket_bounds_are_inclusive_as_in_prometheus():
@@ -57,9 +57,9 @@ def test_unrequested_repair_is_not_measured():
 
 def test_unanswered_grafts_are_bounded():
     times = GraftTimes(Histogram((1.0,)))
-    for first in range(1, PENDING_GRAFTS_MAX + 11):
+    for first in range(1, MAX_PENDING_GRAFTS + 11):
         times.on_graft(graft(first), 0.0)
-    assert len(times._sent_at) == PENDING_GRAFTS_MAX
+    assert len(times._sent_at) == MAX_PENDING_GRAFTS
     times.on_repair(b"o" * 16, 7, 10, 1.0)
     assert times.latency.count == 0
     times.on_repair(b"o" * 16, 7, 11, 1.0)

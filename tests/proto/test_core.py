@@ -183,20 +183,20 @@ def test_joiner_over_the_limit_is_redirected_and_then_shed():
         f"j{number:03}" for number in range(200)
         if not me.overlay.would_be_neighbor(node_id(f"j{number:03}"))
     ]  # fmt: skip
-    served, last = others[: core_module.JOINERS_MAX], others[core_module.JOINERS_MAX]
+    served, last = others[: core_module.MAX_JOINERS], others[core_module.MAX_JOINERS]
     for name in served:
         assert sent(connect(me, name, 1.0, wanted=False), Records) == []
     # Joiners that have since become neighbors hold regular links.
     joining = me.link_counts()[1]
-    assert joining >= core_module.JOINERS_MAX - 8
-    spare = iter(others[core_module.JOINERS_MAX + 1 :])
-    while me.link_counts()[1] < core_module.JOINERS_MAX:
+    assert joining >= core_module.MAX_JOINERS - 8
+    spare = iter(others[core_module.MAX_JOINERS + 1 :])
+    while me.link_counts()[1] < core_module.MAX_JOINERS:
         connect(me, next(spare), 1.0, wanted=False)
     effects = connect(me, last, 1.0, wanted=False)
     (busy,) = sent(effects, Records)
     assert busy.peer == node_id(last)
     assert len(busy.message.busy_addresses) == 16
-    assert me.link_counts()[1] == core_module.JOINERS_MAX
+    assert me.link_counts()[1] == core_module.MAX_JOINERS
     assert me.links_shed == 1
     # Further frames from the shed joiner are ignored.
     assert me.receive(node_id(last), LinkWanted(True), 1.1) == []
@@ -205,7 +205,7 @@ def test_joiner_over_the_limit_is_redirected_and_then_shed():
     effects = me.advance(1.0 + core_module.UNWANTED_LINK_S)
     # A few joiners have become neighbors and stay connected.
     assert (
-        len([each for each in effects if type(each) is Disconnect]) >= core_module.JOINERS_MAX - 8
+        len([each for each in effects if type(each) is Disconnect]) >= core_module.MAX_JOINERS - 8
     )
     assert me.link_counts()[1] == 0
 
@@ -256,14 +256,14 @@ def test_identity_with_the_most_links_is_shed_at_the_limit():
 def test_one_identity_cannot_occupy_all_join_slots():
     me, _ = in_large_cluster()
     # A few of them become neighbors.
-    for number in range(core_module.JOINERS_MAX + 20):
+    for number in range(core_module.MAX_JOINERS + 20):
         connect(me, f"shop#{number}", 1.0, wanted=False)
-    assert me.link_counts()[1] == core_module.JOINERS_MAX
+    assert me.link_counts()[1] == core_module.MAX_JOINERS
     joiners = [f"j{n}" for n in range(50) if not me.overlay.would_be_neighbor(node_id(f"j{n}"))]
     (busy,) = sent(connect(me, joiners[0], 2.0, wanted=False), Records)
     assert busy.peer.name.startswith("shop")
     assert linked(me, joiners[0])
-    assert me.link_counts()[1] == core_module.JOINERS_MAX
+    assert me.link_counts()[1] == core_module.MAX_JOINERS
 
 
 def test_joiner_leaves_a_full_seed_and_follows_its_redirect():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.proto.path_cost import LOSS_MAX, LossMeter, expected_latency_s
+from plumtree_quic.proto.path_cost import MAX_LOSS, LossMeter, expected_latency_s
 
 
 def test_lossless_latency_is_half_the_rtt():
@@ -15,7 +15,7 @@ def test_each_loss_costs_one_pto():
     assert expected_latency_s(0.1, 0.4, 0.2) == pytest.approx(0.05 + 0.4 / 4)
 
 
-@pytest.mark.parametrize("loss", [LOSS_MAX, 0.99, 1.0])
+@pytest.mark.parametrize("loss", [MAX_LOSS, 0.99, 1.0])
 def test_latency_is_finite_at_total_loss(loss):
     assert expected_latency_s(0.1, 0.4, loss) == pytest.approx(0.05 + 9 * 0.4)
 

@@ -14,7 +14,7 @@ from plumtree_quic.messages import LANE_OF
 from plumtree_quic.messages.broadcast import Gossip, Repair
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import Deliver, Push, Send
-from plumtree_quic.wire import FRAME_BYTES_MAX, LinkDecoder, LinkEncoder, build_bundle, parse_bundle
+from plumtree_quic.wire import MAX_FRAME_BYTES, LinkDecoder, LinkEncoder, build_bundle, parse_bundle
 
 
 def node(name: str) -> NodeId:
@@ -153,7 +153,7 @@ class Net:
     def _through_codec(self, name, peer, generation, message):
         encoder, decoder = self._codecs[name, peer, generation]
         body = b"".join(encoder.encode(message))
-        assert len(body) <= FRAME_BYTES_MAX
+        assert len(body) <= MAX_FRAME_BYTES
         decoded = decoder.decode(LANE_OF[type(message)], body)
         assert decoded == message
         return decoded

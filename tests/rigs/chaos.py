@@ -2,7 +2,7 @@
 
 ``python -m tests.rigs.chaos`` (``scripts/soak chaos``) starts the nodes behind a relay (relay.py).
 All of them publish and subscribe while a seeded fault schedule runs. Then the faults and the
-publishing stop, and every log must contain every accepted message (verdict.py).
+publishing stop, and every log must contain every accepted message (log_checker.py).
 """
 
 import asyncio

@@ -44,7 +44,7 @@ IMMEDIATE_ACK_FRACTION = 0.5
 ACK_DELAY_MAX_S = 2.0
 SIZES = (64, 2_048)
 # The limit on concurrent broadcast() calls, which may wait for the disk or for slow members.
-CALLS_MAX = 64
+MAX_CALLS = 64
 # A publisher that falls behind its schedule catches up by at most this much.
 CATCH_UP_MAX_S = 1.0
 HEALTH_POLL_S = 0.25
@@ -121,7 +121,7 @@ class _Worker:
         self.is_leaving = False
         self.publishing = asyncio.Event()
         self.calls = 0
-        self.call_slots = asyncio.Semaphore(CALLS_MAX)
+        self.call_slots = asyncio.Semaphore(MAX_CALLS)
         self.tasks = set()
 
     def record(self, kind, *fields):

@@ -3,7 +3,7 @@
 ``python -m tests.rigs.fifty`` (``scripts/soak fifty``) starts the nodes behind a relay (relay.py).
 While all of them publish, some are killed at once, and then the rest are partitioned into two
 halves. After each phase the cluster must converge, and every node must be back within its link
-limit. Finally all logs are checked (verdict.py).
+limit. Finally all logs are checked (log_checker.py).
 """
 
 import asyncio
@@ -14,8 +14,8 @@ import time
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.proto.overlay.neighbors import MESH_MEMBERS_MAX
-from plumtree_quic.proto.overlay.rings import SPARE_DIALS_MAX
+from plumtree_quic.proto.overlay.neighbors import MAX_MESH_MEMBERS
+from plumtree_quic.proto.overlay.rings import MAX_SPARE_DIALS
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
 from tests.rigs.log_checker import Member, Record
@@ -88,7 +88,7 @@ class FiftyRecord(Record):
 
 def steady_link_limit(config, members):
     """Return the most links that a node keeps in a stable cluster of `members` nodes."""
-    if members <= (config.max_peers or MESH_MEMBERS_MAX):
+    if members <= (config.max_peers or MAX_MESH_MEMBERS):
         return members - 1
     limit = 2 * _rings(config) + 2
     return min(limit, members - 1, config.max_peers or limit)
@@ -96,8 +96,8 @@ def steady_link_limit(config, members):
 
 def peak_link_limit(config, members):
     """Return the most links at any moment: a failed neighbor overlaps with its replacements."""
-    mesh = (config.max_peers or MESH_MEMBERS_MAX) - 1
-    return min(members - 1, max(mesh, (1 + SPARE_DIALS_MAX) * (2 * _rings(config) + 2)))
+    mesh = (config.max_peers or MAX_MESH_MEMBERS) - 1
+    return min(members - 1, max(mesh, (1 + MAX_SPARE_DIALS) * (2 * _rings(config) + 2)))
 
 
 def _rings(config):

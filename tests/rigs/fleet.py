@@ -1,7 +1,7 @@
 """Node processes that publish and subscribe while a scenario injects faults.
 
 The scenarios are in chaos.py, regions.py, rolling.py, scaling.py and fifty.py. Each node writes a
-log that survives its restarts (chaos_worker.py), and verdict.py checks these logs.
+log that survives its restarts (chaos_worker.py), and log_checker.py checks these logs.
 """
 
 import asyncio

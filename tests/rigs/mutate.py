@@ -28,8 +28,8 @@ REJECTIONS = {"CheckFailed", "LocalProtocolError", "EngineFailed"}
 PREDICATES = {"check", "take", "verify", "add_chain"}
 # A test may hang once its check is removed. pytest then times out and names it. The limit for a
 # whole run is far above what the tests of any file need.
-TEST_SECONDS_MAX = 100
-SECONDS_MAX = 900
+MAX_TEST_SECONDS = 100
+MAX_SECONDS = 900
 
 TARGETS = {
     "plumtree_quic/security/identity.py": (
@@ -216,9 +216,9 @@ ALSO = (
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
     (_PULL, "self._entry_state(link, key).backoff.record_failure(now, debounce_s)", "False"),
-    (_COVERAGE, "len(self._queries) < OPEN_QUERIES_MAX and rate.take(now)", "True"),
-    (_COVERAGE, "len(self._queries) < OPEN_QUERIES_MAX and ", ""),
-    (_COVERAGE, "len(query.keys) >= KEYS_PER_QUERY_MAX or self._key_count >= KEYS_MAX", "False"),
+    (_COVERAGE, "len(self._queries) < MAX_OPEN_QUERIES and rate.take(now)", "True"),
+    (_COVERAGE, "len(self._queries) < MAX_OPEN_QUERIES and ", ""),
+    (_COVERAGE, "len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_KEYS", "False"),
     (
         _COVERAGE,
         "self._key_count -= len(self._queries.pop(query_id).keys)",
@@ -231,7 +231,7 @@ ALSO = (
     (_CHUNKS, "self.bytes > node_bytes_max", "False"),
     (_CHUNKS, "max(self._bytes_by_origin, key=self._bytes_by_origin.__getitem__)", "origin"),
     (_CHUNKS, "if key in self._tombstones:", "if False:"),
-    (_CHUNKS, "len(self._tombstones) > TOMBSTONES_MAX", "False"),
+    (_CHUNKS, "len(self._tombstones) > MAX_TOMBSTONES", "False"),
     (_CHUNKS, "if self._drop_overlapping(bundle.origin, bundle.epoch, first, last):", "if False:"),
     (
         "plumtree_quic/node/pubsub/reassembly.py",
@@ -247,10 +247,10 @@ ALSO = (
     (_PERSISTENCE, "if not self._is_durable or ticket <= self._committed_through:", "if True:"),
     (
         _PERSISTENCE,
-        "for seqs in effect.ranges:\n            if len(queue.ranges) >= REPAIR_RANGES_MAX:",
+        "for seqs in effect.ranges:\n            if len(queue.ranges) >= MAX_REPAIR_RANGES:",
         "for seqs in effect.ranges:\n            if False:",
     ),
-    (_PERSISTENCE, "self._store.waiting_bytes > WRITE_BACKLOG_BYTES_MAX", "False"),
+    (_PERSISTENCE, "self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES", "False"),
     (
         "plumtree_quic/node/pubsub/catchup.py",
         "if cursor.acked.covers(offset, offset):",
@@ -274,13 +274,13 @@ ALSO = (
     ),
     (_VERIFIER, "if self._seen(bundle) and not self._differs(bundle):", "if self._seen(bundle):"),
     (_VERIFIER, "yours.node_id != local_id", "False"),
-    (_VERIFIER, "len(link.pending) >= PENDING_MAX or", ""),
-    (_VERIFIER, "or link.pending_bytes + size > PENDING_BYTES_MAX", ""),
+    (_VERIFIER, "len(link.pending) >= MAX_PENDING or", ""),
+    (_VERIFIER, "or link.pending_bytes + size > MAX_PENDING_BYTES", ""),
     (_VERIFIER, "if link.requested.pop(key_id_of(chain[0]), None) is None:", "if False:"),
     (_VERIFIER, "or not link.serve_limit.take(now)", ""),
     (_VERIFIER, "if policy is not None and not policy.may_relay(peer):", "if False:"),
     (_VERIFIER, "and not policy.may_join(record.node_id)", "and False"),
-    (_VERIFIER, "if len(self._verified_updates) > VERIFIED_UPDATES_MAX:", "if False:"),
+    (_VERIFIER, "if len(self._verified_updates) > MAX_VERIFIED_UPDATES:", "if False:"),
     (_VERIFIER, "        self._verified_updates.clear()", "        pass"),
     (_POLICY, '(False, "deny", self.deny)', '(False, "deny", ())'),
     (_POLICY, " and not self.is_private(name):", ":"),
@@ -290,7 +290,7 @@ ALSO = (
     (_POLICY, "if denied and not denied.isdisjoint(", "if False and not denied.isdisjoint("),
     (_POLICY, "spki_sha256_of(certificate) in self.denied_keys", "False"),
     (_POLICY, "if not policy.may_join(own):", "if False:"),
-    (_POLICY, "if len(self._answers) >= DECISIONS_MAX:", "if False:"),
+    (_POLICY, "if len(self._answers) >= MAX_DECISIONS:", "if False:"),
     (_REVOCATION, "if certificate.serial_number in crl.serials and", "if False and"),
     (_REVOCATION, "return crl.is_signed_by(ca)\n", "return True\n"),
     (_REVOCATION, "crl.names_issuer(ca) and crl.is_signed_by(ca) and", "crl.names_issuer(ca) and"),
@@ -339,7 +339,7 @@ ALSO = (
         "if now - self._exceeding_since >= DEMOTE_AFTER_S and not self._demoted:",
         "if False:",
     ),
-    (_QUOTA, "if record.strikes < STRIKES_MAX:", "if True:"),
+    (_QUOTA, "if record.strikes < MAX_STRIKES:", "if True:"),
     (_QUOTA, "records[offender].banned_until > now", "False"),
     (_QUOTA, "key_id if peer.instance else peer", "peer"),
     (_QUOTA, "if since is not None and since + ACCOUNT_TTL_S <= now", "if since is not None"),
@@ -373,9 +373,9 @@ ALSO = (
         "if not self._is_monitor(self._table.local_record.node_id, member.node_id):",
         "if False:",
     ),
-    (_STATE, "if update.incarnation - member.incarnation > INCARNATION_STEP_MAX:", "if False:"),
+    (_STATE, "if update.incarnation - member.incarnation > MAX_INCARNATION_STEP:", "if False:"),
     (_STATE, "if update.signer in member.votes:", "if False:"),
-    (_MEMBERSHIP + "suspicion.py", "min(count, VOTES_PER_IDENTITY_MAX)", "count"),
+    (_MEMBERSHIP + "suspicion.py", "min(count, MAX_VOTES_PER_IDENTITY)", "count"),
     (_MEMBERSHIP + "suspicion.py", "count if identity == suspect_identity else min(", "min("),
     (
         _STATE,
@@ -394,8 +394,8 @@ ALSO = (
     (_CORE, "if not self.table.has_capacity(hello.record):", "if False:"),
     (_MEMBERSHIP + "probing.py", "if not link.ping_budget.take(now):", "if False:"),
     (_MEMBERSHIP + "push_pull.py", "if not link.record_budget.take(now):", "if False:"),
-    (_MEMBERSHIP + "record_fetch.py", "elif len(self._unknown) < QUEUED_MAX and key", "elif key"),
-    (_CORE, "return joiners if len(joiners) >= JOINERS_MAX else None", "return None"),
+    (_MEMBERSHIP + "record_fetch.py", "elif len(self._unknown) < MAX_QUEUED and key", "elif key"),
+    (_CORE, "return joiners if len(joiners) >= MAX_JOINERS else None", "return None"),
     (_CORE, "if len(self._links) - len(self._unwanted) < self.overlay.links_max:", "if True:"),
     (_CORE, "if self.overlay.wants(peer) or peer in self._links:", "if False:"),
     (
@@ -409,9 +409,9 @@ ALSO = (
         "if link.seed_address is not None:",
     ),
     (_HEALTH, "if now - self._refuted_at >= self._interval_s:", "if True:"),
-    (_HEALTH, "min(SCORE_MAX, self.score + points)", "self.score + points"),
-    (_SEEDS, "and len(self._known) < REDIRECTS_MAX", ""),
-    (_SEEDS, "and len(self._suggested) < REDIRECTS_MAX", ""),
+    (_HEALTH, "min(MAX_SCORE, self.score + points)", "self.score + points"),
+    (_SEEDS, "and len(self._known) < MAX_REDIRECTS", ""),
+    (_SEEDS, "and len(self._suggested) < MAX_REDIRECTS", ""),
     (
         _OVERLAY + "rings.py",
         "if min(distance, len(members) - distance) <= distance_max:",
@@ -507,7 +507,7 @@ ALSO = (
         "MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)",
         "pass",
     ),
-    ("plumtree_quic/net/engine/aioquic/connection.py", "<= RETRY_TOKEN_BYTES_MAX", "<= 10_000"),
+    ("plumtree_quic/net/engine/aioquic/connection.py", "<= MAX_RETRY_TOKEN_BYTES", "<= 10_000"),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",
         "reason_phrase=sanitize_reason(reason_phrase)",
@@ -549,7 +549,7 @@ ALSO = (
     ("plumtree_quic/net/accept/acceptor.py", "return bucket.take(now) and", "return"),
     (
         "plumtree_quic/net/accept/acceptor.py",
-        "if len(self._addresses) > ADDRESSES_MAX:",
+        "if len(self._addresses) > MAX_ADDRESSES:",
         "if False:",
     ),
     ("plumtree_quic/net/engine/aioquic/keys.py", ">= limits.KEY_UPDATE_S", ">= 1e9"),
@@ -560,7 +560,7 @@ ALSO = (
         "if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:",
         "if False:",
     ),
-    ("plumtree_quic/security/identity.py", "and key.public_numbers().e <= RSA_EXPONENT_MAX", ""),
+    ("plumtree_quic/security/identity.py", "and key.public_numbers().e <= MAX_RSA_EXPONENT", ""),
     ("plumtree_quic/security/signatures.py", "kind.value, bytes((0", "bytes((0"),
     ("plumtree_quic/security/signatures.py", "bytes((0, len(domain))), domain,", ""),
     ("plumtree_quic/security/signatures.py", ", bytes((len(name),)), name", ", name"),
@@ -588,10 +588,10 @@ ALSO = (
     ("plumtree_quic/security/identity.py", "cert.verify_directly_issued_by(issuer)", "pass"),
     (
         "plumtree_quic/security/cert_cache.py",
-        "if len(siblings) >= KEYS_PER_IDENTITY_MAX:",
+        "if len(siblings) >= MAX_KEYS_PER_IDENTITY:",
         "if False:",
     ),
-    ("plumtree_quic/security/cert_cache.py", "if len(self._keys) > KEYS_MAX:", "if False:"),
+    ("plumtree_quic/security/cert_cache.py", "if len(self._keys) > MAX_KEYS:", "if False:"),
     ("plumtree_quic/security/cert_cache.py", "local.used_at = _IN_USE", "pass"),
     (
         "plumtree_quic/security/cert_cache.py",
@@ -729,12 +729,12 @@ def run(base, path, source, tests):
             (copied / path).write_text(source)
         command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider"]
         done = subprocess.run(
-            [*command, "-o", f"timeout={TEST_SECONDS_MAX}", *tests],
+            [*command, "-o", f"timeout={MAX_TEST_SECONDS}", *tests],
             cwd=copied,
             env=os.environ | {"PYTHONPATH": str(copied), "PYTHONDONTWRITEBYTECODE": "1"},
             capture_output=True,
             text=True,
-            timeout=SECONDS_MAX,
+            timeout=MAX_SECONDS,
             check=False,
         )
     found = re.search(r"^(?:FAILED|ERROR) (\S+)", done.stdout, re.MULTILINE)

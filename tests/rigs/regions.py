@@ -3,7 +3,7 @@
 ``python -m tests.rigs.regions`` (``scripts/soak regions``) starts nodes without stores in two
 regions (border.py). While all of them publish, it runs four phases: a partition, packet loss, a
 bandwidth limit, and a rolling restart of one region. The cluster must converge after each phase.
-Finally all logs are checked (verdict.py).
+Finally all logs are checked (log_checker.py).
 """
 
 import asyncio

@@ -22,7 +22,7 @@ import attrs
 
 ROOT = Path(__file__).parents[2]
 DATAGRAMS_PER_WAKE_UP = 64
-DELAYED_MAX = 50_000
+MAX_DELAYED = 50_000
 REPLAY_HISTORY = 64
 REPLAY_DELAY_S = (0.2, 2.0)
 
@@ -150,7 +150,7 @@ class Relay:
         if delay_s <= 0:
             self._send(source, target, data)
             return
-        if self._delayed >= DELAYED_MAX:
+        if self._delayed >= MAX_DELAYED:
             self.counts["overflowed"] += 1
             return
         self._delayed += 1

@@ -2,8 +2,8 @@
 
 ``python -m tests.rigs.rolling`` (``scripts/soak rolling``) starts node processes with stores, which
 publish at a steady rate and subscribe to everything. They are restarted one at a time, and the
-cluster must converge in between. Finally all logs are checked (verdict.py). In addition, no node
-may become unhealthy once it has joined.
+cluster must converge in between. Finally all logs are checked (log_checker.py). In addition, no
+node may become unhealthy once it has joined.
 """
 
 import sys

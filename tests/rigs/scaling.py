@@ -2,7 +2,7 @@
 
 ``python -m tests.rigs.scaling`` (``scripts/soak scaling``) starts a few processes that share a
 certificate, publish at a steady rate and subscribe to everything. More join and then leave again.
-Finally all logs are checked (verdict.py).
+Finally all logs are checked (log_checker.py).
 """
 
 import sys

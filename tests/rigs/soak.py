@@ -12,7 +12,7 @@ from rich.table import Table
 
 from tests.rigs.log_checker import COUNTERS, broken_rules, missing_messages
 
-PRINTED_RULES_MAX = 20
+MAX_PRINTED_RULES = 20
 
 
 def option(default, text):
@@ -134,10 +134,10 @@ def command(name, description, plan, run):
     for node, lines in result.get("logged", {}).items():
         console.print(f"{node} logged {len(lines)} lines, the last one: {lines[-1]}")
     broken = result["broken_rules"]
-    for each in broken[:PRINTED_RULES_MAX]:
+    for each in broken[:MAX_PRINTED_RULES]:
         console.print(f"BROKEN: {each}")
-    if len(broken) > PRINTED_RULES_MAX:
-        console.print(f"... and {len(broken) - PRINTED_RULES_MAX} more broken rules")
+    if len(broken) > MAX_PRINTED_RULES:
+        console.print(f"... and {len(broken) - MAX_PRINTED_RULES} more broken rules")
     if not broken:
         console.print("no rule was broken")
     arguments = " ".join(f"{flag} {options[field]:.15g}" for field, flag in flags.items())

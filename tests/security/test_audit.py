@@ -74,7 +74,7 @@ def test_ports_of_one_host_are_one_source():
 
 
 def test_number_of_tracked_sources_is_bounded(monkeypatch):
-    monkeypatch.setattr(audit_module, "SOURCES_MAX", 10)
+    monkeypatch.setattr(audit_module, "MAX_SOURCES", 10)
     log = audit()
     for number in range(100):
         log.record("limit.hit", {"address": f"10.0.0.{number}:1"}, 0.0)
@@ -93,7 +93,7 @@ def test_file_is_json_lines_with_mode_0600(tmp_path):
 
 
 def test_file_is_rotated_with_one_backup(tmp_path, monkeypatch):
-    monkeypatch.setattr(audit_module, "FILE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(audit_module, "MAX_FILE_BYTES", 1_000)
     path = tmp_path / "security.jsonl"
     log = audit(path)
     for number in range(200):

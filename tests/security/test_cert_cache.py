@@ -671,7 +671,7 @@ def test_local_key_survives_a_change_of_anchors():
 
 
 def test_full_cache_evicts_the_least_recently_used_key(monkeypatch):
-    monkeypatch.setattr(cert_cache, "KEYS_MAX", 4)
+    monkeypatch.setattr(cert_cache, "MAX_KEYS", 4)
     one, two, three, four, five = (member(name) for name in "abcde")
     cache = Cache(LOCAL, one, two, three)
     cache.expire(1.0, {two.key_id})
@@ -685,7 +685,7 @@ def test_full_cache_evicts_the_least_recently_used_key(monkeypatch):
 
 
 def test_one_identity_cannot_evict_the_keys_of_others(monkeypatch):
-    monkeypatch.setattr(cert_cache, "KEYS_PER_IDENTITY_MAX", 8)
+    monkeypatch.setattr(cert_cache, "MAX_KEYS_PER_IDENTITY", 8)
     honest = member("b")
     cache = Cache(LOCAL, honest)
     many = [member("a", key=make_key("p256")) for _ in range(11)]
@@ -697,7 +697,7 @@ def test_one_identity_cannot_evict_the_keys_of_others(monkeypatch):
 
 
 def test_pinned_replica_keys_do_not_count_toward_the_identity_limit(monkeypatch):
-    monkeypatch.setattr(cert_cache, "KEYS_PER_IDENTITY_MAX", 2)
+    monkeypatch.setattr(cert_cache, "MAX_KEYS_PER_IDENTITY", 2)
     replicas = [member("a") for _ in range(5)]
     cache = Cache(LOCAL, *replicas[:2])
     for number in range(2, 5):

@@ -346,7 +346,7 @@ def test_patterns_agree_with_an_equivalent_regular_expression():
 
 
 def test_decision_cache_is_bounded(monkeypatch):
-    monkeypatch.setattr(policy_module, "DECISIONS_MAX", 10)
+    monkeypatch.setattr(policy_module, "MAX_DECISIONS", 10)
     parsed = policy('[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n')
     for number in range(100):
         assert parsed.may_publish(node(f"/node/{number}"), ["x"])

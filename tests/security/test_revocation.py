@@ -159,9 +159,9 @@ def test_directory_without_a_crl_is_an_error(tmp_path):
 @pytest.mark.parametrize(
     ("name", "limit", "expected"),
     [
-        ("CRL_FILE_BYTES_MAX", 10, "is larger than"),
-        ("TOTAL_BYTES_MAX", 30, "contains more than"),
-        ("FILES_MAX", 2, "contains more than 2 files"),
+        ("MAX_CRL_FILE_BYTES", 10, "is larger than"),
+        ("MAX_TOTAL_BYTES", 30, "contains more than"),
+        ("MAX_FILES", 2, "contains more than 2 files"),
     ],
 )
 def test_size_and_number_of_crl_files_are_limited(tmp_path, monkeypatch, name, limit, expected):
@@ -318,8 +318,8 @@ def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):
 
 def test_number_of_crls_is_limited(pki, tmp_path):
     for name in "ab":
-        (tmp_path / name).write_bytes(crl(pki) * (crl_module.CRLS_MAX // 2))
-    assert sum(len(each.crls) for each in read_crls(tmp_path)) == crl_module.CRLS_MAX
+        (tmp_path / name).write_bytes(crl(pki) * (crl_module.MAX_CRLS // 2))
+    assert sum(len(each.crls) for each in read_crls(tmp_path)) == crl_module.MAX_CRLS
     (tmp_path / "c").write_bytes(crl(pki))
     with pytest.raises(CredentialsError, match="contains more than 1,024 CRLs"):
         read_crls(tmp_path)

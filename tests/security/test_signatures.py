@@ -492,7 +492,7 @@ def test_rsa_requires_pss_with_sha256_and_a_32_byte_salt(scheme):
 def test_rsa_signature_of_every_allowed_size_fits_the_wire_limit(bits):
     one = identity(f"rsa{bits}")
     bundle = bundle_of(one)
-    assert len(bundle.signature) == bits // 8 <= wire.SIGNATURE_BYTES_MAX
+    assert len(bundle.signature) == bits // 8 <= wire.MAX_SIGNATURE_BYTES
     assert is_good(one, wire.parse_bundle(bundle.raw), SignatureKind.BUNDLE)
 
 

@@ -330,7 +330,7 @@ def test_update_is_verified_once_across_links(rig):
 
 
 def test_cache_of_verified_updates_is_bounded(rig, monkeypatch):
-    monkeypatch.setattr(verifier_module, "VERIFIED_UPDATES_MAX", 1)
+    monkeypatch.setattr(verifier_module, "MAX_VERIFIED_UPDATES", 1)
     rig.knows(A, B)
     for update in (rig.update(A), rig.update(B), rig.update(A)):
         rig.verifier.admit(B, StateUpdates((update,)), 0.0)

@@ -13,7 +13,7 @@ from plumtree_quic.messages.broadcast import Announcement, Gossip, Graft, IHave,
 from plumtree_quic.messages.membership import Ping, Records, StateUpdates
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Equivocated
-from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
+from plumtree_quic.proto.membership.members import MAX_INCARNATION_STEP
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs.byzantine import (
@@ -221,11 +221,11 @@ def test_forged_record_does_not_change_member_addresses(attacked):
 
 def test_incarnation_increase_per_update_is_bounded(attacked):
     cluster, attacker = attacked
-    high = attacker.update(ATTACKER, ALIVE, incarnation=INCARNATION_STEP_MAX + 1_000)
+    high = attacker.update(ATTACKER, ALIVE, incarnation=MAX_INCARNATION_STEP + 1_000)
     attacker.send(StateUpdates((high,)), Records((attacker.record(ATTACKER, incarnation=1 << 40),)))
     cluster.run(2.0)
     for host in honest(cluster):
-        assert host.core.table.get(member_key(attacker.id)).incarnation <= INCARNATION_STEP_MAX
+        assert host.core.table.get(member_key(attacker.id)).incarnation <= MAX_INCARNATION_STEP
 
 
 def test_inflated_attacker_incarnation_does_not_affect_other_members(attacked):
@@ -233,7 +233,7 @@ def test_inflated_attacker_incarnation_does_not_affect_other_members(attacked):
     for step in range(1, 20):
         attacker.send(
             StateUpdates(
-                (attacker.update(ATTACKER, ALIVE, incarnation=step * INCARNATION_STEP_MAX),)
+                (attacker.update(ATTACKER, ALIVE, incarnation=step * MAX_INCARNATION_STEP),)
             )
         )
         cluster.run(0.1)
@@ -245,7 +245,7 @@ def test_false_suspicions_cannot_inflate_the_victim_incarnation(attacked):
     """A victim that refuted above every claimed incarnation would exceed the step limit."""
     cluster, attacker = attacked
     attacker.send(
-        StateUpdates((attacker.update(VICTIM, SUSPECT, incarnation=INCARNATION_STEP_MAX),))
+        StateUpdates((attacker.update(VICTIM, SUSPECT, incarnation=MAX_INCARNATION_STEP),))
     )
     cluster.run(1.0)
     for _ in range(15):

@@ -12,7 +12,7 @@ from plumtree_quic.messages.broadcast import Behind, CoverageQuery
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
 from plumtree_quic.proto.flow.controller import QUERY_TIMEOUT_S
-from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, SLOW_S_MAX
+from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, MAX_SLOW_S
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.publisher import LoadGenerator
@@ -128,7 +128,7 @@ def test_light_traffic_sends_no_coverage_queries():
 
 @pytest.mark.parametrize(
     ("zone", "longest_s"),
-    rest_slow([("eu", SLOW_S_MAX + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)]),
+    rest_slow([("eu", MAX_SLOW_S + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)]),
 )
 def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     cluster = Cluster(seed=2, zone_of=lambda _name: zone)
@@ -136,7 +136,7 @@ def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     last = hosts[-1]
     cluster.time.after(2.0, cluster.network.stalled.add, last.id)
     (publisher,) = publish(cluster, hosts[:1], 23.0, rate=50)
-    assert SLOW_S_MAX < publisher.longest_wait_s < longest_s
+    assert MAX_SLOW_S < publisher.longest_wait_s < longest_s
     assert hosts[0].core.tracker.lagging_members() == [last.id]
     # The other members continue at full speed, and both sides report the lag.
     assert publisher.last_wait_s == 0.0
@@ -180,6 +180,6 @@ def test_one_slow_node_in_a_zone_does_not_slow_the_others():
     hosts = start_with_trees(cluster, 5)
     cluster.time.after(1.0, hosts[-1].slow_down, 0.1, 1_000.0)
     (publisher,) = publish(cluster, hosts[:1], 20.0, rate=250)
-    assert publisher.longest_wait_s < SLOW_S_MAX + 3 * QUERY_TIMEOUT_S
+    assert publisher.longest_wait_s < MAX_SLOW_S + 3 * QUERY_TIMEOUT_S
     assert publisher.last_wait_s == 0.0
     assert publisher.sent > 2_000

@@ -9,7 +9,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkUp
 from plumtree_quic.proto import core as core_module
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected
-from plumtree_quic.proto.membership.record_fetch import QUEUED_MAX
+from plumtree_quic.proto.membership.record_fetch import MAX_QUEUED
 from plumtree_quic.proto.overlay.neighbors import Overlay
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS
@@ -22,7 +22,7 @@ from tests.rigs.byzantine import ByzantineNode, sim_id
 from tests.rigs.marks import rest_slow
 
 # 3 * (2K + 2) of the LAN preset.
-LINKS_MAX = 36
+MAX_LINKS = 36
 
 
 @pytest.fixture
@@ -86,12 +86,12 @@ def test_simultaneous_joins_stay_within_all_bounds(preset, nodes):
 def test_simultaneous_joins_succeed_on_slow_or_lossy_links(conditions):
     result = bootstrap(Cluster(seed=2, conditions=conditions), 20, timeout_s=60.0)
     assert result.seconds is not None, result
-    assert result.overlay_links_max <= LINKS_MAX, result
+    assert result.overlay_links_max <= MAX_LINKS, result
 
 
 @pytest.mark.slow
 def test_seed_with_two_join_slots_eventually_admits_all_joiners(monkeypatch):
-    monkeypatch.setattr(core_module, "JOINERS_MAX", 2)
+    monkeypatch.setattr(core_module, "MAX_JOINERS", 2)
     result = bootstrap(Cluster(seed=5), 40, seeds=1, timeout_s=60.0)
     assert result.shed > 10, result
     assert result.join_links_max <= 2, result
@@ -126,7 +126,7 @@ def test_simultaneous_joins_in_four_zones_form_the_expected_overlay():
     grown = Cluster(seed=13, zone_of=zones_by_number(4))
     result = bootstrap(grown, 28)
     assert result.seconds is not None, result
-    assert result.overlay_links_max <= LINKS_MAX, result
+    assert result.overlay_links_max <= MAX_LINKS, result
     assert result.suspected == 0, result
     grown.run(30.0)
     converged = Cluster(seed=13, zone_of=zones_by_number(4))
@@ -216,7 +216,7 @@ def test_late_joiner_in_four_zones_gets_the_expected_neighbors():
         assert set(converged.hosts[name].links) == set(cluster.hosts[name].links), name
     # The joiner used its zone's rings only after it had learned their members.
     assert late.peak_overlay_links <= 20
-    assert max(host.peak_overlay_links for host in cluster.hosts.values()) <= LINKS_MAX
+    assert max(host.peak_overlay_links for host in cluster.hosts.values()) <= MAX_LINKS
     assert member_events(cluster, MemberSuspected, MemberFailed) == []
 
 
@@ -258,7 +258,7 @@ def test_joiner_redials_after_losing_its_only_link():
 def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
     cluster = Cluster(seed=6)
     cluster.start_converged(30)
-    monkeypatch.setattr(core_module, "JOINERS_MAX", 0)
+    monkeypatch.setattr(core_module, "MAX_JOINERS", 0)
     name = non_neighbor_of(cluster, "late")
     seed = cluster.hosts[name]
     converged = {cluster.seed_address(peer.name) for peer in seed.links}
@@ -284,7 +284,7 @@ def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
 
 def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
     """Attackers occupy all join links of the only seed and stay silent."""
-    monkeypatch.setattr(core_module, "JOINERS_MAX", 4)
+    monkeypatch.setattr(core_module, "MAX_JOINERS", 4)
     cluster = Cluster(seed=16)
     cluster.start_converged(30)
     name = non_neighbor_of(cluster, "late")
@@ -331,10 +331,10 @@ def test_seed_that_always_claims_to_be_busy_cannot_block_a_joiner(monkeypatch):
     ]
     malicious_seed(cluster, "n000", *forged)
     # The honest seed is also busy at first.
-    monkeypatch.setattr(core_module, "JOINERS_MAX", 0)
+    monkeypatch.setattr(core_module, "MAX_JOINERS", 0)
     late = cluster.start("late", "n000", non_neighbor_of(cluster, "late"))
     cluster.run(0.5)
-    monkeypatch.setattr(core_module, "JOINERS_MAX", 64)
+    monkeypatch.setattr(core_module, "MAX_JOINERS", 64)
     assert cluster.run(15.0, lambda: len(late.view()) == 25)
 
 
@@ -379,7 +379,7 @@ def test_seed_inventing_members_cannot_block_a_joiner_or_fill_memory():
     for _ in range(40):
         cluster.run(0.05)
         peak = max(peak, len(swim.fetcher._unknown))
-    assert 5_000 < peak <= QUEUED_MAX
+    assert 5_000 < peak <= MAX_QUEUED
     assert cluster.run(30.0, lambda: len(late.view()) == 25)
     # After 10 s, the overlay depends only on members with a known record.
     cluster.run(15.0)

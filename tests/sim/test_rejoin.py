@@ -12,7 +12,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import MemberFailed, MemberUpdated
 from plumtree_quic.proto.membership.seeds import (
     DEAD_BACKOFF_MAX_S,
-    DEAD_INSTANCES_MAX,
+    MAX_DEAD_INSTANCES,
     SEED_BACKOFF_JOINED_MAX_S,
 )
 from plumtree_quic.sim.cluster import Cluster
@@ -193,7 +193,7 @@ def test_partition_heals_automatically(shape):
 def test_partition_between_instances_heals_without_seeds():
     """Each node remembers only some of the instances that it lost."""
     cluster = Cluster(seed=11)
-    names = [f"api#{number}" for number in range(2 * DEAD_INSTANCES_MAX + 4)]
+    names = [f"api#{number}" for number in range(2 * MAX_DEAD_INSTANCES + 4)]
     cluster.dns["seeds"] = names[:3]
     for name in names:
         cluster.start(name, "seeds")

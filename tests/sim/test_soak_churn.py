@@ -13,7 +13,7 @@ import pytest
 from plumtree_quic.proto.broadcast import grafting
 from plumtree_quic.sim.cluster import Cluster
 
-NODES, WARM_MIN, HALF_MIN = 5, 10, 5
+NODES, MIN_WARM, MIN_HALF = 5, 10, 5
 LEAVES = (str, bytes, int, float, type, enum.Enum, Random)
 
 
@@ -56,13 +56,13 @@ def run_minute(cluster):
 @pytest.mark.slow
 def test_member_that_restarts_every_minute_leaks_no_memory(monkeypatch):
     # Repairs are remembered up to this limit, so lower it to reach it sooner.
-    monkeypatch.setattr(grafting, "REPAIRED_MAX", 4)
+    monkeypatch.setattr(grafting, "MAX_REPAIRED", 4)
     cluster = Cluster(seed=19)
     cluster.start_joined(NODES)
-    for _ in range(WARM_MIN):
+    for _ in range(MIN_WARM):
         run_minute(cluster)
-    earlier = max(run_minute(cluster) for _ in range(HALF_MIN))
-    later = max(run_minute(cluster) for _ in range(HALF_MIN))
+    earlier = max(run_minute(cluster) for _ in range(MIN_HALF))
+    later = max(run_minute(cluster) for _ in range(MIN_HALF))
     # Bundle indexes are pruned in batches, so the count fluctuates.
     assert later <= earlier + 30
     assert cluster.report().lost == 0

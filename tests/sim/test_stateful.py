@@ -15,7 +15,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkConditions
 
-NODES_MAX = 7
+MAX_NODES = 7
 SEEDS = ("n000", "n001")
 RECOVERY_S = 180.0
 LOSSY = NetworkConditions(loss=0.2, duplicate=0.1, replay=0.05, jitter_s=0.01)
@@ -29,7 +29,7 @@ CONFIG = PlumtreeConfig.lan(
     sync=SyncConfig(sync_interval=5.0),
 )
 
-node_numbers = st.integers(min_value=0, max_value=NODES_MAX - 1)
+node_numbers = st.integers(min_value=0, max_value=MAX_NODES - 1)
 
 
 class ClusterMachine(RuleBasedStateMachine):

@@ -207,7 +207,7 @@ def test_hanging_test_fails_with_a_traceback_of_the_wait(scenario, reason):
 
 
 def test_endless_polling_times_out(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.virtual_time.BUSY_ITERATIONS_MAX", 1_000)
+    monkeypatch.setattr("plumtree_quic.testing.virtual_time.MAX_BUSY_ITERATIONS", 1_000)
 
     async def poll():
         while True:

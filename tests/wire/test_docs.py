@@ -36,7 +36,7 @@ def test_frame_types_match_the_code():
 def test_limits_match_the_code():
     table = {name: int(value.replace(",", "")) for name, value in rows(r"^\| (\w+) \| ([\d,]+) \|")
              if name.isupper()}  # fmt: skip
-    in_prose = ("SEQ_MAX", "EPOCH_MAX", "INCARNATION_MAX", "MILLISECONDS_MAX", "HOP_MAX")
+    in_prose = ("MAX_SEQ", "MAX_EPOCH", "MAX_INCARNATION", "MAX_MILLISECONDS", "MAX_HOP")
     in_code = {
         name: value
         for module in (bundles, calls, frames, headers, origins, signed, values)

@@ -10,17 +10,17 @@ from hypothesis import strategies as st
 from plumtree_quic import ConfigError, wire
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.wire import HEADERS_BYTES_MAX, pack_headers, read_headers
+from plumtree_quic.wire import MAX_HEADERS_BYTES, pack_headers, read_headers
 from plumtree_quic.wire.headers import read_runs
 from tests.rigs.wire_examples import EPOCH, KEY_A, TRACE
 from tests.wire.test_traces import read_by_1_0
 
-VALUE_BYTES_MAX = HEADERS_BYTES_MAX - len("a:\n")
+MAX_VALUE_BYTES = MAX_HEADERS_BYTES - len("a:\n")
 
 
 @pytest.mark.parametrize("headers", [
     {}, {"content-type": "application/json"}, {"a": "", "b.c_d-9": "x:y=z é"},
-    {"a": "x" * VALUE_BYTES_MAX},
+    {"a": "x" * MAX_VALUE_BYTES},
 ], ids=lambda each: repr(each)[:40])  # fmt: skip
 def test_headers_round_trip(headers):
     assert read_headers(pack_headers(headers)) == headers
@@ -42,7 +42,7 @@ def test_empty_headers_take_no_bytes():
     ({"a": b"x"}, "of type bytes"),
     ({"a": "x\ny"}, "control characters"),
     ({"a": "\ud800"}, "Unicode"),
-    ({"a": "x" * (VALUE_BYTES_MAX + 1)}, "1025 bytes long, the limit is 1024"),
+    ({"a": "x" * (MAX_VALUE_BYTES + 1)}, "1025 bytes long, the limit is 1024"),
     ({"a": "é" * 400, "b": "é" * 400}, "1606 bytes"),
     ("a:b", "a dict of strings"),
     ([("a", "b")], "a dict of strings"),
@@ -60,7 +60,7 @@ def test_error_does_not_reveal_the_header_value():
 
 @pytest.mark.parametrize("packed", [
     b"a:b", b"a\n", b":b\n", b"A:b\n", b"a:b\na:c\n", b"a:b\n\n", b"a:\xff\n", b"a:\x00\n",
-    b"a:" + b"x" * HEADERS_BYTES_MAX + b"\n",
+    b"a:" + b"x" * MAX_HEADERS_BYTES + b"\n",
 ], ids=lambda each: repr(each)[:40])  # fmt: skip
 def test_invalid_headers_are_dropped_on_receipt(packed):
     assert read_headers(packed) == {}
@@ -130,16 +130,16 @@ def test_overlapping_header_runs_are_dropped():
 def test_largest_message_with_all_options_fits_a_frame():
     name = "i" * 63
     largest = bundle(
-        [(0, 0, pack_headers({"a": "x" * VALUE_BYTES_MAX}))],
-        [("t" * wire.TOPIC_BYTES_MAX, bytes(wire.PAYLOAD_BYTES_MAX))],
+        [(0, 0, pack_headers({"a": "x" * MAX_VALUE_BYTES}))],
+        [("t" * wire.MAX_TOPIC_BYTES, bytes(wire.MAX_PAYLOAD_BYTES))],
         first=1,
-        previous=(EPOCH - 1, wire.SEQ_MAX),
+        previous=(EPOCH - 1, wire.MAX_SEQ),
         traces=[(0, TRACE)],
         instance=name,
         key_id=bytes(16),
         signed_at=EPOCH,
-        sign=lambda _header, _body: bytes(wire.SIGNATURE_BYTES_MAX),
+        sign=lambda _header, _body: bytes(wire.MAX_SIGNATURE_BYTES),
     )
     frame = wire.encode(Gossip(1, largest))
-    assert len(frame) <= wire.FRAME_BYTES_MAX
+    assert len(frame) <= wire.MAX_FRAME_BYTES
     assert wire.decode(Lane.GOSSIP, frame) == Gossip(1, largest)

@@ -170,8 +170,8 @@ def test_false_declared_length_allocates_little(kind, bomb):
         b"\xff\xff",
         b"\xff\xff" + bytes(9),
         bundle()[:-6] + b"\xff\xff" + b"\x00\x02hi",
-        bundle(signature=bytes(wire.SIGNATURE_BYTES_MAX + 1)),
-        bytes(wire.BUNDLE_BYTES_MAX + 1_025),
+        bundle(signature=bytes(wire.MAX_SIGNATURE_BYTES + 1)),
+        bytes(wire.MAX_BUNDLE_BYTES + 1_025),
         b"",
         b"\x00",
     ],
@@ -203,7 +203,7 @@ def test_body_with_inconsistent_lengths_is_rejected(body):
     assert peak_bytes(lambda: wire.open_bundle(parsed)) < 4096
 
 
-@pytest.mark.parametrize("count", [1 << 31, (1 << 62) - 1, wire.ITEMS_MAX + 1])
+@pytest.mark.parametrize("count", [1 << 31, (1 << 62) - 1, wire.MAX_ITEMS + 1])
 def test_digest_with_an_excessive_range_count_is_rejected_early(count):
     body = b"\x42\x01\x00" + KEY_A + EPOCH.to_bytes(6, "big") + wire.varint(count) + b"\x01\x00" * 9
     assert peak_bytes(lambda: wire.LinkDecoder().decode(Lane.SYNC, body)) < 16_384
@@ -215,7 +215,7 @@ def test_digest_with_an_unknown_flag_is_rejected():
 
 
 def test_too_many_items_are_rejected():
-    over = wire.ITEMS_MAX + 1
+    over = wire.MAX_ITEMS + 1
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
     decoder = wire.LinkDecoder()
     with pytest.raises(WireError, match="too many"):
@@ -226,7 +226,7 @@ def test_too_many_items_are_rejected():
         assert_rejected(kind, KEY_A * over)
         assert_rejected(kind, b"")
         assert_rejected(kind, KEY_A[:-1])
-    assert_rejected(0x11, ((KEY_A, EPOCH, (), False),) * (wire.RANGES_MAX + 1))
+    assert_rejected(0x11, ((KEY_A, EPOCH, (), False),) * (wire.MAX_RANGES + 1))
     assert_rejected(0x11, ((KEY_A, EPOCH, tuple((n, n) for n in range(1, 34)), False),) * 2)
     assert_rejected(0x13, (KEY_A, EPOCH, tuple((n, n) for n in range(1, 66)), 1))
     assert_rejected(0x44, (b"", ((KEY_A, EPOCH, 1, 0),) * over, True))
@@ -236,7 +236,7 @@ def test_too_many_items_are_rejected():
     assert_rejected(0x02, b"\x00\x00" * 8)
     assert_rejected(0x43, bytes(2_047))
     assert_rejected(0x43, bytes(2_049))
-    for keys in (b"7 bytes", b"9 bytes. ", bytes(8 * wire.COVERAGE_KEYS_MAX + 8)):
+    for keys in (b"7 bytes", b"9 bytes. ", bytes(8 * wire.MAX_COVERAGE_KEYS + 8)):
         assert_rejected(0x16, (KEY_A, EPOCH, 1, 1, keys, True))
         assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, keys))
     assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, b""))
@@ -268,9 +268,9 @@ TINY_ITEMS = {
 @pytest.mark.parametrize("kind", [*PACKED, *LISTS], ids=hex)
 def test_frame_full_of_tiny_items_uses_bounded_memory(kind, item):
     # Fill a frame with arrays of the maximum length.
-    count = wire.FRAME_BYTES_MAX // len(item)
-    arrays, rest = divmod(count, wire.ITEMS_MAX)
-    inner = b"\xdc\x0f\xff" + item * (wire.ITEMS_MAX - 1)
+    count = wire.MAX_FRAME_BYTES // len(item)
+    arrays, rest = divmod(count, wire.MAX_ITEMS)
+    inner = b"\xdc\x0f\xff" + item * (wire.MAX_ITEMS - 1)
     body = bytes((0x90 + min(arrays, 15),)) + inner * min(arrays, 15)
     if arrays == 0:
         body = b"\xdc" + rest.to_bytes(2, "big") + item * rest
@@ -290,11 +290,11 @@ def nested(levels):
 def test_nesting_deeper_than_8_is_rejected_in_appended_fields(kind, levels):
     # The frame itself is one level.
     fields = (*COMPLETE[kind], nested(levels))
-    if levels < wire.NESTING_MAX:
+    if levels < wire.MAX_NESTING:
         decode(kind, fields)
     else:
         assert_rejected(kind, fields)
-    decode(kind, (*COMPLETE[kind], nested(wire.NESTING_MAX - 1)))
+    decode(kind, (*COMPLETE[kind], nested(wire.MAX_NESTING - 1)))
 
 
 @pytest.mark.parametrize("levels", [9, 512, 60_000])
@@ -360,8 +360,8 @@ BOMBS = {
     "512 MiB, size not stated": (zstd_frame(zeros(HALF_GIB), window_log=17), 4),
     "512 MiB, small size stated": (zstd_frame(zeros(HALF_GIB), content_size=4), 4),
     "512 MiB, the cap stated": (
-        zstd_frame(zeros(HALF_GIB), content_size=wire.BUNDLE_BYTES_MAX),
-        wire.BUNDLE_BYTES_MAX,
+        zstd_frame(zeros(HALF_GIB), content_size=wire.MAX_BUNDLE_BYTES),
+        wire.MAX_BUNDLE_BYTES,
     ),
     "less than stated": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=60_000), 60_000),
     "window of 2 GiB": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, window_log=31), 4),
@@ -397,10 +397,10 @@ def test_zstd_fixtures_are_valid():
 @pytest.mark.parametrize("packed", BOMBS.values(), ids=BOMBS)
 def test_decompression_is_bounded_by_the_declared_size(packed):
     opened = zstd_bundle(*packed)
-    assert peak_bytes(lambda: wire.open_bundle(opened)) < 2 * wire.BUNDLE_BYTES_MAX
+    assert peak_bytes(lambda: wire.open_bundle(opened)) < 2 * wire.MAX_BUNDLE_BYTES
 
 
-@pytest.mark.parametrize("size", [0, wire.BUNDLE_BYTES_MAX + 1, HALF_GIB, -1])
+@pytest.mark.parametrize("size", [0, wire.MAX_BUNDLE_BYTES + 1, HALF_GIB, -1])
 def test_declared_size_out_of_range_is_rejected_in_the_header(size):
     with pytest.raises(WireError):
         zstd_bundle(GOOD, size)
@@ -489,8 +489,8 @@ def test_invalid_utf8_is_rejected_everywhere(blob):
 def test_check_text_applies_the_same_rule_when_sending():
     for text in [*BAD_TEXTS.values(), "\ud800"]:
         with pytest.raises(ConfigError):
-            wire.check_text(text, wire.TOPIC_BYTES_MAX)
-    assert wire.check_text("Größe/注文 ✓", wire.TOPIC_BYTES_MAX) == "Größe/注文 ✓"
+            wire.check_text(text, wire.MAX_TOPIC_BYTES)
+    assert wire.check_text("Größe/注文 ✓", wire.MAX_TOPIC_BYTES) == "Größe/注文 ✓"
 
 
 @pytest.mark.parametrize(
@@ -507,28 +507,28 @@ def test_record_with_an_invalid_identity_is_rejected(subject):
 NUMBERS = (-1, -(1 << 63), (1 << 64) - 1, math.nan, math.inf, -math.inf, 1.0, True, None, b"", "1")
 RECORD_NUMBERS = {
     # field: (index, minimum, maximum)
-    "epoch": (1, 1, wire.EPOCH_MAX),
-    "incarnation": (2, 0, wire.INCARNATION_MAX),
-    "valid_until": (6, 0, wire.MILLISECONDS_MAX),
+    "epoch": (1, 1, wire.MAX_EPOCH),
+    "incarnation": (2, 0, wire.MAX_INCARNATION),
+    "valid_until": (6, 0, wire.MAX_MILLISECONDS),
     "algorithm": (8, 0, 5),
-    "signed_at": (10, 0, wire.MILLISECONDS_MAX),
+    "signed_at": (10, 0, wire.MAX_MILLISECONDS),
 }
 UPDATE_NUMBERS = {
-    "epoch": (1, 1, wire.EPOCH_MAX),
-    "incarnation": (2, 0, wire.INCARNATION_MAX),
+    "epoch": (1, 1, wire.MAX_EPOCH),
+    "incarnation": (2, 0, wire.MAX_INCARNATION),
     "state": (3, 0, 1),
     "algorithm": (5, 0, 5),
-    "signed_at": (7, 0, wire.MILLISECONDS_MAX),
+    "signed_at": (7, 0, wire.MAX_MILLISECONDS),
 }
 BUNDLE_NUMBERS = {
-    "epoch": (1, 1, wire.EPOCH_MAX),
-    "first": (2, 1, wire.SEQ_MAX),
-    "count": (3, 1, wire.BUNDLE_MESSAGES_MAX),
+    "epoch": (1, 1, wire.MAX_EPOCH),
+    "first": (2, 1, wire.MAX_SEQ),
+    "count": (3, 1, wire.MAX_BUNDLE_MESSAGES),
     "chunk_index": (5, 0, 0),
     "chunk_count": (6, 1, 1),
     "chunk_bytes": (7, 0, 0),
     "algorithm": (10, 0, 5),
-    "signed_at": (12, 0, wire.MILLISECONDS_MAX),
+    "signed_at": (12, 0, wire.MAX_MILLISECONDS),
 }
 
 
@@ -556,7 +556,7 @@ def test_bundle_numbers_are_bounded():
 
 
 def test_previous_epoch_of_a_bundle_is_bounded():
-    limits = {"previous epoch": (13, 1, EPOCH - 1), "previous last": (14, 1, wire.SEQ_MAX)}
+    limits = {"previous epoch": (13, 1, EPOCH - 1), "previous last": (14, 1, wire.MAX_SEQ)}
     check_numbers(lambda f: wire.parse_bundle(bundle(f)), (*BUNDLE_FIELDS, 1, 1), limits)
 
 
@@ -565,21 +565,21 @@ def test_numbers_in_other_frames_are_bounded():
         0x01: {"major": (0, 0, 255), "minor": (1, 0, 255), "features": (2, 0, (1 << 62) - 1),
                "datagram_bytes_max": (5, 1_200, 65_527)},
         0x05: {"code": (0, 0, 65_535)},
-        0x13: {"epoch": (1, 1, wire.EPOCH_MAX), "reason": (3, 1, 3)},
-        0x15: {"epoch": (1, 1, wire.EPOCH_MAX), "seq": (2, 1, wire.SEQ_MAX),
-               "round": (3, 1, wire.COVERAGE_ROUND_MAX),
-               "milliseconds": (5, 1, wire.COVERAGE_MS_MAX), "more": (6, 0, wire.CHUNKS_MAX - 1)},
-        0x16: {"epoch": (1, 1, wire.EPOCH_MAX), "seq": (2, 1, wire.SEQ_MAX),
-               "round": (3, 1, wire.COVERAGE_ROUND_MAX)},
-        0x17: {"epoch": (1, 1, wire.EPOCH_MAX), "seq": (2, 1, wire.SEQ_MAX),
-               "round": (3, 1, wire.COVERAGE_ROUND_MAX)},
+        0x13: {"epoch": (1, 1, wire.MAX_EPOCH), "reason": (3, 1, 3)},
+        0x15: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
+               "round": (3, 1, wire.MAX_COVERAGE_ROUND),
+               "milliseconds": (5, 1, wire.MAX_COVERAGE_MS), "more": (6, 0, wire.MAX_CHUNKS - 1)},
+        0x16: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
+               "round": (3, 1, wire.MAX_COVERAGE_ROUND)},
+        0x17: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
+               "round": (3, 1, wire.MAX_COVERAGE_ROUND)},
     }  # fmt: skip
     for kind, each in limits.items():
         check_numbers(lambda f, kind=kind: decode(kind, f), PACKED[kind], each)
-    member_entry = {"epoch": (1, 1, wire.EPOCH_MAX), "incarnation": (2, 0, wire.INCARNATION_MAX),
+    member_entry = {"epoch": (1, 1, wire.MAX_EPOCH), "incarnation": (2, 0, wire.MAX_INCARNATION),
            "state": (3, 0, max(MemberState))}  # fmt: skip
     check_numbers(lambda f: decode(0x44, (b"", (f,), True)), (KEY_A, EPOCH, 1, 0), member_entry)
-    entry = {"epoch": (1, 1, wire.EPOCH_MAX)}
+    entry = {"epoch": (1, 1, wire.MAX_EPOCH)}
     check_numbers(lambda f: decode(0x11, (f,)), LISTS[0x11], entry)
 
 
@@ -590,7 +590,7 @@ def test_numbers_in_other_frames_are_bounded():
         ((2, 1),),
         ((1, 2), (2, 3)),
         ((5, 6), (1, 2)),
-        ((1, wire.SEQ_MAX + 1),),
+        ((1, wire.MAX_SEQ + 1),),
         ((1, 2, 3),),
         ((1,),),
         (1, 2),
@@ -606,11 +606,11 @@ def test_ranges_must_be_ascending_disjoint_and_in_bounds(ranges):
 
 
 def test_last_sequence_number_is_bounded():
-    last = with_field(with_field(BUNDLE_FIELDS, 2, wire.SEQ_MAX), 3, 2)
+    last = with_field(with_field(BUNDLE_FIELDS, 2, wire.MAX_SEQ), 3, 2)
     with pytest.raises(WireError, match="sequence number overflow"):
         wire.parse_bundle(bundle(last))
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
-    top = wire.varint(wire.SEQ_MAX)
+    top = wire.varint(wire.MAX_SEQ)
     for lane, body in (
         (Lane.IHAVE, b"\x21" + origin + top + b"\x01\x00"),
         (Lane.IHAVE, b"\x21" + origin + b"\x00\x00\x00"),
@@ -647,11 +647,11 @@ def test_large_payload_offer_with_a_field_out_of_range_is_rejected():
         (7, b""),
         (7, size),
         (7, size + call + b"a payload"),
-        (7, wire.varint(wire.PAYLOAD_BYTES_MAX) + call),
-        (7, wire.varint(wire.MESSAGE_BYTES_MAX + 1) + call),
+        (7, wire.varint(wire.MAX_PAYLOAD_BYTES) + call),
+        (7, wire.varint(wire.MAX_MESSAGE_BYTES + 1) + call),
         (8, b""),
         (8, size + b"more"),
-        (8, wire.varint(wire.MESSAGE_BYTES_MAX + 1)),
+        (8, wire.varint(wire.MAX_MESSAGE_BYTES + 1)),
         (9, b""),
         (9, b"\x02"),
     ):
@@ -685,12 +685,12 @@ def test_unknown_kinds_lanes_and_flags_are_rejected():
         with pytest.raises(WireError):
             wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 11, wrong)))
     assert_rejected(0x01, (*PACKED[0x01][:-1], b"not a record"))
-    assert_rejected(0x01, (*PACKED[0x01], bytes(wire.HELLO_BYTES_MAX)))
+    assert_rejected(0x01, (*PACKED[0x01], bytes(wire.MAX_HELLO_BYTES)))
 
 
 def test_oversized_direct_message_is_rejected():
-    assert_rejected(0x51, b"\x00\x01" + bytes(wire.PAYLOAD_BYTES_MAX + 1))
-    assert len(decode(0x51, b"\x00\x01" + bytes(wire.PAYLOAD_BYTES_MAX)).payload) == 65_536
+    assert_rejected(0x51, b"\x00\x01" + bytes(wire.MAX_PAYLOAD_BYTES + 1))
+    assert len(decode(0x51, b"\x00\x01" + bytes(wire.MAX_PAYLOAD_BYTES)).payload) == 65_536
 
 
 def test_bundle_topics_must_be_unique_and_nonempty():
@@ -709,7 +709,7 @@ def chunk(index, count, total, first=5_000, body=b"\x00\x02hi", **others):
 
 
 def test_chunk_index_must_be_below_the_chunk_count():
-    limit = wire.CHUNKS_MAX
+    limit = wire.MAX_CHUNKS
     assert wire.parse_bundle(chunk(limit - 1, limit, 2 * limit)).chunk_count == 4_096
     for index, count in ((1, 1), (4_096, 4_096), (3, 2), (0, 0), (0, 4_097)):
         with pytest.raises(WireError):
@@ -727,10 +727,10 @@ def test_chunk_has_one_payload_of_the_length_its_header_implies():
         chunk(2, 3, 5),  # two bytes instead of one
         chunk(0, 3, 4),  # the last chunk would be empty
         chunk(0, 3, 0),
-        chunk(0, 2, wire.MESSAGE_BYTES_MAX + 1),
+        chunk(0, 2, wire.MAX_MESSAGE_BYTES + 1),
         chunk(0, 1, 2),  # an unchunked message with a total size
         chunk(2, 3, 6, first=2),  # the first chunk would have sequence number 0
-        chunk(0, 3, 6, first=wire.SEQ_MAX - 1),
+        chunk(0, 3, 6, first=wire.MAX_SEQ - 1),
     ):
         with pytest.raises(WireError):
             wire.parse_bundle(raw)

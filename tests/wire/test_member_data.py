@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from plumtree_quic import ConfigError
 from plumtree_quic.wire import pack_data, read_data
-from plumtree_quic.wire.signed import META_BYTES_MAX
+from plumtree_quic.wire.signed import MAX_META_BYTES
 
 
 @pytest.mark.parametrize("data", [
@@ -17,7 +17,7 @@ from plumtree_quic.wire.signed import META_BYTES_MAX
 def test_member_data_round_trips(data):
     packed = pack_data(data)
     assert read_data(packed) == data
-    assert len(packed) <= META_BYTES_MAX
+    assert len(packed) <= MAX_META_BYTES
 
 
 @pytest.mark.parametrize(("data", "message"), [

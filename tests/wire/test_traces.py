@@ -72,7 +72,7 @@ def test_traces_are_signed():
 
 
 def test_full_bundle_of_traced_messages_round_trips():
-    messages = [("t", b"")] * wire.BUNDLE_MESSAGES_MAX
+    messages = [("t", b"")] * wire.MAX_BUNDLE_MESSAGES
     traces = [(index, TRACE) for index in range(len(messages))]
     traced = wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=5, messages=messages, traces=traces)
     parsed = wire.parse_bundle(traced.raw)

@@ -28,7 +28,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.security.certs import DevCa
 
 # The largest cluster that forms a full mesh when PlumtreeConfig.max_peers is None.
-FULL_MESH_MEMBERS_MAX = 16
+MAX_FULL_MESH_MEMBERS = 16
 WARMUP_FRACTION = 0.05
 START_TIMEOUT_S = 60.0
 # Give up after this long without a delivery.
@@ -36,7 +36,7 @@ STALL_TIMEOUT_S = 60.0
 # Identifies the report line in the output of `cluster-member`.
 REPORT_PREFIX = '{"event": "member"'
 # Lines of stderr to keep per process; enough for a traceback.
-STDERR_LINES_MAX = 200
+MAX_STDERR_LINES = 200
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -53,7 +53,7 @@ class WorkerProcess:
         self.copies = 0
         self.killed = False
         self.events: list[dict[str, Any]] = []
-        self.stderr_lines: deque[str] = deque(maxlen=STDERR_LINES_MAX)
+        self.stderr_lines: deque[str] = deque(maxlen=MAX_STDERR_LINES)
         self._changed = asyncio.Event()
         self._stdout_task = asyncio.create_task(self._read_events())
         self._stderr_task = asyncio.create_task(self._read_stderr())
@@ -200,7 +200,7 @@ class LocalCluster:
 
     async def converge(self, nodes: int) -> None:
         """Wait until every live worker knows `nodes` members and has its links."""
-        links = nodes - 1 if nodes <= FULL_MESH_MEMBERS_MAX else min(nodes - 1, 8)
+        links = nodes - 1 if nodes <= MAX_FULL_MESH_MEMBERS else min(nodes - 1, 8)
         for worker in self.live():
             worker.clear_events("converged")
             worker.send("converge", members=nodes - 1, links=links)

@@ -30,7 +30,7 @@ SIZE_BYTES = 1_024
 RATE_PER_S = 400.0
 HEALING_MESSAGES = 1_000
 HEALING_RATE_PER_S = 200.0
-RMR_MAX = 0.05
+MAX_RMR = 0.05
 
 
 def main() -> int:
@@ -67,7 +67,7 @@ async def _demo(console: Console) -> int:
         healed = await _kill_one_node(cluster, console)
 
     is_complete = result["lost"] == 0 and result["duplicates"] == 0
-    is_efficient = result["rmr"] <= RMR_MAX
+    is_efficient = result["rmr"] <= MAX_RMR
     console.print()
     console.print(
         f"{NODES} nodes, {MESSAGES:,} messages, "

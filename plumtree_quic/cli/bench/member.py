@@ -16,7 +16,7 @@ import attrs
 import click
 
 from plumtree_quic.cli.bench.cluster import (
-    FULL_MESH_MEMBERS_MAX,
+    MAX_FULL_MESH_MEMBERS,
     STALL_TIMEOUT_S,
     Workload,
     split_messages,
@@ -175,7 +175,7 @@ class _BenchMember(Delegate):
                 return
 
     async def _converge(self) -> None:
-        is_full_mesh = self.nodes <= FULL_MESH_MEMBERS_MAX
+        is_full_mesh = self.nodes <= MAX_FULL_MESH_MEMBERS
         links = self.nodes - 1 if is_full_mesh else min(self.nodes - 1, 8)
         while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < links:
             await asyncio.sleep(_POLL_INTERVAL_S)

@@ -20,8 +20,8 @@ from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of
 from plumtree_quic.security.verifier import SignatureChecker, UnsignedChecker
 
 # Size limits of caches that are cleared when the CRLs, CAs or policy change.
-UNKNOWN_REASONS_MAX = 256
-STORED_RESULTS_MAX = 4_096
+MAX_UNKNOWN_REASONS = 256
+MAX_STORED_RESULTS = 4_096
 _GOOD = RevocationResult(RevocationStatus.GOOD)
 
 
@@ -162,7 +162,7 @@ class CertificateKeys(Keys):
         """Check whether a stored bundle's signer is still trusted. The result is cached."""
         result = self._stored_results.get((bundle.key_id, origin))
         if result is None:
-            if len(self._stored_results) >= STORED_RESULTS_MAX:
+            if len(self._stored_results) >= MAX_STORED_RESULTS:
                 self._stored_results.clear()
             result = self._stored_results[bundle.key_id, origin] = self._check_stored(
                 bundle.key_id, origin
@@ -221,7 +221,7 @@ class CertificateKeys(Keys):
         result = credentials.revocation.check(path, datetime.datetime.now(datetime.UTC))
         if (
             result.status is RevocationStatus.UNKNOWN
-            and len(self.unknown_reasons) < UNKNOWN_REASONS_MAX
+            and len(self.unknown_reasons) < MAX_UNKNOWN_REASONS
         ):
             self.unknown_reasons[result.reason] = None
         return result

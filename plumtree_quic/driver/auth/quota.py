@@ -53,7 +53,7 @@ from plumtree_quic.messages.membership import (
     RecordsRequest,
     StateUpdates,
 )
-from plumtree_quic.net.lanes import WINDOW_BYTES_MAX
+from plumtree_quic.net.lanes import MAX_WINDOW_BYTES
 from plumtree_quic.rates import TokenBucket
 
 DEMOTE_AFTER_S = 5.0
@@ -62,7 +62,7 @@ DISCONNECT_AFTER_S = 15.0
 RESET_AFTER_S = 2.0
 # How long a disconnected peer is banned. It still receives broadcasts through other nodes.
 BAN_DURATION_S = 30.0
-STRIKES_MAX = 3
+MAX_STRIKES = 3
 # How long an account outlives its link. By then, all its token buckets have refilled.
 ACCOUNT_TTL_S = 60.0
 
@@ -108,7 +108,7 @@ SIGNATURES_PER_S = (2_000.0, 20_000.0)
 """Signature and certificate checks caused by one peer. A CPU core verifies about 10,000 per second
 (benchmarks/signatures.py), and one peer may use a fifth of that on average.
 """
-PAUSED_FRAMES_MAX = 2 * WINDOW_BYTES_MAX // 4
+MAX_PAUSED_FRAMES = 2 * MAX_WINDOW_BYTES // 4
 """How far a paused peer can overshoot its limit: the largest windows of a link and its replacement,
 filled with 4-byte frames. Only a peer that reconnects to get fresh credit can exceed this.
 """
@@ -201,7 +201,7 @@ class PeerQuota:
         byte_bucket = self._bytes[LANE_OF[type(message)]]
         frame_bucket.refill(now)
         byte_bucket.refill(now)
-        if frame_bucket.level < -PAUSED_FRAMES_MAX:
+        if frame_bucket.level < -MAX_PAUSED_FRAMES:
             return self._escalate(f"{type(message).__name__} frames", now)
         frame_bucket.level -= 1
         byte_bucket.level -= len(message.payload)
@@ -297,7 +297,7 @@ class PeerAccounts:
             return False
         record = self._records.setdefault(account.offender, _StrikeRecord())
         record.strikes += 1
-        if record.strikes < STRIKES_MAX:
+        if record.strikes < MAX_STRIKES:
             return False
         self.ban(peer, now)
         return True

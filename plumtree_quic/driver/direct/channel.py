@@ -40,7 +40,7 @@ class DirectChannel:
         """
         if message.kind is not DirectKind.CALL:
             # The payload of a CALL was checked before it was packed.
-            check_message("", message.payload, b"", wire.PAYLOAD_BYTES_MAX)
+            check_message("", message.payload, b"", wire.MAX_PAYLOAD_BYTES)
         link = self._driver.endpoint.link(peer)
         if link is None:
             return False

@@ -16,7 +16,7 @@ from plumtree_quic import wire
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Piece
-from plumtree_quic.messages.signed import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX
+from plumtree_quic.messages.signed import MAX_LINK_MESSAGES, MAX_NODE_MESSAGES
 
 STALL_TIMEOUT_S = 10.0
 """Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times BLOCKED_S."""
@@ -132,10 +132,10 @@ class PieceReceiver:
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size
             usage = self._usage.get(transfer.budget_key) or _Usage()
-            if is_full[is_reply] or usage.bytes + size > LINK_MESSAGES_MAX * self._bytes_max:
+            if is_full[is_reply] or usage.bytes + size > MAX_LINK_MESSAGES * self._bytes_max:
                 # A peer that is over its budget does not block other peers.
                 continue
-            if self._bytes[is_reply] + size > NODE_MESSAGES_MAX * self._bytes_max:
+            if self._bytes[is_reply] + size > MAX_NODE_MESSAGES * self._bytes_max:
                 # Hold back later transfers, or small ones could starve this one.
                 is_full[is_reply] = True
                 continue

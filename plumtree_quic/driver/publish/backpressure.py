@@ -18,7 +18,7 @@ from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 # How long a full link may block others. Without a limit, nodes whose trees cross could deadlock.
 BLOCKED_S = 0.25
 # The same limit for a full link that is still making progress. An estimate.
-BLOCKED_S_MAX = 1.0
+MAX_BLOCKED_S = 1.0
 
 _PeerLane = tuple[NodeId, Lane]
 """One lane of the link to a peer."""
@@ -68,7 +68,7 @@ class Backpressure:
         return congested * 2 <= len(self._endpoint.links())
 
     def is_blocked(self, lane: Lane) -> bool:
-        """Return whether any link is full on `lane`. A link blocks for at most BLOCKED_S_MAX."""
+        """Return whether any link is full on `lane`. A link blocks for at most MAX_BLOCKED_S."""
         return any(other is lane for _, other in self._blocked)
 
     def is_congested(self, peer: NodeId, lane: Lane) -> bool:
@@ -122,7 +122,7 @@ class Backpressure:
             peer, lane = key
             link = self._endpoint.link(peer)
             progress = link.progress(lane) if link is not None else 0
-            if progress > state.progress and now < state.since + BLOCKED_S_MAX:
+            if progress > state.progress and now < state.since + MAX_BLOCKED_S:
                 # The link is slow but making progress, so this is not a deadlock.
                 del self._blocked[key]
                 self._blocked[key] = _Blocked(state.since, now, progress)

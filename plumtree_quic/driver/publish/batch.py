@@ -12,7 +12,7 @@ from plumtree_quic.errors import ConfigError, MessageTooLarge, quote
 
 # Maximum encoding overhead per message.
 _OVERHEAD_BYTES = 8
-_PAYLOAD_BYTES_MAX = wire.PAYLOAD_BYTES_MAX
+_MAX_PAYLOAD_BYTES = wire.MAX_PAYLOAD_BYTES
 
 
 def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> None:
@@ -29,7 +29,7 @@ def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> N
     if not isinstance(topic, str):
         raise ConfigError(f'a topic must be a string ("" for none), not {quote(topic)}')
     if topic:
-        wire.check_text(topic, wire.TOPIC_BYTES_MAX)
+        wire.check_text(topic, wire.MAX_TOPIC_BYTES)
     if trace and (not isinstance(trace, bytes) or len(trace) != wire.TRACE_BYTES):
         raise ConfigError("a trace must be packed with wire.pack_trace")
 
@@ -72,15 +72,15 @@ class Batch:
         # Hot path: skip the call to `check_message` for a plainly valid message.
         topics, messages = self._topics, self._messages
         is_known = type(topic) is str and topic in topics
-        if not is_known or trace or type(payload) is not bytes or len(payload) > _PAYLOAD_BYTES_MAX:
-            check_message(topic, payload, trace, _PAYLOAD_BYTES_MAX)
+        if not is_known or trace or type(payload) is not bytes or len(payload) > _MAX_PAYLOAD_BYTES:
+            check_message(topic, payload, trace, _MAX_PAYLOAD_BYTES)
         size = len(payload) + len(trace) + _OVERHEAD_BYTES
         is_shared = bool(headers) and self._matches_last_headers(headers)
         if headers and not is_shared:
             size += len(headers) + wire.RUN_BYTES
         if not messages:
             self.due = self._clock() + self._linger_s
-        elif self.size + size > self._bytes_max or not (is_known or len(topics) < wire.TOPICS_MAX):
+        elif self.size + size > self._bytes_max or not (is_known or len(topics) < wire.MAX_TOPICS):
             self._flush()
             return self.add(topic, payload, trace, headers)
         if trace:

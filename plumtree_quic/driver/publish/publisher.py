@@ -238,7 +238,7 @@ class Publisher:
         Raises:
             ConfigError, MessageTooLarge: as for `accept`.
         """
-        check_message(topic, payload, trace, wire.MESSAGE_BYTES_MAX)
+        check_message(topic, payload, trace, wire.MAX_MESSAGE_BYTES)
         self.flush()
         count = -(-len(payload) // CHUNK_BYTES)
         first, self._next_seq = self._next_seq, self._next_seq + count

@@ -22,7 +22,7 @@ from plumtree_quic.rates import TokenBucket
 RETRIES_PER_S = 5_000.0
 ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST = 20.0, 100.0
 SOCKET_HANDSHAKES_PER_S, SOCKET_BURST = 200.0, 400.0
-ADDRESSES_MAX = 4_096
+MAX_ADDRESSES = 4_096
 
 
 class AcceptBudget:
@@ -45,7 +45,7 @@ class AcceptBudget:
         bucket = self._addresses.get(host)
         if bucket is None:
             bucket = self._addresses[host] = TokenBucket(ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST)
-            if len(self._addresses) > ADDRESSES_MAX:
+            if len(self._addresses) > MAX_ADDRESSES:
                 self._addresses.popitem(last=False)
         else:
             self._addresses.move_to_end(host)

@@ -12,18 +12,18 @@ import attrs
 from plumtree_quic.errors import WireError
 from plumtree_quic.wire.values import pull_varint
 
-DATAGRAM_BYTES_MIN = 21
-LONG_DATAGRAM_BYTES_MAX = 1_472
-INITIAL_DATAGRAM_BYTES_MIN = 1_200
-INITIAL_CID_BYTES_MIN = 8
-CID_BYTES_MAX = 20
-TOKEN_BYTES_MAX = 256
-COALESCED_MAX = 4
+MIN_DATAGRAM_BYTES = 21
+MAX_LONG_DATAGRAM_BYTES = 1_472
+MIN_INITIAL_DATAGRAM_BYTES = 1_200
+MIN_INITIAL_CID_BYTES = 8
+MAX_CID_BYTES = 20
+MAX_TOKEN_BYTES = 256
+MAX_COALESCED = 4
 # The header protection sample is 16 bytes long and starts 4 bytes after the packet number offset
 # (RFC 9001, section 5.4.2).
-AFTER_PACKET_NUMBER_BYTES_MIN = 20
+MIN_AFTER_PACKET_NUMBER_BYTES = 20
 LOCAL_CID_BYTES = 8
-SHORT_BYTES_MIN = 1 + LOCAL_CID_BYTES + AFTER_PACKET_NUMBER_BYTES_MIN
+MIN_SHORT_BYTES = 1 + LOCAL_CID_BYTES + MIN_AFTER_PACKET_NUMBER_BYTES
 VERSION_1 = b"\x00\x00\x00\x01"
 
 
@@ -56,14 +56,14 @@ _DROP = DatagramHeader(DatagramType.DROP)
 def classify(data: bytes, datagram_bytes_max: int) -> DatagramHeader:
     """Classify one UDP payload. Anything larger than `datagram_bytes_max` is dropped."""
     size = len(data)
-    if size < DATAGRAM_BYTES_MIN or size > datagram_bytes_max:
+    if size < MIN_DATAGRAM_BYTES or size > datagram_bytes_max:
         return _DROP
     first = data[0]
     if not first & 0x80:
-        if not first & 0x40 or size < SHORT_BYTES_MIN:
+        if not first & 0x40 or size < MIN_SHORT_BYTES:
             return _DROP
         return DatagramHeader(DatagramType.SHORT, data[1 : 1 + LOCAL_CID_BYTES])
-    if size > LONG_DATAGRAM_BYTES_MAX:
+    if size > MAX_LONG_DATAGRAM_BYTES:
         return _DROP
     try:
         return _classify_long(data, size)
@@ -74,7 +74,7 @@ def classify(data: bytes, datagram_bytes_max: int) -> DatagramHeader:
 def _classify_long(data: bytes, size: int) -> DatagramHeader:
     header: DatagramHeader | None = None
     offset = 0
-    for index in range(COALESCED_MAX + 1):
+    for index in range(MAX_COALESCED + 1):
         if offset >= size:
             break
         first = data[offset]
@@ -82,18 +82,18 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
             if not _is_valid_tail(data, offset, index, header):
                 return _DROP
             break
-        if index == COALESCED_MAX or not first & 0x40 or data[offset + 1 : offset + 5] != VERSION_1:
+        if index == MAX_COALESCED or not first & 0x40 or data[offset + 1 : offset + 5] != VERSION_1:
             return _DROP
         cid_end = offset + 6 + data[offset + 5]
         destination_cid = data[offset + 6 : cid_end]
         source_end = cid_end + 1 + data[cid_end]
         source_cid = data[cid_end + 1 : source_end]
-        if max(len(destination_cid), len(source_cid)) > CID_BYTES_MAX or source_end > size:
+        if max(len(destination_cid), len(source_cid)) > MAX_CID_BYTES or source_end > size:
             return _DROP
         packet_type = (first & 0x30) >> 4
         if packet_type == 3:
             # A Retry is never coalesced. Its token lies between the header and the 16-byte tag.
-            if index or not 16 < size - source_end <= TOKEN_BYTES_MAX + 16:
+            if index or not 16 < size - source_end <= MAX_TOKEN_BYTES + 16:
                 return _DROP
             return DatagramHeader(DatagramType.RETRY, destination_cid, source_cid)
         if packet_type == 1:
@@ -102,20 +102,20 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
         token = b""
         if packet_type == 0:
             token_bytes, cursor = pull_varint(data, cursor)
-            if token_bytes > TOKEN_BYTES_MAX or cursor + token_bytes > size:
+            if token_bytes > MAX_TOKEN_BYTES or cursor + token_bytes > size:
                 return _DROP
             token = data[cursor : cursor + token_bytes]
             cursor += token_bytes
         length, cursor = pull_varint(data, cursor)
-        if length < AFTER_PACKET_NUMBER_BYTES_MIN or cursor + length > size:
+        if length < MIN_AFTER_PACKET_NUMBER_BYTES or cursor + length > size:
             return _DROP
         if header is None:
-            if packet_type == 0 and len(destination_cid) < INITIAL_CID_BYTES_MIN:
+            if packet_type == 0 and len(destination_cid) < MIN_INITIAL_CID_BYTES:
                 return _DROP
             # A server does not pad an Initial that only acknowledges part of the ClientHello.
             datagram_type = (
                 DatagramType.INITIAL
-                if packet_type == 0 and size >= INITIAL_DATAGRAM_BYTES_MIN
+                if packet_type == 0 and size >= MIN_INITIAL_DATAGRAM_BYTES
                 else DatagramType.LONG
             )
             header = DatagramHeader(datagram_type, destination_cid, source_cid, token)
@@ -133,7 +133,7 @@ def _is_valid_tail(data: bytes, offset: int, index: int, header: DatagramHeader 
         return data.count(0, offset) == len(data) - offset
     return (
         bool(data[offset] & 0x40)
-        and index < COALESCED_MAX
-        and len(data) - offset >= SHORT_BYTES_MIN
+        and index < MAX_COALESCED
+        and len(data) - offset >= MIN_SHORT_BYTES
         and data[offset + 1 : offset + 1 + LOCAL_CID_BYTES] == header.destination_cid
     )

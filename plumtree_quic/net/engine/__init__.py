@@ -33,7 +33,7 @@ ENGINES = {
 CONNECTION_ID_BYTES = 8
 HANDSHAKE_PACKET_BYTES = 1_200
 """The packet size that every QUIC path must support (RFC 9000, section 14)."""
-DATAGRAM_PAYLOAD_BYTES_MAX = 1_100
+MAX_DATAGRAM_PAYLOAD_BYTES = 1_100
 
 Address = tuple[str, int]
 

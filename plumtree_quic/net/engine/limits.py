@@ -1,9 +1,9 @@
 """Limits and the ACK and key update policies shared by all engines."""
 
 # Limits on unacknowledged data: bytes per stream, and packets per connection.
-STREAM_BUFFER_BYTES_MAX = 4 * 1024 * 1024
-SENT_PACKETS_MAX = 8_192
-REASON_BYTES_MAX = 32
+MAX_STREAM_BUFFER_BYTES = 4 * 1024 * 1024
+MAX_SENT_PACKETS = 8_192
+MAX_REASON_BYTES = 32
 
 # Keys are updated after this many packets or seconds, whichever comes first.
 KEY_UPDATE_PACKETS = 1 << 20
@@ -22,4 +22,4 @@ ACK_EARLY_S = 0.0125
 
 def sanitize_reason(text: str) -> str:
     """Truncate a close reason and restrict it to printable ASCII, so it is safe to send and log."""
-    return "".join(char if " " <= char <= "~" else "?" for char in text[:REASON_BYTES_MAX])
+    return "".join(char if " " <= char <= "~" else "?" for char in text[:MAX_REASON_BYTES])

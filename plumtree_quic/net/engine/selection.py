@@ -8,10 +8,10 @@ from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettin
 
 # Above this RTT, "auto" uses aioquic: qh3 treats every packet loss as congestion, which makes it
 # slow on long paths.
-RTT_S_MAX = 0.02
+MAX_RTT_S = 0.02
 # How long links to a peer use small packets after an MTU black hole, and how many such peers are
 # remembered.
-BLACK_HOLE_TTL_S, BLACK_HOLES_MAX = 3_600.0, 1_024
+BLACK_HOLE_TTL_S, MAX_BLACK_HOLES = 3_600.0, 1_024
 
 
 @attrs.frozen
@@ -85,7 +85,7 @@ class EngineSelector:
             # An explicitly configured engine is used for every link.
             if small_packets:
                 return PathSettings(self._engine)
-        elif small_packets or not same_zone or rtt_s > RTT_S_MAX:
+        elif small_packets or not same_zone or rtt_s > MAX_RTT_S:
             return PathSettings("aioquic")
         return PathSettings(self._engine, confirmed_bytes, self._packet_bytes)
 
@@ -93,5 +93,5 @@ class EngineSelector:
         """Record an MTU black hole on the path to `peer`."""
         self._black_holes.pop(peer, None)
         self._black_holes[peer] = now + BLACK_HOLE_TTL_S
-        if len(self._black_holes) > BLACK_HOLES_MAX:
+        if len(self._black_holes) > MAX_BLACK_HOLES:
             del self._black_holes[next(iter(self._black_holes))]

@@ -32,8 +32,8 @@ from plumtree_quic.security.credentials import Credentials
 
 _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
-_ROUNDS_MAX = 20
-_VERSION_MIN, _VERSION_END = (1, 9, 3), (1, 10, 0)
+_MAX_ROUNDS = 20
+_MIN_VERSION, _VERSION_END = (1, 9, 3), (1, 10, 0)
 # Acceptor settings. A dialer sends a P-256 key share only after a HelloRetryRequest.
 _VARIANTS = {
     "": EngineSettings(),
@@ -66,8 +66,8 @@ def _check_version(version: str) -> None:
     match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[-_.]?(a|b|c|rc|alpha|beta|pre|dev))?", version)
     if match is not None:
         release = tuple(int(part or 0) for part in match.groups()[:3])
-        is_prerelease = release == _VERSION_MIN and match[4] is not None
-        if _VERSION_MIN <= release < _VERSION_END and not is_prerelease:
+        is_prerelease = release == _MIN_VERSION and match[4] is not None
+        if _MIN_VERSION <= release < _VERSION_END and not is_prerelease:
             return
     raise ConfigError(
         f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.10: "
@@ -125,7 +125,7 @@ def _run_handshake(
     accepted: AioquicEngine | None = None
     now = 0.0
     dialer.connect(_ACCEPTOR, now)
-    for _ in range(_ROUNDS_MAX):
+    for _ in range(_MAX_ROUNDS):
         now += 0.01
         to_acceptor = dialer.datagrams_to_send(now)
         for data, _address in to_acceptor:

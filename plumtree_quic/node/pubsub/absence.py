@@ -24,7 +24,7 @@ from plumtree_quic.proto.effects import (
 ABSENCE_THRESHOLD_S = 10.0
 # Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
 # one of the tracked members will return along with the rest.
-TRACKED_MEMBERS_MAX = 1_024
+MAX_TRACKED_MEMBERS = 1_024
 
 
 @attrs.define(eq=False)
@@ -51,7 +51,7 @@ class AbsenceDetector:
                 self._has_joined = True
                 return True
             case MemberSuspected(node_id):
-                if len(self._suspected_at) < TRACKED_MEMBERS_MAX:
+                if len(self._suspected_at) < MAX_TRACKED_MEMBERS:
                     self._suspected_at.setdefault(node_id, now)
             case MemberUpdated(record):
                 # The partition healed before the member was declared dead.
@@ -59,7 +59,7 @@ class AbsenceDetector:
                 return now - suspected_at >= self._threshold_s
             case MemberFailed(node_id):
                 self._suspected_at.pop(node_id, None)
-                if len(self._failed) < TRACKED_MEMBERS_MAX:
+                if len(self._failed) < MAX_TRACKED_MEMBERS:
                     self._failed.add(node_id)
             case MemberLeft(node_id):
                 self._suspected_at.pop(node_id, None)

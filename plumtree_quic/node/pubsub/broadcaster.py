@@ -123,7 +123,7 @@ class Broadcaster:
             self._state.driver_for_broadcast()
         index = first = last = last_accepted = 0
         while index < len(payloads):
-            if len(payloads[index]) > wire.PAYLOAD_BYTES_MAX:
+            if len(payloads[index]) > wire.MAX_PAYLOAD_BYTES:
                 progress = _describe_progress(index, len(payloads))
                 sending = self._send_large(
                     payloads[index], topic, trace, headers, deadline, progress, on_sequenced
@@ -140,7 +140,7 @@ class Broadcaster:
                     driver, driver.publisher.wait_writable(), deadline, error_text
                 )
                 self._state.driver_for_broadcast()
-            batch = payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
+            batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
             first, last_accepted = first or last - count + 1, last
             if on_sequenced is not None:
@@ -209,7 +209,7 @@ class Broadcaster:
             self._allowed_topics.add(topic)
         size = len(payloads[0]) if len(payloads) == 1 else max(map(len, payloads))
         if size > self._message_bytes_max:
-            is_at_maximum = self._message_bytes_max >= wire.MESSAGE_BYTES_MAX
+            is_at_maximum = self._message_bytes_max >= wire.MAX_MESSAGE_BYTES
             hint = "split it" if is_at_maximum else "split it or raise the limit (up to 67,108,864)"
             raise MessageTooLarge(
                 f"payload of {size} bytes exceeds max_message_size "

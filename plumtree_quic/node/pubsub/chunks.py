@@ -18,18 +18,18 @@ from typing import Generic, TypeVar
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.signed import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Bundle
+from plumtree_quic.messages.signed import MAX_LINK_MESSAGES, MAX_NODE_MESSAGES, Bundle
 
 # The per-origin limit, in maximum-size messages. An origin sends large messages one at a time, but
 # may start the next while the previous one is being repaired.
-ORIGIN_MESSAGES_MAX = 2
+MAX_ORIGIN_MESSAGES = 2
 # The minimum buffer size when `max_message_size` is small; one origin may use a quarter of it.
 # After a partition heals, the chunks of several messages arrive at once.
 MIN_CAPACITY_BYTES = 64 << 20
 # Memory overhead per chunk.
 CHUNK_OVERHEAD_BYTES = 600
 # How many dropped messages to remember so that their late chunks are ignored. A rough estimate.
-TOMBSTONES_MAX = 1_024
+MAX_TOMBSTONES = 1_024
 
 _T = TypeVar("_T")
 MessageKey = tuple[MemberKey, int, int]
@@ -263,9 +263,9 @@ class ChunkBuffer(Generic[_T]):
     def _enforce_limits(self, partial: _PartialMessage[_T], link: NodeId | None) -> None:
         """Evict the oldest messages until the origin, link and node are within their limits."""
         unit, origin = self.message_bytes_max, partial.key[0]
-        link_bytes_max = max(LINK_MESSAGES_MAX * unit, self._min_capacity_bytes)
-        node_bytes_max = max(NODE_MESSAGES_MAX * unit, self._min_capacity_bytes)
-        origin_bytes_max = max(ORIGIN_MESSAGES_MAX * unit, self._min_capacity_bytes // 4)
+        link_bytes_max = max(MAX_LINK_MESSAGES * unit, self._min_capacity_bytes)
+        node_bytes_max = max(MAX_NODE_MESSAGES * unit, self._min_capacity_bytes)
+        origin_bytes_max = max(MAX_ORIGIN_MESSAGES * unit, self._min_capacity_bytes // 4)
         while self._bytes_by_origin.get(origin, 0) > origin_bytes_max:
             self._drop_oldest_of(origin)
         while link is not None and self._bytes_by_link.get(link, 0) > link_bytes_max:
@@ -291,7 +291,7 @@ class ChunkBuffer(Generic[_T]):
 
     def _add_tombstone(self, key: MessageKey) -> None:
         self._tombstones[key] = None
-        if len(self._tombstones) > TOMBSTONES_MAX:
+        if len(self._tombstones) > MAX_TOMBSTONES:
             self._tombstones.popitem(last=False)
 
     def _remove_partial(self, partial: _PartialMessage[_T]) -> None:

@@ -52,7 +52,7 @@ class JoinBuffer:
         if (
             self._is_flushing
             or last > self._messages_max
-            or max(map(len, payloads)) > wire.PAYLOAD_BYTES_MAX
+            or max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
         ):
             return None
         self._count = last
@@ -82,7 +82,7 @@ class JoinBuffer:
             if not driver.publisher.is_writable:
                 await driver.publisher.wait_writable()
                 self._state.driver()
-            batch = entry.payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
+            batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             _, count, is_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace, entry.headers
             )

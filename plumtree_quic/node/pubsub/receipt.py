@@ -75,7 +75,7 @@ class Receipt(NotPicklable):
 
     async def _covered(self, last: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
         """Wait for coverage of the messages from this one through sequence number `last`."""
-        from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, QUERY_IDS_MAX
+        from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, MAX_QUERY_IDS
 
         count, fraction = _parse_enough(enough)
         timeout_s = check_timeout(timeout)
@@ -85,9 +85,9 @@ class Receipt(NotPicklable):
         # One query covers a limited range. Maps the start of each range to the key prefixes of the
         # members that confirmed it.
         confirmed_by: dict[int, set[bytes]] = {
-            first: set() for first in range(message_id.seq, last + 1, QUERY_IDS_MAX)
+            first: set() for first in range(message_id.seq, last + 1, MAX_QUERY_IDS)
         }
-        range_ends = {first: min(first + QUERY_IDS_MAX - 1, last) for first in confirmed_by}
+        range_ends = {first: min(first + MAX_QUERY_IDS - 1, last) for first in confirmed_by}
         # The key prefixes of all other members; None until the first round completes.
         others: set[bytes] | None = None
         wide = False

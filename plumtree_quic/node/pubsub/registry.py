@@ -15,8 +15,8 @@ import attrs
 
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.patterns import (
-    GUEST_SEGMENTS_MAX,
-    NODE_SEGMENTS_MAX,
+    MAX_GUEST_SEGMENTS,
+    MAX_NODE_SEGMENTS,
     PatternTree,
     count_segments,
 )
@@ -91,7 +91,7 @@ class SubscriptionRegistry:
         limit.
         """
         segments = count_segments(subscription.patterns)
-        limit, scope = (NODE_SEGMENTS_MAX, "node") if uid is None else (GUEST_SEGMENTS_MAX, "user")
+        limit, scope = (MAX_NODE_SEGMENTS, "node") if uid is None else (MAX_GUEST_SEGMENTS, "user")
         if self._segments[uid] + segments > limit:
             raise ConfigError(
                 f"too many topics and patterns: the limit is {limit:,} segments across all "

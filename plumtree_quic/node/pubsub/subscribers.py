@@ -15,7 +15,7 @@ import attrs
 
 from plumtree_quic.api.message import AlreadyDone, Message
 from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction
-from plumtree_quic.api.subscriber_runner import BATCH_MAX, SubscriberRunner
+from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import (
     UserCall,
@@ -276,7 +276,7 @@ class Subscribers:
                 while (
                     subscriber.thread is not None
                     and subscription.pending
-                    and len(batch) < BATCH_MAX
+                    and len(batch) < MAX_BATCH
                 ):
                     batch.append(await anext(subscription))
             await subscriber.dispatch(self._callbacks.context)

@@ -11,8 +11,8 @@ from typing import Any, Generic, Self, TypeVar
 
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import (
-    SUBSCRIPTION_BYTES_MAX,
-    SUBSCRIPTION_MESSAGES_MAX,
+    MAX_SUBSCRIPTION_BYTES,
+    MAX_SUBSCRIPTION_MESSAGES,
     DropLog,
     OnGap,
     WhenFull,
@@ -59,7 +59,7 @@ class _Reader(NotPicklable, Generic[_T]):
         own: bool,
         buffer: int,
         when_full: WhenFull = "disconnect",
-        buffer_bytes: int = SUBSCRIPTION_BYTES_MAX,
+        buffer_bytes: int = MAX_SUBSCRIPTION_BYTES,
     ) -> None:
         self._on_close = end
         self._buffer = buffer
@@ -395,14 +395,14 @@ class OrderedSubscription(_Reader[Message | Gap]):
         gap_timeout_s: float,
         quiet_s: float,
         when_full: WhenFull = "disconnect",
-        buffer_bytes: int = SUBSCRIPTION_BYTES_MAX,
+        buffer_bytes: int = MAX_SUBSCRIPTION_BYTES,
     ) -> None:
         super().__init__(end, topic, own, buffer, when_full, buffer_bytes)
         if when_full == "wait":
             # A message that was stored out of order is out of order on every read, so with a small
             # buffer it would always become a gap.
-            buffer = max(buffer, SUBSCRIPTION_MESSAGES_MAX)
-            buffer_bytes = max(buffer_bytes, SUBSCRIPTION_BYTES_MAX)
+            buffer = max(buffer, MAX_SUBSCRIPTION_MESSAGES)
+            buffer_bytes = max(buffer_bytes, MAX_SUBSCRIPTION_BYTES)
         self._hold_back: HoldBackQueue[Message | MissingRange] = HoldBackQueue(
             gap_timeout_s=gap_timeout_s,
             quiet_s=quiet_s,

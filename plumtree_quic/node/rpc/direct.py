@@ -30,7 +30,7 @@ class NoRequestCallback(NoHandler, TimeoutError):
 def check_size(payload: bytes, bytes_max: int) -> None:
     """Raise MessageTooLarge if `payload` does not fit in a direct message."""
     if len(payload) > bytes_max:
-        is_frame = bytes_max == wire.PAYLOAD_BYTES_MAX
+        is_frame = bytes_max == wire.MAX_PAYLOAD_BYTES
         limit = "the frame size limit" if is_frame else "max_message_size"
         raise MessageTooLarge(
             f"payload of {len(payload)} bytes exceeds {limit} ({bytes_max}); "

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 DEFAULT_CONCURRENCY = 100
-WAITING_MAX = 1_000
+MAX_WAITING = 1_000
 """The maximum number of queued requests per handler."""
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
@@ -145,7 +145,7 @@ class _Handler:
     @property
     def is_queue_full(self) -> bool:
         """Whether the queue has reached its limit."""
-        return len(self.waiting) + len(self.arriving) >= WAITING_MAX
+        return len(self.waiting) + len(self.arriving) >= MAX_WAITING
 
     def health_issue(self, now: float) -> CallbackIssue | None:
         """Return the handler's current health issue, or None."""
@@ -250,10 +250,10 @@ class Handlers:
             raise ConfigError(
                 f"handler {name!r} is already registered: {self._handlers[name].label}"
             )
-        if len(" ".join((*self._handlers, name))) > wire.HANDLERS_BYTES_MAX:
+        if len(" ".join((*self._handlers, name))) > wire.MAX_HANDLERS_BYTES:
             raise ConfigError(
                 f"handler {name!r}: a node's handler names are limited to "
-                f"{wire.HANDLERS_BYTES_MAX} bytes in total; use shorter names, or one handler that "
+                f"{wire.MAX_HANDLERS_BYTES} bytes in total; use shorter names, or one handler that "
                 "dispatches on request.headers"
             )
         if not self._is_leaving:
@@ -412,7 +412,7 @@ class Handlers:
             if error is not None:
                 raise error
             payload = check_reply(result, self._bytes_max)
-            is_large = len(payload) > wire.PAYLOAD_BYTES_MAX and self._needs_pieces(
+            is_large = len(payload) > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(
                 job, len(payload)
             )
             job.handler.health.record_success()
@@ -448,7 +448,7 @@ class Handlers:
         if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
                 f"the reply has {size} bytes, and {caller} runs an older version, which takes at "
-                f"most {wire.PAYLOAD_BYTES_MAX}"
+                f"most {wire.MAX_PAYLOAD_BYTES}"
             )
         return caller != self._transport.me
 

@@ -66,9 +66,9 @@ class Requests:
         Raises:
             ConfigError, MessageTooLarge, NodeClosed: see `Node.request`.
         """
-        expected = f"seconds above 0, at most {wire.CALL_SECONDS_MAX}"
+        expected = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
         timeout_s = check_timeout(timeout)
-        if timeout_s is None or timeout_s > wire.CALL_SECONDS_MAX:
+        if timeout_s is None or timeout_s > wire.MAX_CALL_SECONDS:
             raise invalid_argument("timeout", timeout, expected)
         if not timeout_s:
             raise NegativeTimeout(f"timeout={timeout}: must be {expected}")
@@ -119,7 +119,7 @@ class Requests:
         timeout_error = TimedOut(
             f"{label} did not reply within {request.timeout_s:g} s; it may have run"
         )
-        if len(call.payload) > wire.PAYLOAD_BYTES_MAX and target != self._transport.me:
+        if len(call.payload) > wire.MAX_PAYLOAD_BYTES and target != self._transport.me:
             response = await self._call_large(target, call, deadline, timeout_error)
         else:
             seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))
@@ -142,7 +142,7 @@ class Requests:
         if not self._transport.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
-                f"accepts at most {wire.PAYLOAD_BYTES_MAX}"
+                f"accepts at most {wire.MAX_PAYLOAD_BYTES}"
             )
         transfer = self._transport.offer_call(target, call)
         try:

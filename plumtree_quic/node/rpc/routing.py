@@ -28,7 +28,7 @@ from plumtree_quic.node.state import NodeState
 
 # Exponential backoff between retry rounds when all members are busy or unreachable.
 BACKOFF_INITIAL_S = 0.02
-BACKOFF_S_MAX = 1.0
+MAX_BACKOFF_S = 1.0
 # A new handler propagates within a second, so poll for one this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
@@ -94,7 +94,7 @@ class Router:
             if loop.time() + backoff_s >= deadline:
                 raise retryable[0]
             await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
-            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             errors.clear()
 
     async def request_all(

@@ -49,7 +49,7 @@ class RpcService:
         )
         self.requests = Requests(bytes_max, transport, auth, self.goaway, self.pending)
         self.router = Router(state, self.handlers, self.requests, transport, auth)
-        frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
+        frame_bytes_max = min(bytes_max, wire.MAX_PAYLOAD_BYTES)
         self.direct = DirectMessages(frame_bytes_max, callbacks, transport, auth, self.pending)
 
     def receive(self, peer: NodeId, message: Direct) -> None:

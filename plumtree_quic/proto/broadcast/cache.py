@@ -12,7 +12,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import BundleIndex
 
 # Enough for the 50,000 messages of `large_cluster` at 1 KiB each.
-CACHE_BYTES_MAX = 96 << 20
+MAX_CACHE_BYTES = 96 << 20
 # Per-bundle overhead: `CachedBundle`, list and deque slots, and heap fragmentation. Measured with
 # benchmarks/memory.py.
 ENTRY_OVERHEAD_BYTES = 250
@@ -55,7 +55,7 @@ class Cache:
         ttl_s: float,
         messages_max: int,
         repair_s: float,
-        bytes_max: int = CACHE_BYTES_MAX,
+        bytes_max: int = MAX_CACHE_BYTES,
     ) -> None:
         self._ttl_s = ttl_s
         self._messages_max = messages_max

@@ -30,9 +30,9 @@ CHECK_INTERVAL_S = 60.0
 CLOCK_SKEW_S = 60.0
 # Nodes check at different times, so anti-entropy excludes an origin this long before it expires.
 EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
-# When an identity reaches DEPARTED_MAX departed or dead instances, the oldest are expired down to
+# When an identity reaches MAX_DEPARTED departed or dead instances, the oldest are expired down to
 # DEPARTED_TARGET. The margin avoids a full scan for each new instance. Not tuned.
-DEPARTED_MAX = 1_000
+MAX_DEPARTED = 1_000
 DEPARTED_TARGET = 900
 
 
@@ -68,7 +68,7 @@ class OriginExpiry:
             return
         identity = member_key(node_id.identity)
         if key != identity:
-            allowance = self._allowances.get(identity, DEPARTED_MAX)
+            allowance = self._allowances.get(identity, MAX_DEPARTED)
             if not allowance:
                 instances = [
                     instance
@@ -130,8 +130,8 @@ class OriginExpiry:
 
     def _trim(self, identity: MemberKey, departed: list[Origin], effects: list[Effect]) -> int:
         """Expire the oldest instances if at the limit, and return the remaining allowance."""
-        if len(departed) < DEPARTED_MAX:
-            return DEPARTED_MAX - len(departed)
+        if len(departed) < MAX_DEPARTED:
+            return MAX_DEPARTED - len(departed)
         departed.sort(key=lambda origin: (origin.signed_ms, origin.key))
         oldest = departed[:-DEPARTED_TARGET]
         floor_ms = oldest[-1].signed_ms
@@ -140,7 +140,7 @@ class OriginExpiry:
             streams.identity_floors_ms[identity] = floor_ms
             effects.append(FloorMoved(identity, IDENTITY_EPOCH, ((1, floor_ms),)))
         self._expire(oldest, effects)
-        return DEPARTED_MAX - DEPARTED_TARGET
+        return MAX_DEPARTED - DEPARTED_TARGET
 
     def _expire(self, origins: list[Origin], effects: list[Effect]) -> None:
         for origin in origins:

@@ -9,7 +9,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
 # Maximum ranges per frame, and also maximum streams per frame.
-GRAFT_RANGES_MAX = 64
+MAX_GRAFT_RANGES = 64
 
 
 class GraftBatch:
@@ -32,15 +32,15 @@ class GraftBatch:
         """Emit the Graft frames for all requests."""
         for peer, streams in self._by_peer.items():
             entries: list[GraftEntry] = []
-            capacity = GRAFT_RANGES_MAX
+            capacity = MAX_GRAFT_RANGES
             for (origin, epoch), requested in streams.items():
                 ranges = Intervals.of(requested).ranges()
                 effects.append(GraftSent(peer, origin, tuple(ranges)))
                 offset = 0
                 while True:
-                    if capacity == 0 or len(entries) == GRAFT_RANGES_MAX:
+                    if capacity == 0 or len(entries) == MAX_GRAFT_RANGES:
                         self._send_frame(peer, entries, effects)
-                        entries, capacity = [], GRAFT_RANGES_MAX
+                        entries, capacity = [], MAX_GRAFT_RANGES
                     part = tuple(ranges[offset : offset + capacity])
                     push = offset == 0 and (peer, (origin, epoch)) in self._pushes
                     entries.append(GraftEntry(origin, epoch, part, push))

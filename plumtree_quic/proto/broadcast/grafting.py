@@ -14,7 +14,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX, GraftBatch
+from plumtree_quic.proto.broadcast.graft_batch import MAX_GRAFT_RANGES, GraftBatch
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.missing import DIGEST, MissingRange, MissingRanges, StreamKey
@@ -25,17 +25,17 @@ from plumtree_quic.proto.broadcast.trees import ORIGIN_IDLE_S, RECENT_S, Trees
 from plumtree_quic.proto.effects import Effect, GraftFailed
 
 # Cap on the adaptive wait for a slow push, as a multiple of graft_timeout.
-LAG_TIMEOUTS_MAX = 5
-REPAIRED_MAX = 256
+MAX_LAG_TIMEOUTS = 5
+MAX_REPAIRED = 256
 # Backoff before asking a peer at its child limit to push again. Not tuned.
 FULL_BACKOFF_S = 10.0
 # Maximum origins to regraft immediately when their parent link goes down (four frames). The rest
 # are grafted on their next IHAVE.
-ORPHANS_MAX = 4 * GRAFT_RANGES_MAX
+MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
 # Immediate IHAVEs used to reconverge a broken tree (see CONVERGENCE_BUNDLES). Not tuned.
 RECONVERGENCE_BUNDLES = 8
 # While a peer is serving other requests, a graft's timeout may be extended to this multiple.
-TIMEOUT_EXTENSIONS_MAX = 8
+MAX_TIMEOUT_EXTENSIONS = 8
 
 
 @attrs.define(eq=False)
@@ -73,7 +73,7 @@ class Grafter:
         if parent is None or parent.peer == announcer or parent.peer not in self._links.by_peer:
             return now
         silent_at = max(parent.last_active_at, since) + parent.silent_after_s
-        typical_s = min(self._typical_lag_s, LAG_TIMEOUTS_MAX * self._config.graft_timeout)
+        typical_s = min(self._typical_lag_s, MAX_LAG_TIMEOUTS * self._config.graft_timeout)
         return max(now, min(since + self._config.graft_timeout, silent_at), since + typical_s)
 
     def _cross_zone_graft_at(self, key: MemberKey, parent: TreeLink | None, since: float) -> float:
@@ -125,7 +125,7 @@ class Grafter:
         """Remember when a repaired bundle was first announced, in case its push arrives late."""
         since = self._missing.announced_at(key, first)
         if since is not None:
-            if len(self._repaired) >= REPAIRED_MAX:
+            if len(self._repaired) >= MAX_REPAIRED:
                 del self._repaired[next(iter(self._repaired))]
             self._repaired[key, first] = since
 
@@ -188,7 +188,7 @@ class Grafter:
             return False
         timeout_s = max(self._missing.timeout_s(gap), 2 * self._links.by_peer[peer].rtt_s)
         due = max(gap.grafted_at, self._puller.served_at(peer)) + timeout_s
-        if now < due and now < gap.grafted_at + TIMEOUT_EXTENSIONS_MAX * timeout_s:
+        if now < due and now < gap.grafted_at + MAX_TIMEOUT_EXTENSIONS * timeout_s:
             self._missing.schedule(gap, due)
             return True
         self._puller.on_timeout(peer, gap.key, gap.grafted_at, now)
@@ -332,7 +332,7 @@ class Grafter:
                 link.latency_s,
             ),
         )
-        for origin in active[:ORPHANS_MAX]:
+        for origin in active[:MAX_ORPHANS]:
             for link in ranked:
                 if not (origin.eager_links | origin.full_links) & link.bit:
                     origin.promoted_at = now

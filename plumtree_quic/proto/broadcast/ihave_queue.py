@@ -15,7 +15,7 @@ IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
 # Limit on how far partial overlaps may fragment one stream's entries.
-FRAGMENTS_MAX = 64
+MAX_FRAGMENTS = 64
 
 
 @attrs.define(eq=False)
@@ -83,7 +83,7 @@ class IHaveQueue:
             if not entry.mask & bit or entry.first > last or entry.last < first:
                 continue
             needs_split = entry.first < first or entry.last > last
-            if needs_split and len(pending) >= FRAGMENTS_MAX:
+            if needs_split and len(pending) >= MAX_FRAGMENTS:
                 # A redundant IHAVE is harmless; an unbounded list is not.
                 continue
             if entry.first < first:
@@ -113,7 +113,7 @@ class IHaveQueue:
         for entry in tuple(pending):
             if entry.is_deferred or entry.last < first or entry.first > last:
                 continue
-            if len(pending) >= FRAGMENTS_MAX:
+            if len(pending) >= MAX_FRAGMENTS:
                 return
             if entry.first < first:
                 self._split(entry, entry.mask, entry.first, first - 1)

@@ -15,11 +15,11 @@ StreamKey = tuple[MemberKey, int]
 """(origin, epoch)."""
 
 # Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
-ANNOUNCED_IDS_MAX = 1_000
+MAX_ANNOUNCED_IDS = 1_000
 # Sentinel hop count for a range learned from a digest.
 DIGEST = -1
 # Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
-BACKOFF_S_MAX = 4.0
+MAX_BACKOFF_S = 4.0
 # BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
 # retried in a single graft. Not tuned.
 BUSY_DELAY_S = 0.02
@@ -124,12 +124,12 @@ class MissingRanges:
     ) -> bool:
         """Record that `peer` has the unseen range `span`, to be grafted at `due`.
 
-        Returns False if the range was truncated because `peer` reached ANNOUNCED_IDS_MAX.
+        Returns False if the range was truncated because `peer` reached MAX_ANNOUNCED_IDS.
         """
         first, last = span
         budget = last - first + 1
         if hop != DIGEST:
-            budget = min(budget, ANNOUNCED_IDS_MAX - self._announced_ids.get(peer, 0))
+            budget = min(budget, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
             if budget <= 0:
                 return False
         gaps = self.by_stream.get(key)
@@ -229,7 +229,7 @@ class MissingRanges:
 
     def timeout_s(self, gap: MissingRange) -> float:
         """Return the graft timeout for `gap`, with exponential backoff."""
-        return min(self._graft_timeout_s * (1 << min(gap.retries, 16)), BACKOFF_S_MAX)
+        return min(self._graft_timeout_s * (1 << min(gap.retries, 16)), MAX_BACKOFF_S)
 
     def on_busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
         """Handle a BUSY rejection: try another announcer next, or retry `peer` after a backoff.

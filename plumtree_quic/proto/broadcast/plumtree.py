@@ -30,7 +30,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.signed import Bundle, Decode
-from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX, Cache, CachedBundle
+from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES, Cache, CachedBundle
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.grafting import Grafter
 from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
@@ -41,15 +41,15 @@ from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.lost import LostMessages
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.repair import RepairServer, make_push_frame
-from plumtree_quic.proto.broadcast.streams import GAPS_MAX, Origin, Stream, Streams
+from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Origin, Stream, Streams
 from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
-from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Puller
+from plumtree_quic.proto.broadcast.sync.pull import MAX_AHEAD_IDS, Puller
 from plumtree_quic.proto.broadcast.trees import Trees
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Push, Send, Skipped
 
 # At 40 bytes per entry, this many fit in one frame.
-IHAVE_ENTRIES_MAX = 1_024
+MAX_IHAVE_ENTRIES = 1_024
 # Minimum time a bundle stays cached, regardless of the message count limit. It covers all graft
 # retries, a sync round and all retries again, even if event loops lag by seconds (measured: 3 s is
 # too short for 8 busy nodes on 2 cores).
@@ -407,11 +407,11 @@ class Plumtree:
     def _check_gap_limit(
         self, stream: Stream, bundle: Bundle, link: TreeLink, now: float, effects: list[Effect]
     ) -> bool:
-        """Return whether `bundle` fits within GAPS_MAX gaps, abandoning the lowest if needed."""
+        """Return whether `bundle` fits within MAX_GAPS gaps, abandoning the lowest if needed."""
         seen = stream.seen
-        if len(seen) < GAPS_MAX or not seen.opens_gap(bundle.first, bundle.last):
+        if len(seen) < MAX_GAPS or not seen.opens_gap(bundle.first, bundle.last):
             return True
-        if seen.gaps < GAPS_MAX:
+        if seen.gaps < MAX_GAPS:
             return True
         gap = seen.lowest_gap()
         if gap is not None and self._missing.untracked(stream.key, *gap) == [gap]:
@@ -553,8 +553,8 @@ class Plumtree:
         for link in self.links.by_peer.values():
             announcements = ihaves.get(link.bit, ())
             self.counters.announcements_sent += len(announcements)
-            for offset in range(0, len(announcements), IHAVE_ENTRIES_MAX):
-                batch = announcements[offset : offset + IHAVE_ENTRIES_MAX]
+            for offset in range(0, len(announcements), MAX_IHAVE_ENTRIES):
+                batch = announcements[offset : offset + MAX_IHAVE_ENTRIES]
                 effects.append(Send(link.peer, IHave(batch)))
 
     def _on_ihave(self, link: TreeLink, frame: IHave, now: float, effects: list[Effect]) -> None:
@@ -581,7 +581,7 @@ class Plumtree:
                     self.trees.optimize_path(stream, link, entry, now, effects)
                     continue
                 unseen = stream.seen.missing(first, last)
-                end = stream.seen.highest + AHEAD_IDS_MAX
+                end = stream.seen.highest + MAX_AHEAD_IDS
                 if stream.seen and last > end:
                     unseen = [(low, min(high, end)) for low, high in unseen if low <= end]
                     self._on_ihave_truncated(link, now)
@@ -666,7 +666,7 @@ class Plumtree:
 
     def cache_usage(self) -> float:
         """Return cache usage as a fraction of its byte limit."""
-        return self._cache.bytes / CACHE_BYTES_MAX
+        return self._cache.bytes / MAX_CACHE_BYTES
 
     def stats(self) -> dict[str, int]:
         """Return the broadcast counters and gauges by name."""

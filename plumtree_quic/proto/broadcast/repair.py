@@ -22,7 +22,7 @@ from plumtree_quic.messages.broadcast import (
 from plumtree_quic.messages.signed import Bundle, Decode, Range
 from plumtree_quic.proto.broadcast.cache import Cache
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX
+from plumtree_quic.proto.broadcast.graft_batch import MAX_GRAFT_RANGES
 from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
@@ -30,18 +30,18 @@ from plumtree_quic.proto.broadcast.streams import Origin, Stream, Streams
 from plumtree_quic.proto.broadcast.trees import Trees
 from plumtree_quic.proto.effects import Effect, Push, RepairFromStore, Send
 
-HOP_MAX = 255
+MAX_HOP = 255
 # Byte budget for the repairs sent in response to one Graft frame.
-GRAFT_REPLY_BYTES_MAX = 1 << 20
+MAX_GRAFT_REPLY_BYTES = 1 << 20
 # A graft that yields at least this many bytes is charged only its fraction of the byte budget, so a
 # peer that pulls small pages gets the same throughput as one that requests everything at once.
-GRAFT_PAGE_BYTES_MIN = 16_384
+MIN_GRAFT_PAGE_BYTES = 16_384
 
 
 def make_push_frame(hop: int, bundle: Bundle) -> Gossip | Chunk:
     """Build the frame that forwards a bundle received after `hop` hops."""
     kind = Chunk if bundle.chunk_count > 1 else Gossip
-    return kind(hop + 1 if hop < HOP_MAX else HOP_MAX, bundle)
+    return kind(hop + 1 if hop < MAX_HOP else MAX_HOP, bundle)
 
 
 @attrs.define(eq=False)
@@ -68,7 +68,7 @@ class RepairServer:
             for entry in frame.entries:
                 _reject(link, entry, entry.ranges, GraftRefusedReason.BUSY, effects)
             return
-        budget = GRAFT_REPLY_BYTES_MAX
+        budget = MAX_GRAFT_REPLY_BYTES
         for entry in frame.entries:
             if not self._trees.serves(entry.origin):
                 if entry.promote:
@@ -88,9 +88,9 @@ class RepairServer:
                     _reject(link, entry, entry.ranges, GraftRefusedReason.GONE, effects)
                 continue
             budget = self._serve(link, entry, stream, budget, effects)
-        served = GRAFT_REPLY_BYTES_MAX - budget
-        if served >= GRAFT_PAGE_BYTES_MIN:
-            link.graft_bucket.level += max(0.0, 1.0 - served / GRAFT_REPLY_BYTES_MAX)
+        served = MAX_GRAFT_REPLY_BYTES - budget
+        if served >= MIN_GRAFT_PAGE_BYTES:
+            link.graft_bucket.level += max(0.0, 1.0 - served / MAX_GRAFT_REPLY_BYTES)
 
     def _promote(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Make `link` eager for `origin`, and flush the IHAVEs queued for it.
@@ -144,19 +144,19 @@ class RepairServer:
                     break
                 budget -= len(cached.raw)
                 self._counters.repairs_sent += 1
-                hop = min(cached.hop + 1, HOP_MAX)
+                hop = min(cached.hop + 1, MAX_HOP)
                 effects.append(Send(link.peer, Repair(hop, self._decode(cached.raw))))
             link.repair_cursor = (stream.key, end)
-            if end >= first and len(gone) + len(stored) < GRAFT_RANGES_MAX:
+            if end >= first and len(gone) + len(stored) < MAX_GRAFT_RANGES:
                 for span in index.held.missing(first, end):
                     gone += stream.stored.missing(*span)
                     stored += stream.stored.within(*span)
         if stored:
-            batch = tuple(stored[:GRAFT_RANGES_MAX])
+            batch = tuple(stored[:MAX_GRAFT_RANGES])
             self._counters.ranges_from_store += len(batch)
             effects.append(RepairFromStore(link.peer, *stream.key, batch))
         if gone:
-            _reject(link, entry, tuple(gone[:GRAFT_RANGES_MAX]), GraftRefusedReason.GONE, effects)
+            _reject(link, entry, tuple(gone[:MAX_GRAFT_RANGES]), GraftRefusedReason.GONE, effects)
         if busy:
             _reject(link, entry, tuple(busy), GraftRefusedReason.BUSY, effects)
         return budget

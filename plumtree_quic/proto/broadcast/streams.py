@@ -20,12 +20,12 @@ from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, EpochExpired, FloorMoved, OriginExpired
 
-EPOCHS_MAX = 8
+MAX_EPOCHS = 8
 # Higher limit for an origin whose older epochs are still in the store, so that frequent restarts do
 # not evict messages that peers have yet to fetch. Not tuned; each epoch costs a stored bundle.
-EPOCHS_STORED_MAX = 1_024
+MAX_EPOCHS_STORED = 1_024
 # Maximum sequence gaps per stream.
-GAPS_MAX = 1_024
+MAX_GAPS = 1_024
 # A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
 # node can find its fastest link. Measured: a 1,000-node tree converges after 6 to 10.
 CONVERGENCE_BUNDLES = 16
@@ -186,11 +186,11 @@ class Streams:
         if key == RESERVED_ORIGIN or epoch == IDENTITY_EPOCH:
             return None
         origin = self._ensure_origin(key)
-        while len(origin.epochs) >= EPOCHS_MAX:
+        while len(origin.epochs) >= MAX_EPOCHS:
             oldest = min(old for old in origin.epochs if origin.epochs[old] is not self.local)
             if epoch < oldest:
                 return None
-            if origin.epochs[oldest].stored and len(origin.epochs) < EPOCHS_STORED_MAX:
+            if origin.epochs[oldest].stored and len(origin.epochs) < MAX_EPOCHS_STORED:
                 break
             self._close(origin.epochs.pop(oldest), effects)
         return self._create_stream(origin, epoch)
@@ -262,7 +262,7 @@ class Streams:
         origin = self.origins.get(key[0])
         return (
             origin is not None
-            and len(origin.epochs) >= EPOCHS_MAX
+            and len(origin.epochs) >= MAX_EPOCHS
             and key[1] not in origin.epochs
             and key[1] < min(origin.epochs)
         )

@@ -18,8 +18,8 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
-from plumtree_quic.proto.flow.receivers import PROBES_MIN, LiveMember, Receivers
-from plumtree_quic.proto.flow.window import FLOW_QUERY_IDS_MAX, SendWindow, SentRange
+from plumtree_quic.proto.flow.receivers import MIN_PROBES, LiveMember, Receivers
+from plumtree_quic.proto.flow.window import MAX_FLOW_QUERY_IDS, SendWindow, SentRange
 
 QUERY_TIMEOUT_S = 2.0
 # Combined query rate of all publishers on a link, keyed by `is_v1_2`. Wire version 1.1 serves 10
@@ -31,7 +31,7 @@ RETRY_INTERVAL_S = 0.5
 # How long to use wide (flooded) queries after the tree failed to reach a member.
 WIDE_DURATION_S = 10.0
 # A member that stays below this rate for half of message_cache_ttl is also marked as lagging.
-BYTES_PER_S_MIN = 16_000
+MIN_BYTES_PER_S = 16_000
 
 
 @attrs.define(eq=False)
@@ -74,12 +74,12 @@ class _LaneState:
     """Query state for one lane's window.
 
     `ids_max` limits the next query, and halves after an incomplete one. `stalled_since` is when
-    throughput fell below BYTES_PER_S_MIN.
+    throughput fell below MIN_BYTES_PER_S.
     """
 
     window: SendWindow
     query: FlowQuery | None = None
-    ids_max: int = FLOW_QUERY_IDS_MAX
+    ids_max: int = MAX_FLOW_QUERY_IDS
     wide_until: float = -inf
     stalled_since: float = inf
 
@@ -202,7 +202,7 @@ class FlowController:
             QUERY_TIMEOUT_S,
             self.receivers.required(window.oldest_at or now),
             wide=now < state.wide_until,
-            is_full_size=state.ids_max == FLOW_QUERY_IDS_MAX,
+            is_full_size=state.ids_max == MAX_FLOW_QUERY_IDS,
         )
 
     def on_query_finished(self, query: FlowQuery, now: float) -> list[Effect]:
@@ -228,7 +228,7 @@ class FlowController:
         missing -= lagging
         if lagging:
             # Queries were reduced only because of these members.
-            state.ids_max = FLOW_QUERY_IDS_MAX
+            state.ids_max = MAX_FLOW_QUERY_IDS
         if missing:
             # Retry with half the range, and on all links in case the tree misses these members.
             state.wide_until = now + WIDE_DURATION_S
@@ -236,10 +236,10 @@ class FlowController:
             state.ids_max = max(1, (query.span.last - query.span.first + 1) // 2)
             window.shrink()
             return effects
-        state.ids_max = min(FLOW_QUERY_IDS_MAX, 2 * state.ids_max)
+        state.ids_max = min(MAX_FLOW_QUERY_IDS, 2 * state.ids_max)
         window.confirm(query.span.last, query.sent_at, now)
         self._last_confirmed = query.span
-        if window.rate >= BYTES_PER_S_MIN or not was_blocked:
+        if window.rate >= MIN_BYTES_PER_S or not was_blocked:
             state.stalled_since = inf
         else:
             state.stalled_since = min(state.stalled_since, now)
@@ -263,13 +263,13 @@ class FlowController:
             self.lagging_total += len(node_ids)
             self.lagging_seq = span.last
             self._last_confirmed = self._last_confirmed or span
-            self._probe_at = now + self.receivers.max_lag_s / PROBES_MIN
+            self._probe_at = now + self.receivers.max_lag_s / MIN_PROBES
         return [MemberLagging(node_id) for node_id in node_ids]
 
     def _on_probe_finished(self, query: FlowQuery, now: float) -> list[Effect]:
         self._is_probing = False
         caught_up = self.receivers.record_probe(query.elapsed_s)
         self._probe_at = (
-            now + self.receivers.max_lag_s / PROBES_MIN if self.receivers.lagging else inf
+            now + self.receivers.max_lag_s / MIN_PROBES if self.receivers.lagging else inf
         )
         return [CaughtUp(node_id) for node_id in caught_up]

@@ -27,20 +27,20 @@ from plumtree_quic.rates import TokenBucket
 # collision is 1 in 400 billion.
 KEY_PREFIX_BYTES = 8
 # Maximum messages per query: the number of chunks in the largest message.
-QUERY_IDS_MAX = 4_096
+MAX_QUERY_IDS = 4_096
 # Maximum key prefixes per frame.
-COVERAGE_KEYS_MAX = 4_096
+MAX_COVERAGE_KEYS = 4_096
 # Limits on open queries and on each link's query rate. A query can cost a frame on every link.
-OPEN_QUERIES_MAX = 256
+MAX_OPEN_QUERIES = 256
 QUERIES_PER_S = 50.0
 QUERIES_BURST = 100.0
 # Limits on stored prefixes, per query and in total (about 12 MB), so that a child cannot exhaust
 # memory. Both exceed the largest known clusters.
-KEYS_PER_QUERY_MAX = 16_384
-KEYS_MAX = 131_072
+MAX_KEYS_PER_QUERY = 16_384
+MAX_KEYS = 131_072
 # Finished queries to remember. A slow link can deliver a duplicate seconds later, and forwarding it
 # again would make it circulate forever.
-FINISHED_MAX = 4_096
+MAX_FINISHED = 4_096
 # Fraction of the timeout passed on to children, so that their replies arrive in time.
 CHILD_TIMEOUT_FRACTION = 0.75
 # Polling interval while this node is still waiting for the message itself.
@@ -171,7 +171,7 @@ class CoverageQueries:
         self._round += 1
         first, last = span
         # Members on wire version 1.1 check only `seq` through `last`.
-        query_id = (self._me, epoch, max(first, last - QUERY_IDS_MAX + 1), self._round)
+        query_id = (self._me, epoch, max(first, last - MAX_QUERY_IDS + 1), self._round)
         effects: list[Effect] = []
         frame = CoverageQuery(*query_id, wide=wide, timeout_s=timeout_s, last=last, since=first)
         self._start(query_id, None, frame, now, effects, collector)
@@ -212,7 +212,7 @@ class CoverageQueries:
         if query.collector is not None:
             query.collector.on_reply(prefixes, now)
         for prefix in prefixes:
-            if len(query.keys) >= KEYS_PER_QUERY_MAX or self._key_count >= KEYS_MAX:
+            if len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_KEYS:
                 break
             before = len(query.keys)
             query.keys[prefix] = None
@@ -257,7 +257,7 @@ class CoverageQueries:
 
     def _admit_query(self, peer: NodeId, now: float) -> bool:
         rate = self._rates.setdefault(peer, TokenBucket(QUERIES_PER_S, QUERIES_BURST))
-        return len(self._queries) < OPEN_QUERIES_MAX and rate.take(now)
+        return len(self._queries) < MAX_OPEN_QUERIES and rate.take(now)
 
     def _start(
         self,
@@ -341,15 +341,15 @@ class CoverageQueries:
         keys = list(query.keys)[query.forwarded :]
         query.forwarded += len(keys)
         assert query.requester is not None
-        for offset in range(0, max(len(keys), is_last), COVERAGE_KEYS_MAX):
-            packed = b"".join(keys[offset : offset + COVERAGE_KEYS_MAX])
-            is_final_frame = is_last and offset + COVERAGE_KEYS_MAX >= len(keys)
+        for offset in range(0, max(len(keys), is_last), MAX_COVERAGE_KEYS):
+            packed = b"".join(keys[offset : offset + MAX_COVERAGE_KEYS])
+            is_final_frame = is_last and offset + MAX_COVERAGE_KEYS >= len(keys)
             effects.append(
                 Send(query.requester, CoverageReply(*query_id, packed, last=is_final_frame))
             )
 
     def _finish(self, query_id: _QueryId) -> None:
         self._key_count -= len(self._queries.pop(query_id).keys)
-        if len(self._finished) >= FINISHED_MAX:
+        if len(self._finished) >= MAX_FINISHED:
             del self._finished[next(iter(self._finished))]
         self._finished[query_id] = None

@@ -12,7 +12,7 @@ from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
 # Number of publishers whose latest notice is remembered for deduplication.
-ORIGINS_MAX = 1_024
+MAX_ORIGINS = 1_024
 
 
 class LagNotices:
@@ -41,7 +41,7 @@ class LagNotices:
         if frame.origin == self._me or version <= self._newest.get(frame.origin, (0, 0)):
             return False, []
         self._newest.pop(frame.origin, None)
-        if len(self._newest) >= ORIGINS_MAX:
+        if len(self._newest) >= MAX_ORIGINS:
             del self._newest[next(iter(self._newest))]
         self._newest[frame.origin] = version
         return self._me[:KEY_PREFIX_BYTES] in _key_prefixes(frame), self._forward(frame, peer)

@@ -20,15 +20,15 @@ JOIN_GRACE_S = 2.0
 # How long a member may lack a message, as a fraction of message_cache_ttl.
 MAX_LAG_FRACTION = 1 / 2
 # Zone outliers: the allowed multiple of the median, how long it may be exceeded, and the minimum
-# zone size. Response times below ELAPSED_S_MIN reflect event loop jitter rather than the member.
-SLOWDOWN_MAX = 10.0
-SLOW_S_MAX = 5.0
-ZONE_MEMBERS_MIN = 3
-ELAPSED_S_MIN = 0.03
+# zone size. Response times below MIN_ELAPSED_S reflect event loop jitter rather than the member.
+MAX_SLOWDOWN = 10.0
+MAX_SLOW_S = 5.0
+MIN_ZONE_MEMBERS = 3
+MIN_ELAPSED_S = 0.03
 # Consecutive probes that a lagging member must pass. The number doubles with each relapse, so that
 # a chronically slow member cannot keep stalling the others.
-PROBES_MIN = 3
-PROBES_MAX = 48
+MIN_PROBES = 3
+MAX_PROBES = 48
 
 
 @attrs.frozen
@@ -55,7 +55,7 @@ class _Receiver:
     slow_since: float = inf
     is_lagging: bool = False
     probes_passed: int = 0
-    probes_required: int = PROBES_MIN
+    probes_required: int = MIN_PROBES
 
     @property
     def is_required(self) -> bool:
@@ -163,7 +163,7 @@ class Receivers:
             if receiver.probes_passed >= receiver.probes_required:
                 receiver.is_lagging, receiver.probes_required = (
                     False,
-                    min(2 * receiver.probes_required, PROBES_MAX),
+                    min(2 * receiver.probes_required, MAX_PROBES),
                 )
                 reinstated.append(receiver.member.node_id)
         return reinstated
@@ -171,7 +171,7 @@ class Receivers:
     # --- zone outliers --------------------------------------------------------------------------
 
     def outliers(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
-        """Return the members more than SLOWDOWN_MAX times slower than their zone's median.
+        """Return the members more than MAX_SLOWDOWN times slower than their zone's median.
 
         Members absent from `elapsed_s` did not reply, and count as infinitely slow.
         """
@@ -183,8 +183,8 @@ class Receivers:
         slow: set[bytes] = set()
         for prefixes in zones.values():
             times = sorted(elapsed_s.get(prefix, inf) for prefix in prefixes)
-            limit_s = SLOWDOWN_MAX * max(times[(len(times) - 1) // 2], ELAPSED_S_MIN)
-            if len(prefixes) >= ZONE_MEMBERS_MIN:
+            limit_s = MAX_SLOWDOWN * max(times[(len(times) - 1) // 2], MIN_ELAPSED_S)
+            if len(prefixes) >= MIN_ZONE_MEMBERS:
                 slow.update(prefix for prefix in prefixes if elapsed_s.get(prefix, inf) > limit_s)
         return slow
 
@@ -201,4 +201,4 @@ class Receivers:
                 receiver.slow_since = min(receiver.slow_since, sent_at)
             elif reset_others:
                 receiver.slow_since = inf
-        return {prefix for prefix in slow if now - self._receivers[prefix].slow_since >= SLOW_S_MAX}
+        return {prefix for prefix in slow if now - self._receivers[prefix].slow_since >= MAX_SLOW_S}

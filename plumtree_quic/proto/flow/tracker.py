@@ -15,7 +15,7 @@ from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberLagging, Push
 from plumtree_quic.proto.flow.controller import FlowController
-from plumtree_quic.proto.flow.coverage import QUERY_IDS_MAX, CoverageQueries, Poll
+from plumtree_quic.proto.flow.coverage import MAX_QUERY_IDS, CoverageQueries, Poll
 from plumtree_quic.proto.flow.lag_notices import LagNotices
 from plumtree_quic.proto.flow.receivers import LiveMember
 
@@ -107,7 +107,7 @@ class PublishTracker:
         if self._peer_count() <= self._plumtree.sync.joined_since(at_risk_since):
             return None
         span = self._plumtree.streams.local_cached_range(self._replicated_through + 1)
-        return span and (span[0], min(span[1], span[0] + QUERY_IDS_MAX - 1))
+        return span and (span[0], min(span[1], span[0] + MAX_QUERY_IDS - 1))
 
     def mark_replicated(self, last: int) -> None:
         """Record that some member has the `unreplicated` messages up to `last`."""

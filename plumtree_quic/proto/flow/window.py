@@ -13,23 +13,23 @@ import attrs
 # The initial window is what a new QUIC connection carries in a second, at one initial congestion
 # window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster paths.
 INITIAL_BYTES = 256 << 10
-INITIAL_BYTES_MAX = 4 << 20
+MAX_INITIAL_BYTES = 4 << 20
 INITIAL_BYTES_PER_RTT = 26_000
 # Query even a mostly empty window if it has this many bytes in flight and the oldest has reached
 # this fraction of the cache TTL.
-QUERY_BYTES_MIN = 128 << 10
+MIN_QUERY_BYTES = 128 << 10
 QUERY_TTL_FRACTION = 1 / 4
 # Always fits one full bundle.
-WINDOW_BYTES_MIN = 64 << 10
+MIN_WINDOW_BYTES = 64 << 10
 # Shared by all publishers: half of the cache that members use for repairs.
-WINDOW_BYTES_MAX = 48 << 20
+MAX_WINDOW_BYTES = 48 << 20
 # Per-bundle cache overhead (see proto/broadcast/cache.py).
 ENTRY_OVERHEAD_BYTES = 250
 # The limit in seconds of throughput. Not tuned: longer than a query takes on a loaded machine, but
 # short enough to be an acceptable wait behind a slow member.
 WINDOW_S = 1.0
 # Maximum messages per query: 20 s at the highest measured publish rate.
-FLOW_QUERY_IDS_MAX = 1 << 20
+MAX_FLOW_QUERY_IDS = 1 << 20
 
 
 @attrs.frozen
@@ -66,7 +66,7 @@ class SendWindow:
         # Whether the window has filled up since the last confirmation.
         self.was_full = False
         self.is_new = True
-        self._max_limit = WINDOW_BYTES_MAX
+        self._max_limit = MAX_WINDOW_BYTES
         self.unconfirmed = 0
         self.limit = INITIAL_BYTES
         self.rate = 0.0
@@ -76,7 +76,7 @@ class SendWindow:
         self.is_new = False
         if round_trip_s:
             initial = int(INITIAL_BYTES_PER_RTT / round_trip_s * WINDOW_S)
-            self.limit = min(max(initial, INITIAL_BYTES), INITIAL_BYTES_MAX)
+            self.limit = min(max(initial, INITIAL_BYTES), MAX_INITIAL_BYTES)
 
     def on_sent(self, first: int, last: int, size: int, now: float) -> None:
         """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
@@ -101,7 +101,7 @@ class SendWindow:
             return inf
         if 2 * self.unconfirmed >= self.limit:
             return -inf
-        is_light = self.unconfirmed < QUERY_BYTES_MIN
+        is_light = self.unconfirmed < MIN_QUERY_BYTES
         return inf if is_light else self._sent[0].sent_at + QUERY_TTL_FRACTION * self._cache_ttl_s
 
     @property
@@ -148,7 +148,7 @@ class SendWindow:
         if now - (newest_at if self.was_full else max(newest_at, queried_at)) > WINDOW_S:
             # An application-limited publisher has not tested the members' capacity.
             self.limit = min(
-                self.limit, max(target, WINDOW_BYTES_MIN if self.was_full else INITIAL_BYTES)
+                self.limit, max(target, MIN_WINDOW_BYTES if self.was_full else INITIAL_BYTES)
             )
         else:
             minimum = 0 if self.was_full else INITIAL_BYTES
@@ -162,6 +162,6 @@ class SendWindow:
 
     def set_publisher_count(self, publishers: int) -> None:
         """Cap the limit at an equal share of cache space among `publishers`."""
-        self._max_limit = max(INITIAL_BYTES, WINDOW_BYTES_MAX // max(1, publishers))
+        self._max_limit = max(INITIAL_BYTES, MAX_WINDOW_BYTES // max(1, publishers))
         self.limit = min(self.limit, self._max_limit)
         self.was_full = self.was_full or not self.is_writable()

@@ -23,16 +23,16 @@ from plumtree_quic.proto.membership.context import SwimContext
 # The value is a heuristic: even summed over all hops, it is small compared to a suspicion timeout.
 FLUSH_INTERVAL_S = 0.05
 # Update bytes per frame, within the control lane's frame size limit.
-BATCH_BYTES_MAX = 30_000
+MAX_BATCH_BYTES = 30_000
 
 # What remains of a 1,100-byte probe after the type, nonce and array header.
-PIGGYBACK_BYTES_MAX = 1_080
-UPDATES_PER_PROBE_MAX = 32
+MAX_PIGGYBACK_BYTES = 1_080
+MAX_UPDATES_PER_PROBE = 32
 # The msgpack overhead of each update in an array.
 ITEM_OVERHEAD_BYTES = 3
 # The lambda in SWIM's lambda * log(n). Papers commonly use 3; memberlist's RetransmitMult is 4.
 RETRANSMIT_MULT = 3
-PIGGYBACK_ENTRIES_MAX = 256
+MAX_PIGGYBACK_ENTRIES = 256
 
 _UpdateId = tuple[MemberKey, int, int, MemberState, MemberKey]
 
@@ -123,7 +123,7 @@ def _paginate(updates: Iterable[StateUpdate]) -> list[tuple[StateUpdate, ...]]:
         size = len(update.raw) + ITEM_OVERHEAD_BYTES
         if not pages or size > remaining:
             pages.append([])
-            remaining = BATCH_BYTES_MAX
+            remaining = MAX_BATCH_BYTES
         pages[-1].append(update)
         remaining -= size
     return [tuple(page) for page in pages]
@@ -166,7 +166,7 @@ class Piggyback:
             self._entries.pop((subject, signer), None)
         self._entries[subject, signer] = _PiggybackEntry(update)
         self._signers.setdefault(subject, {})[signer] = None
-        while len(self._entries) > PIGGYBACK_ENTRIES_MAX:
+        while len(self._entries) > MAX_PIGGYBACK_ENTRIES:
             self._drop(*next(iter(self._entries)))
 
     def _drop(self, subject: MemberKey, signer: MemberKey) -> None:
@@ -190,7 +190,7 @@ class Piggyback:
             key=lambda item: (item[1].update.subject != receiver, item[1].transmits, -item[0]),
         )
         updates: list[StateUpdate] = []
-        remaining = PIGGYBACK_BYTES_MAX
+        remaining = MAX_PIGGYBACK_BYTES
         for _, entry in order:
             size = len(entry.update.raw) + ITEM_OVERHEAD_BYTES
             if size > remaining:
@@ -200,6 +200,6 @@ class Piggyback:
             updates.append(entry.update)
             if entry.transmits >= limit:
                 self._drop(entry.update.subject, entry.update.signer)
-            if len(updates) >= UPDATES_PER_PROBE_MAX:
+            if len(updates) >= MAX_UPDATES_PER_PROBE:
                 break
         return tuple(updates)

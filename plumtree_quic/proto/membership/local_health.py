@@ -10,7 +10,7 @@ replaces Lifeguard's missed nacks: if other peers respond, the fault is not loca
 link lowers the score.
 """
 
-SCORE_MAX = 8
+MAX_SCORE = 8
 """Lifeguard's saturation limit S, for a multiplier of up to 9 (memberlist's default is 8)."""
 
 
@@ -36,7 +36,7 @@ class LocalHealth:
 
     def on_stall(self, seconds: float, now: float) -> bool:
         """Record a local stall, and return whether it was long enough to count."""
-        points = int(min(seconds / self._stall_s, SCORE_MAX))
+        points = int(min(seconds / self._stall_s, MAX_SCORE))
         self._increase(points, now)
         return points > 0
 
@@ -62,5 +62,5 @@ class LocalHealth:
 
     def _increase(self, points: int, now: float) -> None:
         if points:
-            self.score = min(SCORE_MAX, self.score + points)
+            self.score = min(MAX_SCORE, self.score + points)
             self._next_decay_at = now + self._interval_s

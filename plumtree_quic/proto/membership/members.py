@@ -18,11 +18,11 @@ from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.membership.directory import Directory, entry_bytes, new_bucket_hasher
 from plumtree_quic.proto.membership.instances import InstanceLimiter
 
-MEMBERS_MAX = 10_000
+MAX_MEMBERS = 10_000
 # Records with an epoch further in the future than this are rejected.
 EPOCH_SKEW_MAX_MS = 24 * 3600 * 1000
 # An honest member increments its incarnation by one, or jumps past one that a peer reports.
-INCARNATION_STEP_MAX = 1 << 16
+MAX_INCARNATION_STEP = 1 << 16
 # Rejection reasons that can indicate a misbehaving peer.
 KEY_COLLISION = "two identities with one key"
 INCARNATION_JUMP = "incarnation raised too far"
@@ -88,7 +88,7 @@ class MemberTable:
         wall_ms: Callable[[], int],
         directory: Directory | None = None,
         *,
-        instances_max: int = MEMBERS_MAX,
+        instances_max: int = MAX_MEMBERS,
     ) -> None:
         self._wall_ms = wall_ms
         self.me = member_key(local_record.node_id)
@@ -224,18 +224,18 @@ class MemberTable:
             return "too many instances of its identity"
         member = self.get(member_key(record.node_id))
         if member is None:
-            full = self._count >= MEMBERS_MAX and not self._tombstones
+            full = self._count >= MAX_MEMBERS and not self._tombstones
             return "table full" if full else None
         if member.record.node_id != record.node_id:
             return KEY_COLLISION
         step = record.incarnation - member.incarnation
-        if member.epoch == record.epoch and step > INCARNATION_STEP_MAX:
+        if member.epoch == record.epoch and step > MAX_INCARNATION_STEP:
             return INCARNATION_JUMP
         return None
 
     def add(self, record: Record) -> MemberInfo:
         """Add a new member as alive. The record must have passed `rejection_reason`."""
-        if self._count >= MEMBERS_MAX:
+        if self._count >= MAX_MEMBERS:
             # Evict the oldest tombstone.
             self.remove(next(iter(self._tombstones)))
         key = member_key(record.node_id)

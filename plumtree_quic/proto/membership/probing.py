@@ -29,7 +29,7 @@ IDLE_INTERVALS = (1.0, 2.0)
 IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
-NONCES_MAX = 8
+MAX_NONCES = 8
 # Per-link rate limit on incoming pings. An honest peer sends at most PINGS_PER_TIMEOUT per probe
 # interval, and this is ten times the rate of the most aggressive preset.
 PINGS_ACKED_PER_S = 100.0
@@ -286,7 +286,7 @@ class Prober:
         """Return a ping with a new nonce and piggybacked updates."""
         nonce = self._rng.randbytes(8)
         link.nonces.append(nonce)
-        del link.nonces[:-NONCES_MAX]
+        del link.nonces[:-MAX_NONCES]
         self._counters.pings_sent += 1
         return SendDatagram(link.peer, Ping(nonce, self._disseminator.piggyback(link.key)))
 

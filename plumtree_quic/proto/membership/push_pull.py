@@ -26,13 +26,13 @@ INITIATOR_TIMEOUT_S = 1.0
 COOLDOWN_S = 0.5
 # Hashes that arrive on a link more often than this are ignored.
 REPLY_INTERVAL_MIN_S = 0.1
-ENTRIES_PER_FRAME_MAX = 1_500
+MAX_ENTRIES_PER_FRAME = 1_500
 # Per-link rate limit, chosen heuristically: a full table at once, then a tenth of it per second.
 RECORDS_SERVED_PER_S = 1_000.0
 RECORDS_SERVED_BURST = 10_000.0
-RECORDS_PER_REQUEST_MAX = 256
-RECORDS_PER_FRAME_MAX = 128
-RECORDS_BYTES_MAX = 60_000
+MAX_RECORDS_PER_REQUEST = 256
+MAX_RECORDS_PER_FRAME = 128
+MAX_RECORDS_BYTES = 60_000
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
@@ -193,8 +193,8 @@ class PushPull:
         page: list[int] = []
         entries: list[MemberEntry] = []
         for bucket in buckets:
-            bucket_entries = self._table.entries(bucket)[:ENTRIES_PER_FRAME_MAX]
-            if page and len(entries) + len(bucket_entries) > ENTRIES_PER_FRAME_MAX:
+            bucket_entries = self._table.entries(bucket)[:MAX_ENTRIES_PER_FRAME]
+            if page and len(entries) + len(bucket_entries) > MAX_ENTRIES_PER_FRAME:
                 effects.append(Send(peer, MemberEntries(tuple(page), tuple(entries), answer)))
                 page, entries = [], []
             page.append(bucket)
@@ -254,7 +254,7 @@ class PushPull:
         updates: list[StateUpdate] = []
         size = 0
         # The peer may have repeated keys.
-        for key in dict.fromkeys(keys[:RECORDS_PER_REQUEST_MAX]):
+        for key in dict.fromkeys(keys[:MAX_RECORDS_PER_REQUEST]):
             member = self._table.get(key)
             if member is None or self._table.is_expired(member.record):
                 continue
@@ -267,7 +267,7 @@ class PushPull:
                 member_updates += self._states.evidence(member)
             added = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
             if records and (
-                size + added > RECORDS_BYTES_MAX or len(records) >= RECORDS_PER_FRAME_MAX
+                size + added > MAX_RECORDS_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
             ):
                 effects.append(Send(peer, Records(tuple(records), tuple(updates))))
                 records, updates, size = [], [], 0

@@ -17,9 +17,9 @@ from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 
 # Outstanding keys per link. Further keys are queued.
-OUTSTANDING_MAX = 64
+MAX_OUTSTANDING = 64
 REQUEST_TIMEOUT_S = 2.0
-QUEUED_MAX = 10_000
+MAX_QUEUED = 10_000
 # A joining node requests this many unknown members per neighbor at a time, to spread the load.
 UNKNOWN_PER_LINK = 8
 # A shorter timeout for those requests, since a neighbor that just joined may not have the record.
@@ -30,8 +30,8 @@ NEIGHBOR_WAIT_S = 2.0
 # table keeps growing during the push-pull.
 SEED_OFFLOAD_S = 10.0
 # Stale records (older than the member's latest update) to refresh per push-pull.
-STALE_BATCH_MAX = 32
-STALE_MAX = 10_000
+MAX_STALE_BATCH = 32
+MAX_STALE = 10_000
 
 # A queued request is dropped once the local record reaches this (epoch, incarnation).
 _Rank = tuple[float, float]
@@ -156,7 +156,7 @@ class RecordFetcher:
         """Handle an entry from `peer` for an unknown member. See `should_offload`."""
         if not offload and key not in self._unknown:
             self.request(peer, key, now)
-        elif len(self._unknown) < QUEUED_MAX and key not in self._in_flight:
+        elif len(self._unknown) < MAX_QUEUED and key not in self._in_flight:
             self._unknown.setdefault(key, peer)
 
     def fetch_neighbors(self, peer: NodeId, now: float) -> None:
@@ -181,7 +181,7 @@ class RecordFetcher:
         if source is None:
             return False
         if key not in source.outstanding:
-            if len(source.queue) >= QUEUED_MAX:
+            if len(source.queue) >= MAX_QUEUED:
                 return False
             source.queue[key] = _ANY_RECORD if self._table.get(key) is None else rank
             self._timer.set(now)
@@ -226,7 +226,7 @@ class RecordFetcher:
     def mark_stale(self, key: MemberKey) -> None:
         """Mark a member's record as older than its latest update."""
         self._stale[key] = None
-        if len(self._stale) > STALE_MAX:
+        if len(self._stale) > MAX_STALE:
             del self._stale[next(iter(self._stale))]
 
     def clear_stale(self, key: MemberKey) -> None:
@@ -235,7 +235,7 @@ class RecordFetcher:
 
     def fetch_stale(self, peer: NodeId, now: float) -> None:
         """Request a batch of stale records from `peer`."""
-        for key in list(self._stale)[:STALE_BATCH_MAX]:
+        for key in list(self._stale)[:MAX_STALE_BATCH]:
             member = self._table.get(key)
             if (
                 member is None
@@ -280,7 +280,7 @@ class RecordFetcher:
 
     def _flush_source(self, source: _Source, now: float) -> list[Effect]:
         keys: list[MemberKey] = []
-        while source.queue and len(source.outstanding) < OUTSTANDING_MAX:
+        while source.queue and len(source.outstanding) < MAX_OUTSTANDING:
             key, rank = next(iter(source.queue.items()))
             del source.queue[key]
             record = self._table.record_of(key)

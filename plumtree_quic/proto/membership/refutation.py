@@ -8,14 +8,14 @@ from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.effects import Effect, Superseded
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import Disseminator
-from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
+from plumtree_quic.proto.membership.members import MAX_INCARNATION_STEP
 from plumtree_quic.rates import TokenBucket
 
 UpdateFactory = Callable[[MemberKey, int, int, MemberState], StateUpdate]
 """Builds and signs a state update from (subject, epoch, incarnation, state)."""
 
 # Rate limit on incarnation increases caused by unverified claims. It keeps the increase over a
-# record's lifetime within INCARNATION_STEP_MAX, so that a peer that was offline that long still
+# record's lifetime within MAX_INCARNATION_STEP, so that a peer that was offline that long still
 # accepts this node's updates.
 REFUTATION_BURST = 256.0
 REFUTATION_INTERVAL_S = 2.0
@@ -137,7 +137,7 @@ class LocalMember:
         Set `verified` if this node signed that incarnation itself. This bypasses the rate limit.
         """
         lag = incarnation - self._table.local_member.incarnation
-        if self.has_left or lag > INCARNATION_STEP_MAX:
+        if self.has_left or lag > MAX_INCARNATION_STEP:
             return
         step = max(lag, 0) + 1
         if not verified and not self._may_increment(step, now):

@@ -34,15 +34,15 @@ DIAL_INTERVAL_S = 1.0
 # The lifetime of a record, after which every node has removed the member.
 DEAD_TTL_S = 24 * 3600.0
 # Same as the capacity of the member table, so that no member is evicted early.
-DEAD_MAX = 10_000
+MAX_DEAD = 10_000
 # Dead instances to keep per identity. Most never return, and one is enough to heal a partition.
 # Eviction is random, so the cluster as a whole keeps more. The limit is a heuristic.
-DEAD_INSTANCES_MAX = 8
+MAX_DEAD_INSTANCES = 8
 # Heuristic backoff and address limit for following an overloaded seed's redirects.
 REDIRECT_BACKOFF_S = (0.1, 0.4)
 REDIRECT_BACKOFF_MAX_S = 5.0
 REDIRECT_BACKOFF_FACTOR = 1.3
-REDIRECTS_MAX = 64
+MAX_REDIRECTS = 64
 # This many members from the previous run are dialed immediately, like seeds.
 KNOWN_PEERS_BURST = 3
 
@@ -94,11 +94,11 @@ class _Redirects:
 
     def add(self, address: str, others: list[str], now: float) -> None:
         """Record that the node at `address` is overloaded and suggested `others`."""
-        if address not in self._suggested and len(self._known) < REDIRECTS_MAX:
+        if address not in self._suggested and len(self._known) < MAX_REDIRECTS:
             self._known[address] = None
         self._rng.shuffle(others)
         for other in others:
-            if other not in self._known and len(self._suggested) < REDIRECTS_MAX:
+            if other not in self._known and len(self._suggested) < MAX_REDIRECTS:
                 self._suggested[other] = None
         if self.due is None:
             self._schedule(now)
@@ -246,7 +246,7 @@ class Seeds:
         # Avoid every node starting with the same member.
         self._rng.shuffle(unknown)
         effects: list[DialSeed] = []
-        for number, (node_id, addresses) in enumerate(unknown[: DEAD_MAX - len(self._dead)]):
+        for number, (node_id, addresses) in enumerate(unknown[: MAX_DEAD - len(self._dead)]):
             delay_steps = max(0, number + 1 - KNOWN_PEERS_BURST)
             dead = self._add_dead(node_id, addresses, now, now + delay_steps * DIAL_INTERVAL_S)
             if not delay_steps:
@@ -279,7 +279,7 @@ class Seeds:
         addresses = self._alive.get(node_id, ())
         self._remove_alive(node_id)
         if addresses:
-            if len(self._dead) >= DEAD_MAX:
+            if len(self._dead) >= MAX_DEAD:
                 self._remove_dead(next(iter(self._dead)))
             wait_s = self._rng.uniform(DEAD_BACKOFF_MIN_S / 2, DEAD_BACKOFF_MIN_S)
             self._add_dead(node_id, addresses, now, now + wait_s)
@@ -367,7 +367,7 @@ class Seeds:
     ) -> _DeadMember:
         if node_id.instance:
             siblings = self._instances.setdefault(node_id.identity, [])
-            if len(siblings) >= DEAD_INSTANCES_MAX:
+            if len(siblings) >= MAX_DEAD_INSTANCES:
                 self._remove_dead(self._rng.choice(siblings))
             siblings.append(node_id)
         non_neighbor_due = now + self._rng.uniform(0.0, DEAD_BACKOFF_NON_NEIGHBOR_S)

@@ -28,8 +28,8 @@ from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import Disseminator
 from plumtree_quic.proto.membership.members import (
     INCARNATION_JUMP,
-    INCARNATION_STEP_MAX,
     KEY_COLLISION,
+    MAX_INCARNATION_STEP,
     MemberInfo,
 )
 from plumtree_quic.proto.membership.probing import UNLINKED_INTERVALS, Prober
@@ -44,15 +44,15 @@ from plumtree_quic.proto.membership.suspicion import (
     suspicion_timeout_s,
 )
 
-VOTES_MAX = 8
+MAX_VOTES = 8
 # Only the first confirmations are relayed, since more would not shorten the timeout (Lifeguard,
 # section IV-B). The extra one is for unhealthy nodes, which do not count their own vote.
-VOTES_RELAYED_MAX = VOTES_EXPECTED + 1
+MAX_VOTES_RELAYED = VOTES_EXPECTED + 1
 # A suspicion is extended by the length of a local stall, but to at most this many probe intervals
 # from now. That is enough to read buffered refutations or receive piggybacked ones.
 STALL_GRACE_INTERVALS = 1
 # Limit on updates that are buffered until their subject's record arrives.
-BUFFERED_UPDATES_MAX = 4_096
+MAX_BUFFERED_UPDATES = 4_096
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
@@ -150,7 +150,7 @@ class StateMachine:
         if self._fetcher.request_from_holder(peer, update.subject, now) and update.state is _ALIVE:
             self._buffered.pop(update.subject, None)
             self._buffered[update.subject] = (update, peer)
-            if len(self._buffered) > BUFFERED_UPDATES_MAX:
+            if len(self._buffered) > MAX_BUFFERED_UPDATES:
                 del self._buffered[next(iter(self._buffered))]
         return []
 
@@ -215,7 +215,7 @@ class StateMachine:
     ) -> None:
         """Apply an ALIVE update. A `pulled` one is relayed only if it raises the rank."""
         rank = _rank(update)
-        if update.incarnation - member.incarnation > INCARNATION_STEP_MAX:
+        if update.incarnation - member.incarnation > MAX_INCARNATION_STEP:
             self._counters.facts_refused += 1
             return
         if member.self_update is None or rank > _rank(member.self_update):
@@ -359,7 +359,7 @@ class StateMachine:
         signers dead as well.
         """
         if member.state is _DEAD and self._table.me not in member.votes:
-            if len(member.votes) >= VOTES_MAX:
+            if len(member.votes) >= MAX_VOTES:
                 del member.votes[next(iter(member.votes))]
             member.votes[self._table.me] = self._make_update(
                 member.key, member.epoch, member.incarnation, _SUSPECT
@@ -369,12 +369,12 @@ class StateMachine:
     def _add_vote(
         self, member: MemberInfo, update: StateUpdate, peer: NodeId | None, now: float
     ) -> list[Effect]:
-        if len(member.votes) >= VOTES_MAX:
+        if len(member.votes) >= MAX_VOTES:
             return []
         member.votes[update.signer] = update
         if member.state is _DEAD:
             return []
-        if len(member.votes) <= VOTES_RELAYED_MAX:
+        if len(member.votes) <= MAX_VOTES_RELAYED:
             self._disseminator.add(update, peer, now)
         if member.state is _ALIVE:
             return self._mark_suspect(member, now)

@@ -18,7 +18,7 @@ VOTES_EXPECTED = 3
 """The number of votes at which the timeout reaches its minimum."""
 MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
-VOTES_PER_IDENTITY_MAX = 2
+MAX_VOTES_PER_IDENTITY = 2
 """Votes counted per identity, other than the suspect's own identity.
 
 This limits Sybil attacks: anyone with an identity's key can create any number of members.
@@ -38,7 +38,7 @@ def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
     suspect_identity = suspect.identity
     by_identity = Counter(voter.identity for voter in voters)
     return sum(
-        count if identity == suspect_identity else min(count, VOTES_PER_IDENTITY_MAX)
+        count if identity == suspect_identity else min(count, MAX_VOTES_PER_IDENTITY)
         for identity, count in by_identity.items()
     )
 

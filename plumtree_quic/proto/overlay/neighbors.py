@@ -14,7 +14,7 @@ from plumtree_quic.proto.membership.directory import Directory
 from plumtree_quic.proto.overlay.anti_eclipse import RANDOM_PEERS, RandomPeers, dominant_identity
 from plumtree_quic.proto.overlay.rings import Rings
 
-MESH_MEMBERS_MAX = 16
+MAX_MESH_MEMBERS = 16
 """The largest cluster that forms a full mesh, unless `max_peers` overrides it."""
 HELLO_TIMEOUT_S = 1.0
 """If a neighbor's Hello takes longer than this, the next member on the ring is dialed too."""
@@ -59,7 +59,7 @@ class Overlay:
         if directory is not None:
             self._addresses = directory.addresses
         self._mesh = True
-        self._mesh_max = config.max_peers or MESH_MEMBERS_MAX
+        self._mesh_max = config.max_peers or MAX_MESH_MEMBERS
         self.links_max = max(LINK_LIMIT_FACTOR * (2 * count + 2), 2 * self._mesh_max)
         self._neighbors_max = min(2 * count + 2, config.max_peers or 2 * count + 2)
         self._mesh_links_max: int | None = None

@@ -23,10 +23,10 @@ from plumtree_quic.proto.membership.directory import (
     ring_positions,
 )
 
-SPARE_DIALS_MAX = 2
+MAX_SPARE_DIALS = 2
 """How many unreachable members to keep dialing in each direction, alongside their substitutes."""
 # Heuristic: a longer run of unreachable members indicates a partition, which dialing cannot heal.
-WALK_STEPS_MAX = 32
+MAX_WALK_STEPS = 32
 
 _RING_SIZE = 1 << 64
 _NO_KEY = MemberKey(b"")
@@ -272,7 +272,7 @@ class Rings:
         members = ring.members
         local_index = bisect_left(members, (ring.position, self.me))
         position, steps = ring.position, 0
-        while steps < min(len(members) - 1, WALK_STEPS_MAX) and len(slots) < ring.slots_per_side:
+        while steps < min(len(members) - 1, MAX_WALK_STEPS) and len(slots) < ring.slots_per_side:
             steps += 1
             position, member = members[(local_index + direction * steps) % len(members)]
             ring.walked[member] = None
@@ -280,7 +280,7 @@ class Rings:
                 if member in wanted:
                     skipped.append(member)
             elif member in self.failed:
-                if spare < SPARE_DIALS_MAX:
+                if spare < MAX_SPARE_DIALS:
                     skipped.append(member)
                     spare += 1
             else:

@@ -13,7 +13,7 @@ from statistics import median
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.proto.core import JOINERS_MAX
+from plumtree_quic.proto.core import MAX_JOINERS
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
@@ -29,7 +29,7 @@ PAYLOAD = bytes(64)
 # The garbage collector's threshold, in allocations.
 GC_THRESHOLD = 200_000
 # From this cluster size on, huge pages cut the run time by about 5%.
-HUGE_PAGES_NODES_MIN = 500
+MIN_HUGE_PAGES_NODES = 500
 # An estimate of how long operators will wait for a new cluster.
 BOOTSTRAP_TIMEOUT_S = 30.0
 
@@ -121,7 +121,7 @@ class ScenarioRun:
         cluster = self.create_cluster()
         cluster.start_converged(self.nodes)
         gc.freeze()
-        if self.nodes >= HUGE_PAGES_NODES_MIN:
+        if self.nodes >= MIN_HUGE_PAGES_NODES:
             use_huge_pages()
         self.on_progress(
             f"{self.nodes} nodes, links stable, {cluster.time.now - cluster.started_at:.0f} s"
@@ -398,7 +398,7 @@ def cold_start(run: ScenarioRun) -> ScenarioResult:
             Metric("a seed sends one joiner, most", stats.seed_bytes_max / 1e3, "KB", bound=200.0),
             Metric("a node sends", stats.bytes_per_node / 1e3, "KB"),
             Metric("overlay links, most", stats.overlay_links_max, bound=3 * (2 * rings + 2)),
-            Metric("join links, most", stats.join_links_max, bound=JOINERS_MAX),
+            Metric("join links, most", stats.join_links_max, bound=MAX_JOINERS),
             Metric("links turned away", stats.shed),
             Metric("suspected or declared failed", stats.suspected, bound=0),
             *_link_metrics(cluster),

@@ -17,9 +17,9 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import Violation
 
-STALL_S_MAX = 5.0
+MAX_STALL_S = 5.0
 """The longest stall of a degraded node. Such a node stalls repeatedly."""
-STALL_GAP_S_MAX = 20.0
+MAX_STALL_GAP_S = 20.0
 """The longest interval between stalls. A degraded node is stalled a fifth of the time."""
 BAD_PATHS = ("silent", "deaf", "cut", "flapping", "lossy")
 """Faults on the paths between one node and some of the others.
@@ -83,7 +83,7 @@ def stalls(
     nodes: int = 100,
     degraded: int = 4,
     seconds: float = 3600.0,
-    gap_s_max: float = STALL_GAP_S_MAX,
+    gap_s_max: float = MAX_STALL_GAP_S,
     config: PlumtreeConfig | None = None,
 ) -> DetectionStats:
     """Stall some nodes at random."""
@@ -154,7 +154,7 @@ def crashes(
     rng = Random(f"{seed} crashes")
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.start_converged(nodes)
-    stalling = _degrade_nodes(cluster, hosts, degraded, STALL_GAP_S_MAX, Random(f"{seed} stalls"))
+    stalling = _degrade_nodes(cluster, hosts, degraded, MAX_STALL_GAP_S, Random(f"{seed} stalls"))
     healthy = [host.name for host in hosts if member_key(host.id) not in stalling]
     suspected: list[float] = []
     known_to_all: list[float] = []
@@ -216,7 +216,7 @@ def _degrade_nodes(
     def stall(host: Host) -> None:
         if not host.alive:
             return
-        seconds = rng.uniform(0.0, STALL_S_MAX)
+        seconds = rng.uniform(0.0, MAX_STALL_S)
         host.pause(seconds)
         cluster.time.after(seconds + rng.uniform(0.0, gap_s_max), stall, host)
 

@@ -16,7 +16,7 @@ from plumtree_quic.sim.scenarios.catalog import ScenarioResult
 
 _LINK_COLOR, _TREE_COLOR, _ROOT_COLOR = "#c8ccd4", "#1f6feb", "#d1242f"
 # Beyond this many links, individual lines are no longer visible.
-_LINKS_DRAWN_MAX = 20_000
+_MAX_LINKS_DRAWN = 20_000
 
 
 def draw(
@@ -57,7 +57,7 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
     graph = Graph.of(cluster)
     xy = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
-    edges = list(graph.edges())[:_LINKS_DRAWN_MAX]
+    edges = list(graph.edges())[:_MAX_LINKS_DRAWN]
     axes.add_collection(
         LineCollection([(xy[a], xy[b]) for a, b in edges], colors=_LINK_COLOR, linewidths=0.4)
     )

@@ -23,7 +23,7 @@ FAULT_PHASE_S = (5.0, 60.0)
 # member and then exchanges member tables and digests with it.
 RECOVERY_S = 180.0
 # Keeps a run to seconds rather than minutes.
-DELIVERIES_MAX = 8_000
+MAX_DELIVERIES = 8_000
 # The fraction of messages that are followed by a large one, and the range of its size.
 LARGE_FRACTIONS = (0.0, 0.0, 0.02)
 LARGE_BYTES = (33_000, 300_000)
@@ -85,7 +85,7 @@ def run_randomized(seed: int) -> RunResult:
         zone_of=None if zones == 1 else lambda name: f"zone{int(name[1:]) % zones}",
     )
     seconds = rng.uniform(*FAULT_PHASE_S)
-    rate = min(rng.choice((0.5, 5.0, 50.0)), DELIVERIES_MAX / (seconds * nodes))
+    rate = min(rng.choice((0.5, 5.0, 50.0)), MAX_DELIVERIES / (seconds * nodes))
     size = rng.choice((16, 1_000, 8_000))
     options = (
         f"{nodes} nodes in {zones} zones, {preset}, "

@@ -128,7 +128,7 @@ def test_excess_direct_frames_pause_the_lane_until_tokens_refill(message, rate, 
 
 def test_peer_that_ignores_a_pause_is_throttled_and_disconnected(monkeypatch):
     monkeypatch.setitem(LIMITS, Direct, (10.0, 10.0))
-    monkeypatch.setattr(quota, "PAUSED_FRAMES_MAX", 100)
+    monkeypatch.setattr(quota, "MAX_PAUSED_FRAMES", 100)
     actions = flood(PeerQuota(), Direct(DirectKind.CALL, 1, b""), 100, 20.0)
     assert (
         first(actions, QuotaAction.PAUSE)

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.publish.backpressure import BLOCKED_S, BLOCKED_S_MAX, Backpressure
+from plumtree_quic.driver.publish.backpressure import BLOCKED_S, MAX_BLOCKED_S, Backpressure
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 
@@ -76,7 +76,7 @@ def test_parent_is_paused_until_the_last_full_child_is_writable(endpoint, backpr
 
 def test_link_that_makes_progress_may_block_others_for_longer(endpoint, backpressure):
     now = 0.0
-    while now + BLOCKED_S < BLOCKED_S_MAX:
+    while now + BLOCKED_S < MAX_BLOCKED_S:
         now += BLOCKED_S
         endpoint.link(CHILD).consumed += 1
         assert backpressure.advance(now) == []

@@ -17,7 +17,7 @@ BAD = {
     "topic is too long": ("é" * 128, b"x", b""),
     "payload is str": ("orders", "x", b""),
     "payload is int": ("orders", 5, b""),
-    "payload is too long": ("orders", bytes(wire.PAYLOAD_BYTES_MAX + 1), b""),
+    "payload is too long": ("orders", bytes(wire.MAX_PAYLOAD_BYTES + 1), b""),
     "trace is truncated": ("orders", b"x", bytes(wire.TRACE_BYTES - 1)),
 }
 
@@ -38,7 +38,7 @@ async def test_invalid_message_fails_only_its_own_caller(pki, bad):
 
 async def test_oversized_direct_message_raises_without_closing_the_link(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
-        too_long = Direct(DirectKind.MESSAGE, 1, bytes(wire.PAYLOAD_BYTES_MAX + 1))
+        too_long = Direct(DirectKind.MESSAGE, 1, bytes(wire.MAX_PAYLOAD_BYTES + 1))
         with pytest.raises(MessageTooLarge):
             inside.driver(a).direct.send(b.id, too_long)
         await a.broadcast(b"after")
@@ -56,7 +56,7 @@ def test_completely_full_bundle_can_be_decoded():
 
     batch = Batch(PlumtreeConfig(), lambda: 0.0, flush)
     for number in range(1_000):
-        batch.add(f"{number % wire.TOPICS_MAX:0255d}", b"x" * 40, trace)
+        batch.add(f"{number % wire.MAX_TOPICS:0255d}", b"x" * 40, trace)
     messages, traces, headers = bundles[0]
     bundle = wire.build_bundle(
         origin=bytes(16),
@@ -65,6 +65,6 @@ def test_completely_full_bundle_can_be_decoded():
         messages=messages,
         traces=traces,
         headers=headers,
-        sign=lambda _header, _body: bytes(wire.SIGNATURE_BYTES_MAX),
+        sign=lambda _header, _body: bytes(wire.MAX_SIGNATURE_BYTES),
     )
     assert wire.open_bundle(wire.parse_bundle(bundle.raw)) == messages

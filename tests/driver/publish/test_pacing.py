@@ -10,7 +10,7 @@ from plumtree_quic.driver.publish.pacing import (
 )
 
 WAIT_S = 0.25
-BURST_MIN, BURST_MAX = BURST_PIECES
+MIN_BURST, MAX_BURST = BURST_PIECES
 
 
 class Rig:
@@ -29,7 +29,7 @@ class Rig:
         count = 0
         while self.may_send():
             count += 1
-            assert count <= BURST_MAX
+            assert count <= MAX_BURST
             if self.pacer.on_sent():
                 break
         return count
@@ -37,7 +37,7 @@ class Rig:
 
 def test_next_burst_waits_for_the_previous_one_to_be_acked():
     rig = Rig()
-    assert rig.burst() == BURST_MIN
+    assert rig.burst() == MIN_BURST
     rig.now += WAIT_S / 2
     assert not rig.may_send()
 
@@ -63,15 +63,15 @@ def test_ack_wait_and_idle_time_are_both_capped():
     assert not rig.may_send()
     assert rig.pacer.next_deadline(rig.now) == rig.now + WAIT_S
     rig.now += WAIT_S
-    assert rig.burst() == BURST_MIN
+    assert rig.burst() == MIN_BURST
 
 
 @pytest.mark.parametrize(
     ("rtt_s", "pieces"),
     [
-        (0.0, BURST_MIN),
-        ((BURST_MAX - 2) * RTT_PER_PIECE_S + 0.001, BURST_MAX - 2),
-        (10.0, BURST_MAX),
+        (0.0, MIN_BURST),
+        ((MAX_BURST - 2) * RTT_PER_PIECE_S + 0.001, MAX_BURST - 2),
+        (10.0, MAX_BURST),
     ],
 )
 def test_burst_size_grows_with_the_rtt(rtt_s, pieces):
@@ -85,7 +85,7 @@ def test_interrupted_burst_resumes_without_growing():
     assert not rig.pacer.on_sent()
     rig.now += 1.0
     assert rig.pacer.next_deadline(rig.now) is None
-    assert rig.burst() == BURST_MAX - 1
+    assert rig.burst() == MAX_BURST - 1
 
 
 def test_large_messages_use_at_most_half_of_the_time_on_any_path():

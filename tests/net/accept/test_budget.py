@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.net.accept.acceptor import ADDRESSES_MAX, AcceptBudget
+from plumtree_quic.net.accept.acceptor import MAX_ADDRESSES, AcceptBudget
 
 pytestmark = pytest.mark.aioquic
 
@@ -49,11 +49,11 @@ def test_address_table_is_bounded_with_lru_eviction():
     budget = AcceptBudget()
     successes(lambda: budget.may_accept("busy", 0.0), 1_000)
     bucket = budget._addresses["busy"]
-    for number in range(3 * ADDRESSES_MAX):
+    for number in range(3 * MAX_ADDRESSES):
         budget.may_accept(f"host {number}", 0.0)
         if number % 1_000 == 0:
             budget.may_accept("busy", 0.0)
-    assert len(budget._addresses) == ADDRESSES_MAX
+    assert len(budget._addresses) == MAX_ADDRESSES
     # A new bucket would be full again.
     assert budget._addresses["busy"] is bucket
     assert "host 0" not in budget._addresses

@@ -277,7 +277,7 @@ def test_lost_window_update_is_retransmitted(windows):
 @pytest.mark.aioquic
 @pytest.mark.parametrize(("from_rtt_s", "paced"), [(0.0005, True), (0.005, False)])
 def test_pacing_applies_only_above_the_minimum_rtt(monkeypatch, from_rtt_s, paced):
-    monkeypatch.setattr(recovery, "PACING_RTT_S_MIN", from_rtt_s)
+    monkeypatch.setattr(recovery, "MIN_PACING_RTT_S", from_rtt_s)
     pair = good_pair()
     pair.dialer.send_stream_data(2, bytes(5_000))
     pair.step(5)

@@ -261,7 +261,7 @@ def test_handshake_buffers_at_most_64_kib():
 
 @pytest.mark.parametrize(("total", "up"), [(1000, False), (5000, True)])
 def test_total_handshake_size_is_bounded(total, up, monkeypatch):
-    monkeypatch.setattr(connection, "CRYPTO_BYTES_MAX", total)
+    monkeypatch.setattr(connection, "MAX_CRYPTO_BYTES", total)
     outcome = handshake_with(PKI.node("evil"), evil_is="dialer")
     if up:
         outcome.assert_up()
@@ -320,7 +320,7 @@ def test_too_many_stream_gaps_close_the_connection():
             break
     assert outcome.ours.close_event.reason_phrase == "too many holes"
     ranges = outcome.ours._streams[2].receiver._ranges
-    assert len(ranges) <= reassembly.RANGES_MAX + 1
+    assert len(ranges) <= reassembly.MAX_RANGES + 1
 
 
 @pytest.mark.aioquic
@@ -476,7 +476,7 @@ def test_peer_that_never_acks_is_dropped_at_the_table_limit():
             break
     assert ours.ended
     assert ours.close_event.reason_phrase == "table limit"
-    assert packets_held(ours) <= limits.SENT_PACKETS_MAX + 1_024
+    assert packets_held(ours) <= limits.MAX_SENT_PACKETS + 1_024
 
 
 @pytest.mark.aioquic

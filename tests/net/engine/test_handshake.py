@@ -19,9 +19,9 @@ from plumtree_quic.net.engine import selftest
 from plumtree_quic.net.engine.aioquic import opening
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from plumtree_quic.security.identity import (
-    CHAIN_BYTES_MAX,
     CLOCK_IS_WRONG,
-    CLOCK_MIN,
+    MAX_CHAIN_BYTES,
+    MIN_CLOCK,
     OWN_IDENTITY,
     CheckFailed,
     check_chain,
@@ -241,7 +241,7 @@ def test_not_before_tolerates_one_minute_of_clock_skew(evil_is, early_s, up):
 @both_roles
 def test_clock_before_the_release_date_rejects_every_peer(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-3_650), not_after=utc(days=3_650))
-    early = CLOCK_MIN - datetime.timedelta(seconds=1)
+    early = MIN_CLOCK - datetime.timedelta(seconds=1)
     outcome = handshake_with(cert, evil_is=evil_is, wall_clock=lambda: early)
     outcome.assert_rejected(EXPIRED, step=8)
     assert outcome.ours.failure.reason == CLOCK_IS_WRONG
@@ -969,7 +969,7 @@ def test_longest_allowed_chain_fits_our_flight_in_both_roles():
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(15_380))
     ours = credentials("long", key_type="rsa4096", extensions=[(padding, False)])
     held = len(ours.leaf_der) + sum(map(len, ours.chain_der))
-    assert CHAIN_BYTES_MAX - 80 < held <= CHAIN_BYTES_MAX
+    assert MAX_CHAIN_BYTES - 80 < held <= MAX_CHAIN_BYTES
     pair = Pair(our_dialer(ours), our_acceptor()).run(5.0)
     assert pair.acceptor.peer_id == ours.node_id
     pair = Pair(our_dialer(), our_acceptor(ours)).run(5.0)

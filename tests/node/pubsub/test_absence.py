@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.pubsub.absence import (
     ABSENCE_THRESHOLD_S,
-    TRACKED_MEMBERS_MAX,
+    MAX_TRACKED_MEMBERS,
     AbsenceDetector,
 )
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
@@ -53,12 +53,12 @@ def test_long_silence_of_a_member_counts_as_an_absence(silent_s, between, is_lon
 
 def test_tracked_members_are_bounded():
     detector = AbsenceDetector()
-    for number in range(2 * TRACKED_MEMBERS_MAX):
+    for number in range(2 * MAX_TRACKED_MEMBERS):
         detector.on_event(MemberSuspected(f"{A}{number}"), 0.0, has_baseline=True)
-    assert len(detector._suspected_at) == TRACKED_MEMBERS_MAX
-    for number in range(2 * TRACKED_MEMBERS_MAX):
+    assert len(detector._suspected_at) == MAX_TRACKED_MEMBERS
+    for number in range(2 * MAX_TRACKED_MEMBERS):
         detector.on_event(MemberFailed(f"{A}{number}"), 0.0, has_baseline=True)
-    assert (len(detector._suspected_at), len(detector._failed)) == (0, TRACKED_MEMBERS_MAX)
+    assert (len(detector._suspected_at), len(detector._failed)) == (0, MAX_TRACKED_MEMBERS)
 
 
 def test_absence_threshold_is_shorter_than_the_repair_window():

@@ -16,7 +16,7 @@ from plumtree_quic import (
     TimedOut,
     wire,
 )
-from plumtree_quic.proto.flow.coverage import QUERY_IDS_MAX
+from plumtree_quic.proto.flow.coverage import MAX_QUERY_IDS
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
 from tests.rigs.waiting import WAIT_S
@@ -42,9 +42,9 @@ async def test_many_messages_arrive_once_each_and_in_order(pki):
 
 async def test_messages_are_packed_into_as_few_bundles_as_possible(pki):
     async with node(pki, "a") as a:
-        await a.broadcast_many(numbered(3 * wire.BUNDLE_MESSAGES_MAX))
+        await a.broadcast_many(numbered(3 * wire.MAX_BUNDLE_MESSAGES))
         assert a.stats()["bundles_built"] == 3
-        assert a.measures().message_size.count == 3 * wire.BUNDLE_MESSAGES_MAX
+        assert a.measures().message_size.count == 3 * wire.MAX_BUNDLE_MESSAGES
 
 
 async def test_large_and_small_messages_of_one_call_keep_their_order(pki):
@@ -97,7 +97,7 @@ async def test_timeout_error_reports_how_many_messages_were_sent(pki):
 async def test_coverage_requires_every_message_of_the_call(pki):
     """The call has more messages than one coverage query can include."""
     async with cluster(pki, "abc") as (a, b, c):
-        receipt = await a.broadcast_many(numbered(2 * QUERY_IDS_MAX + 5))
+        receipt = await a.broadcast_many(numbered(2 * MAX_QUERY_IDS + 5))
         assert (await receipt.covered(timeout=WAIT_S)).count == 2
         # No member has the message after the last one.
         more = attrs.evolve(receipt, last=receipt._last + 1)

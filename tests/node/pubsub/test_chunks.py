@@ -12,7 +12,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import chunk_span
 from plumtree_quic.node.pubsub.chunks import (
     CHUNK_OVERHEAD_BYTES,
-    TOMBSTONES_MAX,
+    MAX_TOMBSTONES,
     ChunkBuffer,
     DropReason,
 )
@@ -191,9 +191,9 @@ def test_late_chunks_do_not_reopen_a_dropped_message(chunks):
 
 def test_tombstones_are_bounded():
     chunks = ChunkBuffer(0, timeout_s=10.0)
-    for number in range(TOMBSTONES_MAX + 50):
+    for number in range(MAX_TOMBSTONES + 50):
         put_all(chunks, split(2, 4, first=1 + 2 * number)[:1])
-    assert len(chunks._tombstones) == TOMBSTONES_MAX
+    assert len(chunks._tombstones) == MAX_TOMBSTONES
     assert (len(chunks), chunks.bytes) == (0, 0)
 
 

@@ -17,7 +17,7 @@ async def test_headers_arrive_with_messages_of_every_size(pki):
     async with cluster(pki, "ab", LARGE) as (a, b), b.subscribe(order="fifo") as messages:
         await a.broadcast(b"{}", headers=JSON)
         await a.broadcast(b"plain")
-        await a.broadcast(bytes(wire.PAYLOAD_BYTES_MAX), headers={"size": "x" * 1_017})
+        await a.broadcast(bytes(wire.MAX_PAYLOAD_BYTES), headers={"size": "x" * 1_017})
         await a.broadcast(bytes(200_000), headers=JSON)
         await a.broadcast_many([b"1", bytes(100_000), b"2"], headers=JSON)
         got = [each.headers for each in await collect(messages, 7)]
@@ -107,11 +107,11 @@ def test_bundle_full_of_headers_can_be_decoded():
     trace = bytes(range(1, wire.TRACE_BYTES + 1))
     for number in range(200):
         headers = wire.pack_headers({"number": f"{number:01015d}"})
-        batch.add(f"{number % wire.TOPICS_MAX:0255d}", b"", trace, headers)
+        batch.add(f"{number % wire.MAX_TOPICS:0255d}", b"", trace, headers)
     messages, traces, runs = bundles[0]
     bundle = wire.build_bundle(
         origin=bytes(16), epoch=1 << 47, first=1 << 40, messages=messages, traces=traces,
         headers=runs, instance="i" * 63, previous=(1, 1 << 60), key_id=bytes(16), signed_at=1 << 47,
-        sign=lambda _header, _body: bytes(wire.SIGNATURE_BYTES_MAX),
+        sign=lambda _header, _body: bytes(wire.MAX_SIGNATURE_BYTES),
     )  # fmt: skip
     assert len(wire.headers_of(wire.parse_bundle(bundle.raw))) == len(messages)

@@ -4,23 +4,23 @@ import pytest
 
 from plumtree_quic import ConfigError
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX
+from plumtree_quic.config.patterns import MAX_SUBSCRIPTION_PATTERNS
 from plumtree_quic.node.node import subscribe_to
 from tests.rigs.nodes import node
 
 
 async def test_too_many_or_too_long_patterns_are_rejected(pki):
     async with node(pki) as a:
-        a.subscribe(["a"] * SUBSCRIPTION_PATTERNS_MAX).close()
-        with pytest.raises(ConfigError, match=f"the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics"):
-            a.subscribe(["a"] * (SUBSCRIPTION_PATTERNS_MAX + 1))
+        a.subscribe(["a"] * MAX_SUBSCRIPTION_PATTERNS).close()
+        with pytest.raises(ConfigError, match=f"the limit is {MAX_SUBSCRIPTION_PATTERNS:,} topics"):
+            a.subscribe(["a"] * (MAX_SUBSCRIPTION_PATTERNS + 1))
         with pytest.raises(ConfigError, match="the limit is 255"):
             a.subscribe(["a", "*" * 256])
 
 
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 async def test_segment_limit_is_shared_by_all_subscriptions_of_a_node(pki, monkeypatch, order):
-    monkeypatch.setattr("plumtree_quic.node.pubsub.registry.NODE_SEGMENTS_MAX", 5)
+    monkeypatch.setattr("plumtree_quic.node.pubsub.registry.MAX_NODE_SEGMENTS", 5)
     async with node(pki) as a, a.subscribe(["a.*", "b"], own=True) as first:
         with pytest.raises(ConfigError, match="the limit is 5 segments"):
             a.subscribe("c.d.e", order=order)
@@ -36,7 +36,7 @@ def subscribe_as(owner, uid, topic):
 
 
 async def test_segment_limit_applies_to_each_local_user_separately(pki, monkeypatch):
-    for name in ("NODE_SEGMENTS_MAX", "GUEST_SEGMENTS_MAX"):
+    for name in ("MAX_NODE_SEGMENTS", "MAX_GUEST_SEGMENTS"):
         monkeypatch.setattr(f"plumtree_quic.node.pubsub.registry.{name}", 2)
     async with node(pki) as a:
         held = [subscribe_as(a, uid, "a.*") for uid in (1001, 1002, None)]

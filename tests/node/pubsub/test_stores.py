@@ -379,7 +379,7 @@ async def test_store_backed_fifo_does_not_wait_for_a_rejected_message(pki):
 
 
 async def test_slow_disk_applies_backpressure_to_links_and_broadcasts(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(persistence, "WRITE_BACKLOG_BYTES_MAX", 20_000)
+    monkeypatch.setattr(persistence, "MAX_WRITE_BACKLOG_BYTES", 20_000)
     broken = []
 
     class Full(FaultyConnection):

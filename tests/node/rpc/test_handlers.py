@@ -12,7 +12,7 @@ import pytest
 from plumtree_quic import ConfigError, NodeId, Request, wire
 from plumtree_quic.concurrency import stepping
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
-from plumtree_quic.node.rpc.handlers import OVERDUE_S, WAITING_MAX, Handlers
+from plumtree_quic.node.rpc.handlers import MAX_WAITING, OVERDUE_S, Handlers
 from plumtree_quic.observe.callback_health import SATURATED_S
 from tests.rigs.virtual_time import run
 
@@ -101,13 +101,13 @@ def test_requests_queue_above_concurrency_and_are_rejected_when_full(handlers, t
     async def main():
         gate = Gate()
         handlers.add("price", gate, 2)
-        send_calls(handlers, *[b"%d" % number for number in range(WAITING_MAX + 3)])
+        send_calls(handlers, *[b"%d" % number for number in range(MAX_WAITING + 3)])
         await asyncio.sleep(0)
         assert gate.started == [b"0", b"1"]
-        assert transport.sent() == [refusal(WAITING_MAX + 3, RejectReason.BUSY)]
+        assert transport.sent() == [refusal(MAX_WAITING + 3, RejectReason.BUSY)]
         gate.open.set()
         await asyncio.sleep(1)
-        assert len(gate.started) == WAITING_MAX + 2 == handlers.stats()["requests_answered"]
+        assert len(gate.started) == MAX_WAITING + 2 == handlers.stats()["requests_answered"]
 
     run(main())
 
@@ -378,12 +378,12 @@ def test_large_request_that_cannot_be_received_is_rejected(handlers, transport):
         transport.arriving[1].set_result(None)
         await asyncio.sleep(1)
         assert transport.sent()[1:] == [refusal(1, RejectReason.BUSY)]
-        for seq in range(WAITING_MAX + 1):
+        for seq in range(MAX_WAITING + 1):
             handlers.receive(CALLER, large_call(seq))
-        assert transport.sent()[2:] == [refusal(WAITING_MAX, RejectReason.BUSY)]
+        assert transport.sent()[2:] == [refusal(MAX_WAITING, RejectReason.BUSY)]
         handlers.link_down(CALLER)
-        assert handlers.stats()["requests_abandoned"] == WAITING_MAX
-        assert sorted(transport.released[-WAITING_MAX:]) == list(range(WAITING_MAX))
+        assert handlers.stats()["requests_abandoned"] == MAX_WAITING
+        assert sorted(transport.released[-MAX_WAITING:]) == list(range(MAX_WAITING))
         assert not gate.started
 
     run(main())

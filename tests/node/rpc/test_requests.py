@@ -120,7 +120,7 @@ async def test_error_type_shows_whether_the_handler_ran(pki):
 
 
 async def test_member_with_a_full_queue_is_busy(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.rpc.handlers.WAITING_MAX", 0)
+    monkeypatch.setattr("plumtree_quic.node.rpc.handlers.MAX_WAITING", 0)
     async with cluster(pki, "ab") as (a, b):
         started, proceed = asyncio.Event(), asyncio.Event()
 

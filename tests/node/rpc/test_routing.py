@@ -99,7 +99,7 @@ async def test_failover_happens_only_if_the_handler_did_not_run(pki):
 
 
 async def test_request_any_retries_while_all_members_are_busy(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.rpc.handlers.WAITING_MAX", 0)
+    monkeypatch.setattr("plumtree_quic.node.rpc.handlers.MAX_WAITING", 0)
     proceed, started = asyncio.Event(), asyncio.Event()
 
     async def price(_request):

@@ -207,7 +207,7 @@ def test_peer_cannot_set_the_floor():
 @pytest.fixture
 def low_limit(monkeypatch):
     """Lower the limit on departed instances per identity."""
-    monkeypatch.setattr(expiry, "DEPARTED_MAX", 100)
+    monkeypatch.setattr(expiry, "MAX_DEPARTED", 100)
     monkeypatch.setattr(expiry, "DEPARTED_TARGET", 90)
 
 

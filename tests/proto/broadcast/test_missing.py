@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.proto.broadcast.missing import (
-    ANNOUNCED_IDS_MAX,
-    BACKOFF_S_MAX,
     DIGEST,
+    MAX_ANNOUNCED_IDS,
+    MAX_BACKOFF_S,
     MissingRanges,
 )
 from tests.rigs.broadcast import key, node
@@ -88,7 +88,7 @@ def test_announced_ids_are_clipped_at_1000_per_peer():
     missing = MissingRanges(0.2)
     assert announce(missing, (1, 600), PEERS[0])
     assert not announce(missing, (601, 1200), PEERS[0])
-    assert missing.announced_ids(PEERS[0]) == ANNOUNCED_IDS_MAX
+    assert missing.announced_ids(PEERS[0]) == MAX_ANNOUNCED_IDS
     assert announce(missing, (601, 1200), PEERS[1])
     missing.fill(STREAM, 1, 500, 0.0)
     assert announce(missing, (1001, 1200), PEERS[0])
@@ -134,7 +134,7 @@ def test_timeout_doubles_with_each_retry_up_to_a_limit():
     waits = []
     for gap.retries in range(8):
         waits.append(missing.timeout_s(gap))
-    assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, BACKOFF_S_MAX, BACKOFF_S_MAX, BACKOFF_S_MAX]
+    assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, MAX_BACKOFF_S, MAX_BACKOFF_S, MAX_BACKOFF_S]
 
 
 def test_later_announcer_can_only_bring_the_deadline_forward():

@@ -49,7 +49,7 @@ def test_epochs_with_stored_messages_are_kept():
 
 
 def test_epochs_with_stored_messages_are_bounded(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.proto.broadcast.streams.EPOCHS_STORED_MAX", 10)
+    monkeypatch.setattr("plumtree_quic.proto.broadcast.streams.MAX_EPOCHS_STORED", 10)
     me = up()
     for epoch in range(1, 15):
         me.receive(P[0], gossip(1, epoch=epoch), 0.0)

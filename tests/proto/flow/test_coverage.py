@@ -10,8 +10,8 @@ from plumtree_quic.proto.flow.coverage import (
     CHILD_TIMEOUT_FRACTION,
     FLUSH_FRACTION,
     KEY_PREFIX_BYTES,
-    OPEN_QUERIES_MAX,
-    QUERY_IDS_MAX,
+    MAX_OPEN_QUERIES,
+    MAX_QUERY_IDS,
     CoverageQueries,
 )
 from tests.rigs.broadcast import key, node
@@ -159,7 +159,7 @@ def test_range_query_finishes_once_enough_members_reply():
     query = effects[0].message
     assert (query.since, query.last) == (3, 9_000)
     # Version 1.1 rejects queries for more ids.
-    assert query.last - query.seq == QUERY_IDS_MAX - 1
+    assert query.last - query.seq == MAX_QUERY_IDS - 1
     for peer, name in (("a", "x"), ("b", "y")):
         assert tally.finished == 0
         reply = CoverageReply(ME, 1, query.seq, 1, b"".join(prefixes(name)), True)
@@ -241,7 +241,7 @@ def test_unsolicited_or_repeated_reply_is_ignored():
 
 
 def test_reply_may_span_several_frames(monkeypatch):
-    monkeypatch.setattr(coverage, "COVERAGE_KEYS_MAX", 2)
+    monkeypatch.setattr(coverage, "MAX_COVERAGE_KEYS", 2)
     rig = Rig()
     rig.query()
     rig.reply("a", "x", "y", last=False)
@@ -253,7 +253,7 @@ def test_reply_may_span_several_frames(monkeypatch):
 
 def test_queries_over_the_rate_or_open_limit_get_empty_replies():
     rig = Rig()
-    peers = [f"p{number}" for number in range(OPEN_QUERIES_MAX)]
+    peers = [f"p{number}" for number in range(MAX_OPEN_QUERIES)]
     empty = 0
     for number in range(200):
         empty += len(replies(rig.query(peers[0], number=1 + number)))
@@ -261,13 +261,13 @@ def test_queries_over_the_rate_or_open_limit_get_empty_replies():
     for number, peer in enumerate(peers[1:]):
         empty += len(replies(rig.query(peer, number=1_000 + number)))
         empty += len(replies(rig.query(peer, number=2_000 + number)))
-    assert len(rig.queries._queries) == OPEN_QUERIES_MAX
-    assert empty == 200 + 2 * (OPEN_QUERIES_MAX - 1) - OPEN_QUERIES_MAX
+    assert len(rig.queries._queries) == MAX_OPEN_QUERIES
+    assert empty == 200 + 2 * (MAX_OPEN_QUERIES - 1) - MAX_OPEN_QUERIES
 
 
 def test_keys_are_limited_per_query_and_in_total(monkeypatch):
-    monkeypatch.setattr(coverage, "KEYS_PER_QUERY_MAX", 3)
-    monkeypatch.setattr(coverage, "KEYS_MAX", 5)
+    monkeypatch.setattr(coverage, "MAX_KEYS_PER_QUERY", 3)
+    monkeypatch.setattr(coverage, "MAX_KEYS", 5)
     rig = Rig()
     for number in (1, 2):
         rig.query(number=number)
@@ -279,7 +279,7 @@ def test_keys_are_limited_per_query_and_in_total(monkeypatch):
 
 
 def test_finished_queries_release_their_keys(monkeypatch):
-    monkeypatch.setattr(coverage, "KEYS_MAX", 2)
+    monkeypatch.setattr(coverage, "MAX_KEYS", 2)
     rig = Rig()
     rig.query("c")
     rig.reply("a", "x", "y")

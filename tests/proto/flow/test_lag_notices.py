@@ -1,7 +1,7 @@
 """Lag notices: a lagging member is notified once, wherever it is in the tree."""
 
 from plumtree_quic.messages.broadcast import Behind
-from plumtree_quic.proto.flow.lag_notices import ORIGINS_MAX, LagNotices
+from plumtree_quic.proto.flow.lag_notices import MAX_ORIGINS, LagNotices
 from tests.rigs.broadcast import key, node
 
 
@@ -49,7 +49,7 @@ def test_duplicate_and_older_notices_are_not_forwarded():
 
 def test_tracked_origins_are_bounded():
     rig = Rig("a", "b", 0)
-    for number in range(ORIGINS_MAX + 10):
+    for number in range(MAX_ORIGINS + 10):
         message = Behind(number.to_bytes(16, "big"), 1, 5, 1, key("x")[:8])
         rig.notices.on_behind(node("b"), message)
-    assert len(rig.notices._newest) == ORIGINS_MAX
+    assert len(rig.notices._newest) == MAX_ORIGINS

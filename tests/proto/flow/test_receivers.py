@@ -2,8 +2,8 @@
 
 from plumtree_quic.proto.flow.receivers import (
     JOIN_GRACE_S,
-    PROBES_MIN,
-    SLOW_S_MAX,
+    MAX_SLOW_S,
+    MIN_PROBES,
     LiveMember,
     Receivers,
 )
@@ -68,7 +68,7 @@ def test_lagging_member_is_required_again_once_it_keeps_up():
     assert names(rig.receivers.mark_lagging([prefix("a")])) == ["a"]
     assert rig.receivers.mark_lagging([prefix("a")]) == []
     assert rig.required() == {"b"}
-    for found in ([prefix("a")] * (PROBES_MIN - 1), [], [prefix("a")] * (PROBES_MIN - 1)):
+    for found in ([prefix("a")] * (MIN_PROBES - 1), [], [prefix("a")] * (MIN_PROBES - 1)):
         for each in found or [prefix("b")]:
             assert rig.receivers.record_probe([each]) == []
     assert names(rig.receivers.record_probe([prefix("a")])) == ["a"]
@@ -91,7 +91,7 @@ def test_repeated_lag_doubles_the_probes_needed_to_recover():
         probes.append(1)
         while not rig.receivers.record_probe([prefix("a")]):
             probes[-1] += 1
-    assert probes == [PROBES_MIN, 2 * PROBES_MIN, 4 * PROBES_MIN]
+    assert probes == [MIN_PROBES, 2 * MIN_PROBES, 4 * MIN_PROBES]
 
 
 def test_member_ten_times_slower_than_its_zone_median_is_an_outlier():
@@ -121,6 +121,6 @@ def test_outlier_is_reported_after_five_consecutive_seconds():
     # The query was too small to show that the member has recovered.
     assert record(set(), 13.0, 13.0, reset_others=False) == set()
     assert (
-        record(slow, 12.0 + SLOW_S_MAX - 0.1, 12.0 + SLOW_S_MAX - 0.1, reset_others=True) == set()
+        record(slow, 12.0 + MAX_SLOW_S - 0.1, 12.0 + MAX_SLOW_S - 0.1, reset_others=True) == set()
     )
-    assert record(slow, 12.0 + SLOW_S_MAX, 12.0 + SLOW_S_MAX, reset_others=True) == slow
+    assert record(slow, 12.0 + MAX_SLOW_S, 12.0 + MAX_SLOW_S, reset_others=True) == slow

@@ -7,9 +7,9 @@ import pytest
 from plumtree_quic.proto.flow.window import (
     ENTRY_OVERHEAD_BYTES,
     INITIAL_BYTES,
-    INITIAL_BYTES_MAX,
-    WINDOW_BYTES_MAX,
-    WINDOW_BYTES_MIN,
+    MAX_INITIAL_BYTES,
+    MAX_WINDOW_BYTES,
+    MIN_WINDOW_BYTES,
     WINDOW_S,
     SendWindow,
 )
@@ -53,7 +53,7 @@ def test_window_converges_to_one_second_of_throughput(bytes_per_s):
 
 @pytest.mark.parametrize(
     ("round_trip_s", "limit"),
-    [(0.0, INITIAL_BYTES), (0.2, INITIAL_BYTES), (0.02, 1_300_000), (0.001, INITIAL_BYTES_MAX)],
+    [(0.0, INITIAL_BYTES), (0.2, INITIAL_BYTES), (0.02, 1_300_000), (0.001, MAX_INITIAL_BYTES)],
 )
 def test_initial_window_is_larger_with_a_short_rtt(round_trip_s, limit):
     window = SendWindow(30.0)
@@ -68,7 +68,7 @@ def test_query_is_due_when_the_window_is_half_full_or_data_is_old():
     assert window.query_at() == inf
     window.on_sent(2, 2, 100_000, 2.0)
     assert window.query_at() == 11.0
-    window.on_sent(3, 3, INITIAL_BYTES_MAX // 2, 3.0)
+    window.on_sent(3, 3, MAX_INITIAL_BYTES // 2, 3.0)
     assert window.query_at() == -inf
 
 
@@ -77,16 +77,16 @@ def test_late_query_does_not_shrink_a_window_that_was_never_full():
     window.start(0.001)
     window.on_sent(1, 1, 200_000, 1.0)
     window.confirm(1, 11.0, 11.1)
-    assert window.limit == INITIAL_BYTES_MAX
+    assert window.limit == MAX_INITIAL_BYTES
     window.on_sent(2, 2, 200_000, 12.0)
     window.confirm(2, 22.0, 23.5)
-    assert window.limit < INITIAL_BYTES_MAX
+    assert window.limit < MAX_INITIAL_BYTES
 
 
 def test_very_slow_members_get_the_minimum_window():
     window = SendWindow(30.0)
     saturate(window, 1_000, 600.0)
-    assert window.limit == WINDOW_BYTES_MIN
+    assert window.limit == MIN_WINDOW_BYTES
 
 
 def test_shrink_halves_the_window_down_to_its_initial_size():
@@ -104,7 +104,7 @@ def test_shrink_halves_the_window_down_to_its_initial_size():
 def test_shrinking_below_the_bytes_in_flight_blocks_the_publisher():
     window = SendWindow(30.0)
     window.start(0.001)
-    window.on_sent(1, 1, INITIAL_BYTES_MAX // 3, 1.0)
+    window.on_sent(1, 1, MAX_INITIAL_BYTES // 3, 1.0)
     assert not window.was_full
     window.shrink()
     window.shrink()
@@ -116,7 +116,7 @@ def test_maximum_window_is_divided_among_publishers():
     window = SendWindow(30.0)
     window.set_publisher_count(8)
     saturate(window, 1e9, 1.0)
-    assert window.limit == WINDOW_BYTES_MAX // 8
+    assert window.limit == MAX_WINDOW_BYTES // 8
 
 
 def test_light_traffic_causes_no_query():

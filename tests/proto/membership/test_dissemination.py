@@ -7,7 +7,7 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import BucketHashes, Ping, StateUpdates
 from plumtree_quic.proto.membership import dissemination, push_pull
 from plumtree_quic.proto.membership.dissemination import (
-    PIGGYBACK_ENTRIES_MAX,
+    MAX_PIGGYBACK_ENTRIES,
     Piggyback,
     retransmit_limit,
 )
@@ -187,9 +187,9 @@ def test_refutation_removes_piggybacked_suspicions():
 
 def test_piggyback_queue_holds_at_most_256_updates():
     queue = Piggyback()
-    for i in range(PIGGYBACK_ENTRIES_MAX + 10):
+    for i in range(MAX_PIGGYBACK_ENTRIES + 10):
         queue.add(state_update(f"n{i}", ALIVE))
-    assert len(queue) == PIGGYBACK_ENTRIES_MAX
+    assert len(queue) == MAX_PIGGYBACK_ENTRIES
 
 
 def test_removed_updates_leave_no_index_entries():
@@ -204,7 +204,7 @@ def test_removed_updates_leave_no_index_entries():
             queue.add(state_update(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
         if step % 5 == 0:
             queue.select(2, member_key(node_id(subject)))
-        assert len(queue) <= PIGGYBACK_ENTRIES_MAX
+        assert len(queue) <= MAX_PIGGYBACK_ENTRIES
         assert {(s, by) for s, signers in queue._signers.items() for by in signers} == set(
             queue._entries
         )

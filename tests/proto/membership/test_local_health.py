@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.proto.membership.local_health import SCORE_MAX, LocalHealth
+from plumtree_quic.proto.membership.local_health import MAX_SCORE, LocalHealth
 
 
 def health():
@@ -29,7 +29,7 @@ def test_score_is_capped_at_eight_and_the_multiplier_at_nine():
         local.on_stall(5.0, float(second))
         local.on_isolated(float(second))
         local.on_refutation(float(second))
-    assert (local.score, local.multiplier) == (SCORE_MAX, 9)
+    assert (local.score, local.multiplier) == (MAX_SCORE, 9)
 
 
 def test_failed_probe_while_isolated_adds_a_point():
@@ -68,4 +68,4 @@ def test_packets_read_right_after_a_stall_do_not_lower_the_score():
     local.on_stall(5.0, 10.0)
     for _ in range(64):
         local.on_activity(10.0)
-    assert local.score == SCORE_MAX
+    assert local.score == MAX_SCORE

@@ -7,7 +7,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.membership import members as members_module
 from plumtree_quic.proto.membership.members import (
     EPOCH_SKEW_MAX_MS,
-    INCARNATION_STEP_MAX,
+    MAX_INCARNATION_STEP,
     MemberTable,
 )
 from tests.rigs.membership import DAY_MS, WALL_MS, node_id, record
@@ -73,22 +73,22 @@ def test_epoch_more_than_a_day_ahead_is_rejected(table):
 
 def test_incarnation_step_is_bounded(table):
     entry = add_member(table, "a", incarnation=5)
-    assert table.rejection_reason(record("a", incarnation=5 + INCARNATION_STEP_MAX)) is None
-    too_far = record("a", incarnation=6 + INCARNATION_STEP_MAX)
+    assert table.rejection_reason(record("a", incarnation=5 + MAX_INCARNATION_STEP)) is None
+    too_far = record("a", incarnation=6 + MAX_INCARNATION_STEP)
     assert table.rejection_reason(too_far) == "incarnation raised too far"
-    table.raise_rank(entry, 1, 5 + INCARNATION_STEP_MAX)
+    table.raise_rank(entry, 1, 5 + MAX_INCARNATION_STEP)
     assert table.rejection_reason(too_far) is None
 
 
 def test_new_epoch_may_have_any_incarnation(table):
     add_member(table, "a", incarnation=5)
     assert (
-        table.rejection_reason(record("a", epoch=2, incarnation=10 * INCARNATION_STEP_MAX)) is None
+        table.rejection_reason(record("a", epoch=2, incarnation=10 * MAX_INCARNATION_STEP)) is None
     )
 
 
 def test_full_table_rejects_unknown_members(table, monkeypatch):
-    monkeypatch.setattr(members_module, "MEMBERS_MAX", 3)
+    monkeypatch.setattr(members_module, "MAX_MEMBERS", 3)
     add_member(table, "a")
     add_member(table, "b")
     assert table.rejection_reason(record("c")) == "table full"
@@ -96,7 +96,7 @@ def test_full_table_rejects_unknown_members(table, monkeypatch):
 
 
 def test_full_table_evicts_the_oldest_tombstone(table, monkeypatch):
-    monkeypatch.setattr(members_module, "MEMBERS_MAX", 3)
+    monkeypatch.setattr(members_module, "MAX_MEMBERS", 3)
     table.set_state(add_member(table, "a"), MemberState.DEAD)
     add_member(table, "b")
     add_member(table, "c")

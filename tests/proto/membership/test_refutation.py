@@ -2,7 +2,7 @@
 
 from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import Superseded
-from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
+from plumtree_quic.proto.membership.members import MAX_INCARNATION_STEP
 from plumtree_quic.proto.membership.refutation import REFUTATION_BURST
 from tests.rigs.membership import DAY_MS, record, state_update
 from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, key, members, of, sent, updates_to
@@ -19,17 +19,17 @@ def test_suspicion_is_refuted_with_a_higher_incarnation():
 
 def test_incarnation_cannot_be_driven_to_its_maximum():
     rig = Rig("a", "b")
-    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX + 1))
+    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=MAX_INCARNATION_STEP + 1))
     assert rig.table.local_record.incarnation == 0
     members(rig, "x")
-    rig.updates("a", state_update("x", ALIVE, incarnation=INCARNATION_STEP_MAX + 1))
+    rig.updates("a", state_update("x", ALIVE, incarnation=MAX_INCARNATION_STEP + 1))
     assert rig.table.get(key("x")).rank == (1, 0)
 
 
 def test_suspicions_cannot_push_the_incarnation_beyond_what_peers_accept():
     """Peers that rejected its incarnation would ignore all further updates from the node."""
     rig = Rig("a", "b")
-    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=INCARNATION_STEP_MAX))
+    rig.updates("a", state_update("m", SUSPECT, signer="b", incarnation=MAX_INCARNATION_STEP))
     assert rig.table.local_record.incarnation == 0
     for _ in range(100):
         incarnation = rig.table.local_record.incarnation + 60
@@ -49,7 +49,7 @@ def test_suspicion_flood_is_refuted_slowly_but_in_time():
         # Each refutation is sent before the shortest suspicion ends.
         assert rig.table.local_record.incarnation > incarnation
     per_day = rig.table.local_record.incarnation * 24
-    assert per_day < INCARNATION_STEP_MAX
+    assert per_day < MAX_INCARNATION_STEP
 
 
 def test_self_signed_incarnation_is_trusted():

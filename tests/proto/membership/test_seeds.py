@@ -7,11 +7,11 @@ from plumtree_quic.proto.effects import DialSeed
 from plumtree_quic.proto.membership.seeds import (
     DEAD_BACKOFF_MAX_S,
     DEAD_BACKOFF_NON_NEIGHBOR_S,
-    DEAD_INSTANCES_MAX,
     DEAD_TTL_S,
     KNOWN_PEERS_BURST,
+    MAX_DEAD_INSTANCES,
+    MAX_REDIRECTS,
     REDIRECT_BACKOFF_MAX_S,
-    REDIRECTS_MAX,
     SEED_BACKOFF_JOINED_MAX_S,
     SEED_BACKOFF_MAX_S,
     Seeds,
@@ -257,7 +257,7 @@ def test_at_most_eight_dead_instances_per_identity_are_redialed():
     dialer = seeds()
     kill(dialer, "api", "db", *(f"api#{number}" for number in range(100)), "web#1")
     found = {address for _, address in run_timers(dialer, 900.0)}
-    assert len(found) == DEAD_INSTANCES_MAX + 3
+    assert len(found) == MAX_DEAD_INSTANCES + 3
     assert found > {"api:1", "db:1", "web#1:1"}
 
 
@@ -272,7 +272,7 @@ def test_nodes_track_different_dead_instances():
 
 def test_recovered_instance_frees_its_slot():
     dialer = seeds()
-    kill(dialer, *(f"api#{number}" for number in range(DEAD_INSTANCES_MAX)))
+    kill(dialer, *(f"api#{number}" for number in range(MAX_DEAD_INSTANCES)))
     dialer.member_alive(node_id("api#0"), ("api#0:1",))
     dialer.member_left(node_id("api#1"), 0.0)
     kill(dialer, "api#8", "api#9")
@@ -313,7 +313,7 @@ def test_redirects_are_bounded_and_alternate_with_own_seeds():
         dialer.on_shed("n0-0:1", redirects, 0.0)
     dialer.on_shed("t:1", ("n20-0:1",), 0.0)
     dials = [address for _, address in run_timers(dialer, 2_000.0)]
-    assert len(set(dials)) == REDIRECTS_MAX + 2
+    assert len(set(dials)) == MAX_REDIRECTS + 2
     ours = [at for at, address in enumerate(dials) if address in ("s:1", "t:1")]
     assert {b - a for a, b in itertools.pairwise(ours)} == {2}
     assert set(dials[:8]) >= {"s:1", "t:1"}
@@ -321,9 +321,9 @@ def test_redirects_are_bounded_and_alternate_with_own_seeds():
 
 def test_seeds_that_shed_the_joiner_are_bounded():
     dialer = seeds()
-    for number in range(2 * REDIRECTS_MAX):
+    for number in range(2 * MAX_REDIRECTS):
         dialer.on_shed(f"s{number}:1", (), 0.0)
-    assert len({address for _, address in run_timers(dialer, 2_000.0)}) == REDIRECTS_MAX
+    assert len({address for _, address in run_timers(dialer, 2_000.0)}) == MAX_REDIRECTS
 
 
 def test_seed_that_redirects_only_to_the_joiner_is_retried():

@@ -23,7 +23,7 @@ from plumtree_quic.proto.effects import (
     Strike,
 )
 from plumtree_quic.proto.membership import members as members_module
-from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS, INCARNATION_STEP_MAX
+from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS, MAX_INCARNATION_STEP
 from tests.rigs.membership import WALL_MS, node_id, record, state_update
 from tests.rigs.swim import (
     ALIVE,
@@ -264,7 +264,7 @@ def test_stale_suspicion_is_answered_with_the_refutation():
 def test_relaying_an_excessive_incarnation_earns_no_strike():
     """The subject may have sent a different incarnation to each node."""
     rig = Rig("a", "b")
-    far = record("b", incarnation=INCARNATION_STEP_MAX + 1)
+    far = record("b", incarnation=MAX_INCARNATION_STEP + 1)
     assert not of(rig.receive("a", Records((far,))), Strike)
     assert of(rig.receive("b", Records((far,))), Strike)
     assert rig.table.get(key("b")).rank == (1, 0)
@@ -405,7 +405,7 @@ def test_only_the_member_itself_can_sign_alive_or_left(forged):
 
 
 def test_fake_members_are_bounded_by_the_table_size(monkeypatch):
-    monkeypatch.setattr(members_module, "MEMBERS_MAX", 50)
+    monkeypatch.setattr(members_module, "MAX_MEMBERS", 50)
     rig = Rig("a")
     for i in range(500):
         rig.receive("a", Records((record(f"n{i}"),)))

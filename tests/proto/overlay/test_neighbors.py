@@ -10,7 +10,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import Connect, Disconnect
 from plumtree_quic.proto.membership.directory import is_zoned, ring_positions
-from plumtree_quic.proto.overlay.neighbors import MESH_MEMBERS_MAX, Overlay
+from plumtree_quic.proto.overlay.neighbors import MAX_MESH_MEMBERS, Overlay
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.membership import node_id
 
@@ -70,7 +70,7 @@ def neighbors(members, me):
 
 
 def test_up_to_16_members_form_a_full_mesh():
-    overlay = overlay_of(MESH_MEMBERS_MAX - 1)
+    overlay = overlay_of(MAX_MESH_MEMBERS - 1)
     assert overlay.is_mesh()
     assert len(desired(overlay, 15)) == 15
 
@@ -347,7 +347,7 @@ def test_joiner_finds_its_neighbors_from_keys_alone():
 
 
 def test_joiner_of_a_small_cluster_chooses_all_members():
-    keys = [member_key(node_id(name)) for name in names(MESH_MEMBERS_MAX - 1)]
+    keys = [member_key(node_id(name)) for name in names(MAX_MESH_MEMBERS - 1)]
     assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).choose(keys) == keys
     assert len(overlay_of(5).choose(keys)) < len(keys)
 
@@ -385,7 +385,7 @@ def test_shedding_member_stays_desired_and_gets_a_substitute():
 
 
 def test_replaced_links_are_dropped_first():
-    overlay = overlay_of(MESH_MEMBERS_MAX + 20)
+    overlay = overlay_of(MAX_MESH_MEMBERS + 20)
     effects = overlay.drop_surplus()
     assert [type(each) for each in effects] == [Disconnect]
     assert not overlay.wants(effects[0].peer)
@@ -396,11 +396,11 @@ def test_replaced_links_are_dropped_first():
 def test_link_limit_is_three_times_the_neighbors_or_two_meshes():
     assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).links_max == 3 * (2 * RINGS + 2)
     small = PlumtreeConfig(eager_fanout=1, lazy_fanout=1)
-    assert Overlay(node_id("me"), small, Random(1)).links_max == 2 * MESH_MEMBERS_MAX
+    assert Overlay(node_id("me"), small, Random(1)).links_max == 2 * MAX_MESH_MEMBERS
 
 
 def test_large_link_surplus_closes_faster_than_one_per_second():
-    overlay = overlay_of(MESH_MEMBERS_MAX - 1, config=PlumtreeConfig(eager_fanout=1, lazy_fanout=1))
+    overlay = overlay_of(MAX_MESH_MEMBERS - 1, config=PlumtreeConfig(eager_fanout=1, lazy_fanout=1))
     for name in names(40):
         overlay.link_up(node_id(name), 0.0)
     feed(overlay, overlay.member_alive(node_id("n038"), ("n038:1",), 0.0), 0.0)

@@ -25,7 +25,7 @@ OPTIONS = {
     (IPV6, 61): (49, 1),  # IPV6_RECVPKTINFO
     (IPV6, 62): (62, 1),  # IPV6_DONTFRAG
 }
-DATAGRAM_BYTES_MAX = 9_216
+MAX_DATAGRAM_BYTES = 9_216
 SUN_PATH_BYTES = 104
 full_syncs = []
 """The inodes that were synced with F_FULLFSYNC."""
@@ -73,7 +73,7 @@ def sendto(self, data, address):
 def sendmsg(self, buffers, ancillary=(), flags=0, address=None):
     if self.type != socket.SOCK_DGRAM:
         return Real.sendmsg(self, buffers, ancillary, flags)
-    if sum(map(len, buffers)) > DATAGRAM_BYTES_MAX:
+    if sum(map(len, buffers)) > MAX_DATAGRAM_BYTES:
         raise error(errno.EMSGSIZE)
     # Each protocol ignores the control messages of the other.
     macos, linux = ((IP, 26), 8) if "." in address[0] else ((IPV6, 46), 50)

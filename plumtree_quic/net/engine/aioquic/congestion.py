@@ -37,17 +37,17 @@ SLOW_START_LOSS_FRACTION = 1 / 8
 # The baseline rate of random loss: its initial value, its upper bound, and the number of packets
 # over which it is averaged.
 BASELINE_LOSS = 0.01
-BASELINE_LOSS_MAX = 0.05
+MAX_BASELINE_LOSS = 0.05
 BASELINE_LOSS_PACKETS = 1_000
 # A queue that persists this long, or through this many reductions, is drained (`_start_drain`).
 STANDING_QUEUE_S = 15.0
-REDUCTIONS_MAX = 3
+MAX_REDUCTIONS = 3
 DRAIN_GAIN = 0.75
 DRAIN_ROUNDS = 2
 # Paths change, so the minimum RTT covers only the last one to two windows of this length. A queue
 # that we cause is drained in every window, so it is never mistaken for propagation delay.
 MIN_RTT_WINDOW_S = 20.0
-WINDOW_PACKETS_MIN = 2
+MIN_WINDOW_PACKETS = 2
 
 
 class LossTolerantCongestionControl(RenoCongestionControl):
@@ -190,7 +190,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         return 2 * self._peak_in_flight >= self.congestion_window
 
     def _set_window(self, window: float) -> None:
-        self.congestion_window = max(int(window), WINDOW_PACKETS_MIN * self._max_datagram_size)
+        self.congestion_window = max(int(window), MIN_WINDOW_PACKETS * self._max_datagram_size)
 
     def _random_loss_threshold(self) -> float:
         """Return the most bytes per window that random loss explains (three standard deviations).
@@ -241,7 +241,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             if not self._drain_rounds:
                 self._end_drain(now)
         elif self._has_queue and (
-            now - self._queue_since > STANDING_QUEUE_S or self._reductions >= REDUCTIONS_MAX
+            now - self._queue_since > STANDING_QUEUE_S or self._reductions >= MAX_REDUCTIONS
         ):
             self._start_drain(min_rtt_s / self._round_min_rtt_s)
         elif self.ssthresh is not None and self._is_window_used():
@@ -288,7 +288,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         if total:
             loss = self._lost / total
             weight = min(0.25, total / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
-            self._baseline_loss += weight * (min(loss, BASELINE_LOSS_MAX) - self._baseline_loss)
+            self._baseline_loss += weight * (min(loss, MAX_BASELINE_LOSS) - self._baseline_loss)
         self._acked = self._lost = 0
 
 

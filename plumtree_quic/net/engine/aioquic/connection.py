@@ -35,20 +35,20 @@ from plumtree_quic.net.engine import (
 from plumtree_quic.net.engine.aioquic.reassembly import Reassembly
 from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_1_2, MutualTlsContext
 from plumtree_quic.net.engine.limits import (
-    SENT_PACKETS_MAX,
-    STREAM_BUFFER_BYTES_MAX,
+    MAX_SENT_PACKETS,
+    MAX_STREAM_BUFFER_BYTES,
     sanitize_reason,
 )
 from plumtree_quic.security.identity import Alert, CheckFailed
 
-DATAGRAM_FRAME_BYTES_MAX = 1_200
-RETRY_TOKEN_BYTES_MAX = 256
-CRYPTO_AHEAD_BYTES_MAX = 32 * 1024
-CRYPTO_BYTES_MAX = 64 * 1024
+MAX_DATAGRAM_FRAME_BYTES = 1_200
+MAX_RETRY_TOKEN_BYTES = 256
+MAX_CRYPTO_AHEAD_BYTES = 32 * 1024
+MAX_CRYPTO_BYTES = 64 * 1024
 # Buffer size for one flight of our handshake messages, including the certificate chain.
-FLIGHT_BYTES_MAX = 32 * 1024
-ADDRESS_CHANGES_PER_MINUTE_MAX = 4
-PEER_ACK_DELAY_MS_MAX = 100
+MAX_FLIGHT_BYTES = 32 * 1024
+MAX_ADDRESS_CHANGES_PER_MINUTE = 4
+MAX_PEER_ACK_DELAY_MS = 100
 # Datagrams between size checks of the tables that a peer can grow.
 TABLE_CHECK_INTERVAL = 64
 _RESET_TOKEN_PARAMETER = 0x02
@@ -102,7 +102,7 @@ class GuardedConnection(quic.QuicConnection):
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
         # aioquic's 16 KiB buffer is too small for a 16 KiB chain plus the other messages.
-        self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=FLIGHT_BYTES_MAX)
+        self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=MAX_FLIGHT_BYTES)
         MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)
 
     # --- peer identity and close state ------------------------------------------------------------
@@ -189,7 +189,7 @@ class GuardedConnection(quic.QuicConnection):
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
         # An oversized token would fill our Initial packets and keep us from sending anything.
-        if header.token is not None and len(header.token) <= RETRY_TOKEN_BYTES_MAX:
+        if header.token is not None and len(header.token) <= MAX_RETRY_TOKEN_BYTES:
             super()._receive_retry_packet(header, packet_without_tag, now)
 
     def _handle_connection_close_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
@@ -207,8 +207,8 @@ class GuardedConnection(quic.QuicConnection):
         seen = self._crypto_bytes
         seen[context.epoch] = max(seen.get(context.epoch, 0), end)
         if (
-            end > stream.receiver.starting_offset() + CRYPTO_AHEAD_BYTES_MAX
-            or sum(seen.values()) > CRYPTO_BYTES_MAX
+            end > stream.receiver.starting_offset() + MAX_CRYPTO_AHEAD_BYTES
+            or sum(seen.values()) > MAX_CRYPTO_BYTES
         ):
             self.tls.record_failure(CheckFailed(1, Alert.DECODE_ERROR, "handshake is too long"))
             raise QuicConnectionError(
@@ -226,9 +226,9 @@ class GuardedConnection(quic.QuicConnection):
         reason = _check_parameters(data)
         if not reason:
             parameters = super()._parse_transport_parameters(extensions, from_session_ticket)
-            if (parameters.max_ack_delay or 0) > PEER_ACK_DELAY_MS_MAX:
+            if (parameters.max_ack_delay or 0) > MAX_PEER_ACK_DELAY_MS:
                 reason = "max_ack_delay is too large"
-            elif (parameters.max_datagram_frame_size or 0) < DATAGRAM_FRAME_BYTES_MAX:
+            elif (parameters.max_datagram_frame_size or 0) < MAX_DATAGRAM_FRAME_BYTES:
                 reason = "datagrams are too small"
             else:
                 return parameters
@@ -273,7 +273,7 @@ class GuardedConnection(quic.QuicConnection):
 
     def _check_tables(self) -> None:
         for space in self._spaces.values():
-            if len(space.sent_packets) > SENT_PACKETS_MAX:
+            if len(space.sent_packets) > MAX_SENT_PACKETS:
                 self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
 
     def _check_addresses(self, now: float) -> None:
@@ -288,7 +288,7 @@ class GuardedConnection(quic.QuicConnection):
             changed_at for changed_at in self._address_changes if changed_at > now - 60.0
         ]
         self.address_changes = len(self._address_changes)
-        if self.address_changes > ADDRESS_CHANGES_PER_MINUTE_MAX:
+        if self.address_changes > MAX_ADDRESS_CHANGES_PER_MINUTE:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
 
     # --- flow control with fixed windows ----------------------------------------------------------
@@ -344,7 +344,7 @@ class GuardedConnection(quic.QuicConnection):
                     opened = self._get_or_create_stream_for_send(self._local_next_stream_id_uni)
                     self.lanes.append(opened)
                 stream = self._get_or_create_stream_for_send(stream_id)
-            elif len(stream.sender._buffer) + len(data) > STREAM_BUFFER_BYTES_MAX:
+            elif len(stream.sender._buffer) + len(data) > MAX_STREAM_BUFFER_BYTES:
                 raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
             stream.sender.write(data)
         except (ValueError, RuntimeError, AssertionError) as error:

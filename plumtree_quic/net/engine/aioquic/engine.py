@@ -56,7 +56,7 @@ ACK_AFTER_GAP_PACKETS = 3
 _SHORT_HEADER_BYTES = 1 + CONNECTION_ID_BYTES
 # The header must be followed by enough bytes for the header protection sample (RFC 9001, section
 # 5.4.2).
-_SHORT_PACKET_BYTES_MIN = _SHORT_HEADER_BYTES + 4 + 16
+_MIN_SHORT_PACKET_BYTES = _SHORT_HEADER_BYTES + 4 + 16
 _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 
 _STREAM_ID = attrgetter("stream_id")
@@ -148,7 +148,7 @@ class AioquicEngine(GuardedConnection):
             not self._can_fast_read(packets[0], address)
             or not (self._is_client or self._known_addresses)
             # The last packet may be shorter than the others, and too short to be valid.
-            or min(size, len(packets[-1])) < _SHORT_PACKET_BYTES_MIN
+            or min(size, len(packets[-1])) < _MIN_SHORT_PACKET_BYTES
             or any(packet[1:_SHORT_HEADER_BYTES] != self.host_cid for packet in packets)
         ):
             return False

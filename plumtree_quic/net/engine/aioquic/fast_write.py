@@ -13,11 +13,11 @@ from plumtree_quic.net.engine.aioquic.recovery import SentPacket
 from plumtree_quic.wire import varint
 
 # A packet with less free space than this counts as full.
-FREE_BYTES_MIN = 32
+MIN_FREE_BYTES = 32
 _TAG_BYTES, _PACKET_NUMBER_BYTES = 16, 2
 # A STREAM frame with an offset and a two-byte length.
 _STREAM, _LENGTH_BYTES = b"\x0e", 2
-_FRAME_DATA_BYTES_MAX = 0x3FFF
+_MAX_FRAME_DATA_BYTES = 0x3FFF
 # The offsets at which a varint grows to four and to eight bytes.
 _FOUR_BYTES_FROM, _EIGHT_BYTES_FROM = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
@@ -124,7 +124,7 @@ class _Flight:
             pending_range = pending[0]
             offset, end = pending_range.start, min(pending_range.stop, limit)
             while offset < end:
-                if self._free_bytes < FREE_BYTES_MIN:
+                if self._free_bytes < MIN_FREE_BYTES:
                     self._end_packet()
                     offset = self._fill_packets(prefix, sender, view, offset, end)
                     if offset == end:
@@ -134,7 +134,7 @@ class _Flight:
                         break
                 header = prefix + varint(offset)
                 available = self._free_bytes - len(header) - _LENGTH_BYTES
-                stop = min(end, offset + available, offset + _FRAME_DATA_BYTES_MAX)
+                stop = min(end, offset + available, offset + _MAX_FRAME_DATA_BYTES)
                 header += (0x4000 | stop - offset).to_bytes(_LENGTH_BYTES, "big")
                 self._parts += (header, view[offset - buffer_start : stop - buffer_start])
                 self._stream_ranges += (sender, offset, stop)
@@ -169,7 +169,7 @@ class _Flight:
         size = self._size
         step = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
         count = min((end - offset) // step, self._window_left // size)
-        if count <= 0 or step > _FRAME_DATA_BYTES_MAX:
+        if count <= 0 or step > _MAX_FRAME_DATA_BYTES:
             return offset
         now, base = self._now, sender._buffer_start
         length = (0x4000 | step).to_bytes(_LENGTH_BYTES, "big")

@@ -12,7 +12,7 @@ from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 BLOCK_BYTES = 1_024
 # Limit on out-of-order ranges, each of which may cost a block. It replaces aioquic's limit, which
 # depends on its buffer. An estimate: 2 MiB with every fifth packet lost produces 230 ranges.
-RANGES_MAX = 512
+MAX_RANGES = 512
 
 
 class Reassembly(QuicStreamReceiver):
@@ -47,7 +47,7 @@ class Reassembly(QuicStreamReceiver):
         if data:
             self._store(frame.offset + duplicate_bytes, data)
         data = self._pop_contiguous()
-        if len(self._ranges) > RANGES_MAX:
+        if len(self._ranges) > MAX_RANGES:
             raise TooManyRangesError("too many holes")
         self.is_finished = self._buffer_start == self._final_size
         if not data and not self.is_finished:

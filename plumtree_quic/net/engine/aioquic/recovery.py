@@ -19,15 +19,15 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.engine.aioquic.congestion import LossTolerantCongestionControl
 
 # Paths with a lower RTT are not paced. An estimate: a few ticks of the event loop's timers.
-PACING_RTT_S_MIN = 0.005
+MIN_PACING_RTT_S = 0.005
 # The initial and maximum reordering window, in eighths of an RTT. A packet is declared lost after
 # one RTT plus this window.
-REORDER_EIGHTHS, REORDER_EIGHTHS_MAX = 1, 8
+REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
 # The window shrinks by one eighth after this many real losses. It can grow too large, because a
 # packet whose first ACK was lost appears later than it was.
 LOSSES_PER_EIGHTH = 32
 # How many recently lost packets are remembered, to detect spurious losses.
-RECENT_LOSSES_MAX = 32
+MAX_RECENT_LOSSES = 32
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -117,7 +117,7 @@ class Recovery(QuicPacketRecovery):
         if self._controller is not None:
             # The peer's ACK delay is not part of the path's RTT.
             min_rtt_s = min(min_rtt_s, max(self._controller.min_rtt_s, K_GRANULARITY))
-        if min_rtt_s < PACING_RTT_S_MIN:
+        if min_rtt_s < MIN_PACING_RTT_S:
             # Timers are too coarse for such a low RTT (RFC 9002, section 7.7). Pacing would wake
             # the loop every few packets and use 50% more CPU.
             self._pacer.packet_time = None
@@ -209,7 +209,7 @@ class Recovery(QuicPacketRecovery):
                 self._consecutive_losses = 0
                 if not self._is_reordering:
                     self._is_reordering = True
-                elif window == self._reorder_eighths < REORDER_EIGHTHS_MAX:
+                elif window == self._reorder_eighths < MAX_REORDER_EIGHTHS:
                     # A loss declared under a smaller window does not show that this one is too
                     # small.
                     self._reorder_eighths += 1
@@ -236,9 +236,9 @@ class Recovery(QuicPacketRecovery):
             return
         if space.is_application_data:
             window = self._reorder_eighths if self._is_reordering else 0
-            for packet in lost[-RECENT_LOSSES_MAX:]:
+            for packet in lost[-MAX_RECENT_LOSSES:]:
                 self._recent_losses[packet.packet_number] = (window, now + delay_s)
-            while len(self._recent_losses) > RECENT_LOSSES_MAX:
+            while len(self._recent_losses) > MAX_RECENT_LOSSES:
                 del self._recent_losses[next(iter(self._recent_losses))]
         self._on_packets_lost(
             now=now,

@@ -33,7 +33,7 @@ from plumtree_quic.net.engine.limits import (
     ACK_EARLY_S,
     ACK_THRESHOLD_BYTES,
     ACK_THRESHOLD_PACKETS,
-    SENT_PACKETS_MAX,
+    MAX_SENT_PACKETS,
     sanitize_reason,
 )
 from plumtree_quic.net.engine.qh3.core import make_core, wrap_error
@@ -44,11 +44,11 @@ _LONG_HEADER = 0x80
 # sending, so that the ACK is piggybacked.
 CORE_ACK_DELAY_S = 0.001_001
 # A larger packet contains more than ACKs. If it produces no event, it arrived out of order.
-ACK_ONLY_BYTES_MAX = 100
+MAX_ACK_ONLY_BYTES = 100
 TABLE_CHECK_INTERVAL = 1_024
 CLOSING_PTOS = 3
 # Limit on the peer's address changes.
-ADDRESS_CHANGES_MAX = 2
+MAX_ADDRESS_CHANGES = 2
 # After a loss, wait this long before checking whether everything has been acknowledged.
 RECHECK_DELAY_S = 0.001
 # Allowance for floating-point rounding in the core's timers.
@@ -132,7 +132,7 @@ class Qh3Engine:
             size = len(data)
             report = core.receive_datagram(data, addr, now)
             self._on_received(1, size)
-            if not report[5] and size > ACK_ONLY_BYTES_MAX and not core.has_events:
+            if not report[5] and size > MAX_ACK_ONLY_BYTES and not core.has_events:
                 # The packet follows a gap. Acknowledge it immediately to signal the loss to the
                 # sender.
                 self._must_poll = True
@@ -148,7 +148,7 @@ class Qh3Engine:
         try:
             report = self._core.receive_gro_buffer(batch, size, self._peer, now)
             self._on_received(report[0], len(batch))
-            if not report[5] and size > ACK_ONLY_BYTES_MAX and not self._core.has_events:
+            if not report[5] and size > MAX_ACK_ONLY_BYTES and not self._core.has_events:
                 self._must_poll = True
             return not report[4]
         except BaseException as error:
@@ -253,7 +253,7 @@ class Qh3Engine:
         The core keeps the first four addresses forever and ignores packets from any other.
         """
         self.address_changes += 1
-        if self.address_changes > ADDRESS_CHANGES_MAX:
+        if self.address_changes > MAX_ADDRESS_CHANGES:
             self.close(QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
 
     # --- sending ----------------------------------------------------------------------------------
@@ -373,7 +373,7 @@ class Qh3Engine:
     def _check_tables(self) -> None:
         self._next_table_check = self._sent + TABLE_CHECK_INTERVAL
         outstanding = len(self._core.outstanding_application_packets)
-        if outstanding > SENT_PACKETS_MAX:
+        if outstanding > MAX_SENT_PACKETS:
             self.close(QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
         elif outstanding > SENT_PACKETS_PING_THRESHOLD:
             # ACK-only packets stay in the table until a later packet is acknowledged.

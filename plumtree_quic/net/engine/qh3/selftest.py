@@ -25,7 +25,7 @@ from plumtree_quic.net.engine.selftest import temporary_credentials
 
 _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DROP_INTERVAL = 7
-_ROUNDS_MAX = 3_000
+_MAX_ROUNDS = 3_000
 _CLOSE_CODE = 0x15
 
 
@@ -99,7 +99,7 @@ class _SelfTest:
         return "" if received == sent else "data was corrupted"
 
     def _run_until(self, is_done: Callable[[], bool]) -> bool:
-        for _ in range(_ROUNDS_MAX):
+        for _ in range(_MAX_ROUNDS):
             if is_done():
                 return True
             self._now += 0.001

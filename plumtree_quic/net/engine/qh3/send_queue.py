@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.errors import LocalProtocolError
-from plumtree_quic.net.engine.limits import STREAM_BUFFER_BYTES_MAX
+from plumtree_quic.net.engine.limits import MAX_STREAM_BUFFER_BYTES
 from plumtree_quic.net.engine.qh3.core import wrap_error
 from plumtree_quic.net.framing import pop_bytes
 
@@ -53,8 +53,8 @@ class SendQueue:
         if lane is None:
             lane = self._open(stream_id)
         elif (
-            lane.written - lane.acknowledged + len(data) > STREAM_BUFFER_BYTES_MAX
-            and lane.written - self.acknowledged(stream_id) + len(data) > STREAM_BUFFER_BYTES_MAX
+            lane.written - lane.acknowledged + len(data) > MAX_STREAM_BUFFER_BYTES
+            and lane.written - self.acknowledged(stream_id) + len(data) > MAX_STREAM_BUFFER_BYTES
         ):
             raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
         if data:

@@ -21,15 +21,15 @@ from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S, Firs
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.lost import LostMessages
-from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, MissingRanges
-from plumtree_quic.proto.broadcast.streams import GAPS_MAX, Stream, Streams
-from plumtree_quic.proto.broadcast.sync.anti_entropy import DIGEST_RANGES_PER_ENTRY_MAX, AntiEntropy
+from plumtree_quic.proto.broadcast.missing import MAX_ANNOUNCED_IDS, MissingRanges
+from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Stream, Streams
+from plumtree_quic.proto.broadcast.sync.anti_entropy import MAX_DIGEST_RANGES_PER_ENTRY, AntiEntropy
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
-from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Puller
+from plumtree_quic.proto.broadcast.sync.pull import MAX_AHEAD_IDS, Puller
 from plumtree_quic.proto.effects import BaselineSet, Effect, FloorMoved
 
 # Maximum number of streams that a joining node accepts into its baseline.
-BASELINE_STREAMS_MAX = 16_384
+MAX_BASELINE_STREAMS = 16_384
 
 
 @attrs.define(eq=False)
@@ -156,18 +156,18 @@ class JoinBaseline:
                 continue
             if entry.origin in joiners:
                 continue
-            if len(self._streams.by_key) >= BASELINE_STREAMS_MAX:
+            if len(self._streams.by_key) >= MAX_BASELINE_STREAMS:
                 return
             stream = self._streams.open(entry.origin, entry.epoch, effects)
             if stream is None:
                 continue
-            ranges = list(entry.held[-DIGEST_RANGES_PER_ENTRY_MAX:])
+            ranges = list(entry.held[-MAX_DIGEST_RANGES_PER_ENTRY:])
             stream.origin.baseline_at = now
             self._hashes.touch(stream.key)
             if ranges[0][0] > 1 and not frame.past:
                 ranges.insert(0, (1, ranges[0][0] - 1))
             for span in ranges:
-                if len(stream.seen) >= GAPS_MAX:
+                if len(stream.seen) >= MAX_GAPS:
                     break
                 for part in self._missing.untracked(stream.key, *span):
                     for first, last in stream.seen.missing(*part):
@@ -214,7 +214,7 @@ class JoinBaseline:
             stream = self._streams.by_key.get(key)
             if stream is not None and stream.baseline and entry.held and not is_source:
                 # No peer lags this far behind, so anything higher cannot have been sent yet.
-                end = entry.held[-1][1] + AHEAD_IDS_MAX
+                end = entry.held[-1][1] + MAX_AHEAD_IDS
                 if stream.baseline.highest > end:
                     self._retract(stream, end + 1, stream.baseline.highest, effects)
             self._puller.add(link.peer, entry, now)
@@ -227,7 +227,7 @@ class JoinBaseline:
         for entry in frame.entries:
             stream = self._streams.by_key.get((entry.origin, entry.epoch))
             for span in entry.held:
-                if stream is not None and len(stream.seen) < GAPS_MAX:
+                if stream is not None and len(stream.seen) < MAX_GAPS:
                     self._retract(stream, *span, effects)
         self._sync.schedule(link.peer, now, 0.0)
 
@@ -245,11 +245,11 @@ class JoinBaseline:
         Otherwise the first neighbor could suppress future messages. Even an honest digest can
         include messages that reached the neighbor after link-up.
         """
-        budget = ANNOUNCED_IDS_MAX - self._missing.announced_ids(link.peer)
+        budget = MAX_ANNOUNCED_IDS - self._missing.announced_ids(link.peer)
         start = first
         for span in [*stream.baseline.missing(first, last), (last + 1, last + 1)]:
             end = min(span[0] - 1, start + budget - 1)
-            if start <= end and len(stream.seen) < GAPS_MAX:
+            if start <= end and len(stream.seen) < MAX_GAPS:
                 budget -= end - start + 1
                 self._retract(stream, start, end, effects)
             start = span[1] + 1

@@ -15,7 +15,7 @@ from plumtree_quic.messages.broadcast import Digest
 # Timeouts for the next digest page, and for the whole digest.
 DIGEST_TIMEOUT_S = 5.0
 FIRST_SYNC_TIMEOUT_S = 30.0
-BUFFERED_PAGES_MAX = 64
+MAX_BUFFERED_PAGES = 64
 # How long to wait for an established member if the first peer is also joining.
 MEMBER_WAIT_S = 0.5
 
@@ -81,12 +81,12 @@ class FirstSync:
         """Return whether `page` is part of the baseline. Other pages are buffered."""
         pages = self._joiners.get(peer)
         if pages is not None and not (pages and pages[-1].last):
-            if len(pages) < BUFFERED_PAGES_MAX:
+            if len(pages) < MAX_BUFFERED_PAGES:
                 pages.append(page)
             return False
         is_baseline = peer == self._awaited_peer
         # Messages from other joiners are new, so the page must be processed again later.
-        if (not is_baseline or self._joiners) and len(self._buffered) < BUFFERED_PAGES_MAX:
+        if (not is_baseline or self._joiners) and len(self._buffered) < MAX_BUFFERED_PAGES:
             self._buffered.append((peer, page))
         if is_baseline:
             self.deadline = min(now + DIGEST_TIMEOUT_S, self._final_deadline)

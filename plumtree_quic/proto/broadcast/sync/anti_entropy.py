@@ -19,10 +19,10 @@ import attrs
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.broadcast import DIGEST_ROUND_MAX, Digest, DigestEntry, DigestHashes
+from plumtree_quic.messages.broadcast import MAX_DIGEST_ROUND, Digest, DigestEntry, DigestHashes
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, MissingRanges, StreamKey
+from plumtree_quic.proto.broadcast.missing import MAX_ANNOUNCED_IDS, MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.rates import TokenBucket
@@ -30,13 +30,13 @@ from plumtree_quic.rates import TokenBucket
 # Limits that keep a digest page within one frame.
 DIGEST_PAGE_BYTES = 60_000
 FRAME_OVERHEAD_BYTES = 64
-DIGEST_ENTRIES_MAX = 4_096
-DIGEST_RANGES_PER_ENTRY_MAX = 256
+MAX_DIGEST_ENTRIES = 4_096
+MAX_DIGEST_RANGES_PER_ENTRY = 256
 # Minimum interval per link between replies to syncs, and between on-demand syncs.
 REPLY_INTERVAL_S = 0.5
 SYNC_DELAY_S = 1.0
 # On-demand syncs that find nothing back off up to this interval. Not tuned.
-SYNC_DELAY_S_MAX = 8.0
+MAX_SYNC_DELAY_S = 8.0
 # Digest pacing: the interval between pages on a link, and the byte rate across all links. Not
 # tuned; sized so that 64 joiners learn of 10,000 streams within 5 s.
 PAGE_INTERVAL_S = 0.02
@@ -210,9 +210,9 @@ class AntiEntropy:
         entries: list[DigestEntry] = []
         budget = DIGEST_PAGE_BYTES
         for (origin, epoch), stream in self._streams.items():
-            ranges = stream.cached_since(since)[-DIGEST_RANGES_PER_ENTRY_MAX:]
+            ranges = stream.cached_since(since)[-MAX_DIGEST_RANGES_PER_ENTRY:]
             budget -= _entry_bytes(ranges)
-            if budget < 0 or len(entries) == DIGEST_ENTRIES_MAX:
+            if budget < 0 or len(entries) == MAX_DIGEST_ENTRIES:
                 break
             if ranges and origin != member_key(peer):
                 entries.append(DigestEntry(origin, epoch, tuple(ranges)))
@@ -286,7 +286,7 @@ class AntiEntropy:
             for key in self._hashes.streams_of(link.buckets[0], link.cursor, link.oldest_ms):
                 entries = self._entries_for(key, link)
                 size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
-                if size > budget or len(held) + len(past) + 2 > DIGEST_ENTRIES_MAX:
+                if size > budget or len(held) + len(past) + 2 > MAX_DIGEST_ENTRIES:
                     is_full = True
                     break
                 budget -= size
@@ -338,9 +338,9 @@ class AntiEntropy:
         held = offered = stream.available_ranges()
         if link.synced_until < inf and key[0] != member_key(link.peer):
             offered = _subtract(held, stream.cached_since(link.synced_until))
-        parts = max(1, ceil(len(offered) / DIGEST_RANGES_PER_ENTRY_MAX))
-        start = (link.reply_round - 1) % parts * DIGEST_RANGES_PER_ENTRY_MAX
-        shown = offered[start : start + DIGEST_RANGES_PER_ENTRY_MAX]
+        parts = max(1, ceil(len(offered) / MAX_DIGEST_RANGES_PER_ENTRY))
+        start = (link.reply_round - 1) % parts * MAX_DIGEST_RANGES_PER_ENTRY
+        shown = offered[start : start + MAX_DIGEST_RANGES_PER_ENTRY]
         entry = DigestEntry(key[0], key[1], tuple(shown)) if shown else None
         if not link.include_past:
             return entry, None
@@ -350,7 +350,7 @@ class AntiEntropy:
         )
         if shown and unavailable and unavailable[0] == (1, shown[0][0] - 1):
             del unavailable[0]
-        unavailable = unavailable[-DIGEST_RANGES_PER_ENTRY_MAX:]
+        unavailable = unavailable[-MAX_DIGEST_RANGES_PER_ENTRY:]
         return entry, DigestEntry(key[0], key[1], tuple(unavailable)) if unavailable else None
 
     # --- starting syncs -------------------------------------------------------------------------
@@ -384,7 +384,7 @@ class AntiEntropy:
         answer: bool = False,
         joins: bool = False,
     ) -> None:
-        link.round = link.round % DIGEST_ROUND_MAX + 1
+        link.round = link.round % MAX_DIGEST_ROUND + 1
         link.requested_at = now
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
@@ -400,13 +400,13 @@ class AntiEntropy:
         for peer, due in list(self._scheduled.items()):
             if due > now:
                 continue
-            if self._missing.announced_ids(peer) > ANNOUNCED_IDS_MAX // 2:
+            if self._missing.announced_ids(peer) > MAX_ANNOUNCED_IDS // 2:
                 self._scheduled[peer] = now + delay_s
                 continue
             del self._scheduled[peer]
             link = self._links[peer]
             link.backoff_s = min(
-                SYNC_DELAY_S_MAX, link.backoff_s * (1 if link.made_progress else 2)
+                MAX_SYNC_DELAY_S, link.backoff_s * (1 if link.made_progress else 2)
             )
             link.made_progress = False
             self._send_hashes(link, now, effects, answer=link.request_reverse)

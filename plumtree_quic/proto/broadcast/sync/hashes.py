@@ -18,7 +18,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 # Domain separation only; the key is not secret and must be the same on all nodes.
 _HASH_KEY = b"plumtree-quic/1 stream rows"
 # Number of `oldest_ms` cutoffs to cache hashes for, since retention can differ between nodes.
-CUTOFFS_MAX = 16
+MAX_CUTOFFS = 16
 _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 
 
@@ -80,7 +80,7 @@ class SeenHashes:
             self._dirty.clear()
         hashes = self._hashes.get(oldest_ms)
         if hashes is None:
-            if len(self._hashes) >= CUTOFFS_MAX:
+            if len(self._hashes) >= MAX_CUTOFFS:
                 del self._hashes[next(iter(self._hashes))]
             hashes = self._hashes[oldest_ms] = _Hashes([None] * BUCKETS)
         if hashes.joined is None:

@@ -4,12 +4,12 @@ Messages are requested in pages of about PAGE_BYTES, or a few chunks of a large 
 are kept in flight per link to hide the round trip. Pages are paced across all links by their
 measured processing cost, and links are served round-robin.
 
-Requests reach at most AHEAD_IDS_MAX beyond the highest message seen; the next sync finds the rest.
+Requests reach at most MAX_AHEAD_IDS beyond the highest message seen; the next sync finds the rest.
 The highest message is a safe reference because raising it takes the origin's signature. Measuring
 from the lowest gap would let one permanently lost message stall catch-up.
 
 Digest entries are only hints. A range that the peer reports as gone is excluded for the lifetime of
-the link. After FAILURES_MAX consecutive failed requests, the peer is skipped with exponential
+the link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential
 backoff. If it still serves other streams, only the failing entry is skipped. A malicious or slow
 peer, or one that lost its messages, thus costs only an occasional request.
 """
@@ -27,36 +27,36 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.anti_entropy import (
-    DIGEST_RANGES_PER_ENTRY_MAX,
+    MAX_DIGEST_RANGES_PER_ENTRY,
     AntiEntropy,
     SyncStream,
 )
 
 # How far beyond the highest seen sequence number messages are requested or awaited.
-AHEAD_IDS_MAX = 65_536
+MAX_AHEAD_IDS = 65_536
 # Limits on the state kept per link.
-BACKLOG_RANGES_MAX = 16_384
-ENTRY_STATES_MAX = 4_096
-# Target page size. Chunks (32 KiB each) use PAGE_IDS_MIN: single chunks cost 25% more, and eight
+MAX_BACKLOG_RANGES = 16_384
+MAX_ENTRY_STATES = 4_096
+# Target page size. Chunks (32 KiB each) use MIN_PAGE_IDS: single chunks cost 25% more, and eight
 # are no faster than four (measured). Until sizes are known, a page has PAGE_IDS_INITIAL messages,
-# or PAGE_IDS_MIN if chunking is possible; two such pages queue 256 KiB at the peer.
+# or MIN_PAGE_IDS if chunking is possible; two such pages queue 256 KiB at the peer.
 PAGE_BYTES = 28_672
-PAGE_IDS_MIN = 4
+MIN_PAGE_IDS = 4
 PAGE_IDS_INITIAL = 64
-UNCHUNKED_BYTES_MAX = 65_536
-PAGE_IDS_MAX = 4_096
+MAX_UNCHUNKED_BYTES = 65_536
+MAX_PAGE_IDS = 4_096
 # After each page the node pauses for PAUSE_FACTOR times its processing cost, averaged over about
 # COST_PAGES pages, so that catch-up hogs neither a shared CPU nor the peers. Pauses shrink to zero
-# over PAUSE_DECAY_S. They are capped at PAUSE_S_MAX, because 100,000 individually signed messages
+# over PAUSE_DECAY_S. They are capped at MAX_PAUSE_S, because 100,000 individually signed messages
 # already take half a minute to process.
 PAUSE_FACTOR = 19.0
 PAUSE_DECAY_S = 20.0
-PAUSE_S_MAX = 0.1
+MAX_PAUSE_S = 0.1
 COST_PAGES = 8
-# After FAILURES_MAX failed requests, back off for BACKOFF_S, doubling with each further failure.
+# After MAX_FAILURES failed requests, back off for BACKOFF_S, doubling with each further failure.
 # Not tuned.
-FAILURES_MAX = 3
-BACKOFF_S, BACKOFF_S_MAX = 60.0, 600.0
+MAX_FAILURES = 3
+BACKOFF_S, MAX_BACKOFF_S = 60.0, 600.0
 # Timeouts within this interval count as one failure, to allow for slow disks. Not tuned.
 PAGE_TIMEOUT_S = 5.0
 # The same for BUSY rejections, since a healthy peer can be busy for seconds. Not tuned.
@@ -80,10 +80,10 @@ class _Backoff:
             return False
         self.failed_at = now
         self.failures += 1
-        if self.failures < FAILURES_MAX:
+        if self.failures < MAX_FAILURES:
             return False
-        multiplier = 2 ** min(self.failures - FAILURES_MAX, 16)
-        self.retry_at = now + min(BACKOFF_S * multiplier, BACKOFF_S_MAX)
+        multiplier = 2 ** min(self.failures - MAX_FAILURES, 16)
+        self.retry_at = now + min(BACKOFF_S * multiplier, MAX_BACKOFF_S)
         return True
 
     def reset(self) -> None:
@@ -169,7 +169,7 @@ class PullPacer:
         self.ids = ids
         # A page can exceed the full size while ranges are gone.
         cost_s = self.cost_s * min(1.0, ids / full_page_ids)
-        interval_s = cost_s + min(pause_factor * cost_s, PAUSE_S_MAX)
+        interval_s = cost_s + min(pause_factor * cost_s, MAX_PAUSE_S)
         self.s_per_id = interval_s / ids
         return now + interval_s
 
@@ -196,8 +196,8 @@ class Puller:
 
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
-        has_large = self._config.max_message_size > UNCHUNKED_BYTES_MAX
-        ids = PAGE_IDS_MIN if has_large else PAGE_IDS_INITIAL
+        has_large = self._config.max_message_size > MAX_UNCHUNKED_BYTES
+        ids = MIN_PAGE_IDS if has_large else PAGE_IDS_INITIAL
         self._links[peer] = _PullLink(peer, ids, ids)
 
     def link_down(self, peer: NodeId) -> None:
@@ -224,7 +224,7 @@ class Puller:
         if state is not None and state.gone:
             ranges = [span for span in ranges if not state.gone.covers(span[0], span[1])]
         since = self._drop(link, key)
-        capacity = BACKLOG_RANGES_MAX - link.backlog_ranges
+        capacity = MAX_BACKLOG_RANGES - link.backlog_ranges
         if capacity < len(ranges):
             link.truncated = True
             ranges = ranges[:capacity]
@@ -316,7 +316,7 @@ class Puller:
     def _unseen(self, link: _PullLink, key: StreamKey, ranges: list[Range]) -> list[Range]:
         """Return the parts of `ranges` that are not seen, gone or too far ahead."""
         stream, state = self._streams.get(key), link.entries.get(key)
-        end = AHEAD_IDS_MAX + (0 if stream is None else stream.seen.highest)
+        end = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
         result: list[Range] = []
         for first, highest in ranges:
             last = min(highest, end)
@@ -355,8 +355,8 @@ class Puller:
         link = self._links[peer]
         per_id = size / count
         link.bytes_per_id += (per_id - link.bytes_per_id) / (8 if link.bytes_per_id else 1)
-        page_ids = min(PAGE_IDS_MAX, int(PAGE_BYTES / link.bytes_per_id))
-        link.page_ids = link.full_page_ids = max(PAGE_IDS_MIN, page_ids)
+        page_ids = min(MAX_PAGE_IDS, int(PAGE_BYTES / link.bytes_per_id))
+        link.page_ids = link.full_page_ids = max(MIN_PAGE_IDS, page_ids)
         self.pacer.received_pages += count / link.full_page_ids
         state = link.entries.get(key)
         if state is not None:
@@ -368,10 +368,10 @@ class Puller:
         link = self._links[peer]
         # These replies are cheap, so skip their pause and grow pages until bundles arrive again.
         self.pacer.ids = max(0, self.pacer.ids - (span[1] - span[0] + 1))
-        link.page_ids = min(PAGE_IDS_MAX, 2 * link.page_ids)
+        link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
         state = self._entry_state(link, key)
         state.backoff.reset()
-        if len(state.gone) < DIGEST_RANGES_PER_ENTRY_MAX or not state.gone.opens_gap(*span):
+        if len(state.gone) < MAX_DIGEST_RANGES_PER_ENTRY or not state.gone.opens_gap(*span):
             state.gone.add(*span)
 
     def on_busy(self, peer: NodeId, now: float) -> None:
@@ -401,7 +401,7 @@ class Puller:
     def _entry_state(self, link: _PullLink, key: StreamKey) -> _EntryState:
         state = link.entries.pop(key, None)
         if state is None:
-            if len(link.entries) >= ENTRY_STATES_MAX:
+            if len(link.entries) >= MAX_ENTRY_STATES:
                 del link.entries[next(iter(link.entries))]
             state = _EntryState()
         # Reinsert to maintain LRU order.

@@ -13,7 +13,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.proto.broadcast.join.first_sync import MEMBER_WAIT_S
-from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX
+from plumtree_quic.proto.broadcast.sync.pull import MAX_AHEAD_IDS
 from plumtree_quic.proto.effects import GraftFailed, Send
 from tests.rigs.broadcast import bundle, core, key
 from tests.rigs.effects import shows_effect_of
@@ -144,9 +144,9 @@ def test_baseline_far_above_other_digests_is_lowered():
     me.receive(P[0], digest(("o", 1, ((1, 1 << 40),))), 0.0)
     assert delivered(me.receive(P[1], gossip(1 << 30), 0.0)) == [1 << 30]
     assert grafts(me.receive(P[1], digest(("o", 1, ((1, 9),))), 0.0)) == []
-    assert has_seen(me, bundle(9 + AHEAD_IDS_MAX))
+    assert has_seen(me, bundle(9 + MAX_AHEAD_IDS))
     assert has_seen(me, bundle(1 << 30))
-    assert not has_seen(me, bundle(10 + AHEAD_IDS_MAX))
+    assert not has_seen(me, bundle(10 + MAX_AHEAD_IDS))
 
 
 def joiners_hashes(answer=False):

@@ -23,24 +23,24 @@ from plumtree_quic.messages.broadcast import (
     GraftRefusedReason,
     Repair,
 )
-from plumtree_quic.proto.broadcast.repair import GRAFT_REPLY_BYTES_MAX
+from plumtree_quic.proto.broadcast.repair import MAX_GRAFT_REPLY_BYTES
 from plumtree_quic.proto.broadcast.sync import anti_entropy
 from plumtree_quic.proto.broadcast.sync.anti_entropy import (
     DIGEST_BYTES_BURST,
     DIGEST_BYTES_PER_S,
     DIGEST_PAGE_BYTES,
-    SYNC_DELAY_S_MAX,
+    MAX_SYNC_DELAY_S,
 )
 from plumtree_quic.proto.broadcast.sync.pull import (
-    AHEAD_IDS_MAX,
     BACKOFF_S,
-    BACKOFF_S_MAX,
+    MAX_AHEAD_IDS,
+    MAX_BACKOFF_S,
+    MAX_PAGE_IDS,
+    MAX_PAUSE_S,
+    MIN_PAGE_IDS,
     PAGE_IDS_INITIAL,
-    PAGE_IDS_MAX,
-    PAGE_IDS_MIN,
     PAUSE_DECAY_S,
     PAUSE_FACTOR,
-    PAUSE_S_MAX,
 )
 from plumtree_quic.proto.effects import Deliver, Send, Strike
 from plumtree_quic.wire import build_bundle
@@ -276,7 +276,7 @@ def test_chunk_requests_stay_within_the_repair_backlog():
     in_flight = 0
     for seq in range(1, 500):
         in_flight += sum(last - first + 1 for first, last in requested(effects))
-        assert PAGE_IDS_MIN < in_flight <= 2 * PAGE_IDS_MIN
+        assert MIN_PAGE_IDS < in_flight <= 2 * MIN_PAGE_IDS
         # The peer accepts the last chunk while the others are still queued.
         assert (in_flight - 1) * len(bundle(seq, payload=CHUNK).raw) <= REPAIR_BACKLOG_BYTES
         effects = me.receive(P[1], Repair(1, bundle(seq, payload=CHUNK)), 1.0)
@@ -296,7 +296,7 @@ def test_requests_stop_at_the_limit_beyond_the_highest_seen_id():
             ids += sum(last - first + 1 for first, last in entry.ranges)
             gone = GraftRefused(entry.origin, entry.epoch, entry.ranges, GraftRefusedReason.GONE)
             queue += me.receive(P[1], gone, now)
-    assert ids == AHEAD_IDS_MAX
+    assert ids == MAX_AHEAD_IDS
     # Repeating the claim causes no further requests.
     for again in range(10):
         assert requested(me.receive(P[1], digest_of((1, 1 << 60)), 2.0 + again)) == []
@@ -347,7 +347,7 @@ def test_paged_requests_are_exempt_from_the_graft_rate_limit():
     request_all = Graft((attrs.evolve(_entry("me"), ranges=((1, 1_000),)),))
     replies = [sent(me.receive(P[1], request_all, 1.0), Repair) for _ in range(6)]
     size = sum(len(r.bundle.raw) for each in replies for r in each)
-    assert size <= 3 * GRAFT_REPLY_BYTES_MAX + (64 << 10)
+    assert size <= 3 * MAX_GRAFT_REPLY_BYTES + (64 << 10)
 
 
 def _entry(origin):
@@ -504,7 +504,7 @@ def test_pauses_keep_catch_up_to_a_small_share_of_the_time():
 def test_chunks_use_the_same_share_of_the_time_as_small_messages():
     served = catch_up(up(), [P[1]], COST_S, 8.0, large_from=401)
     chunks = [count for when, _, count in served if when >= 4.0]
-    assert max(chunks) == PAGE_IDS_MIN
+    assert max(chunks) == MIN_PAGE_IDS
     spent_s = COST_S * CHUNK_COST_FACTOR * sum(chunks)
     assert spent_s / 4.0 == pytest.approx(busy_fraction(4.0, 8.0), rel=0.1)
 
@@ -539,14 +539,14 @@ def test_pauses_last_at_most_100_ms():
     served = catch_up(up(), [P[1]], 0.01, 10.0)
     assert len(served) > 8
     for (when, _, count), (later, *_) in pairwise(served[2:]):
-        assert later - when <= 1.1 * count * 0.01 + PAUSE_S_MAX
+        assert later - when <= 1.1 * count * 0.01 + MAX_PAUSE_S
 
 
 def test_peer_that_withdraws_large_pages_does_not_delay_others():
     me, now = up(3), 2.0
     assert catch_up(me, [P[1]], 10 * COST_S, now, large_from=1)
     effects = me.receive(P[2], Digest((DigestEntry(key("o"), 1_000, ((1, 60_000),)),)), now)
-    while not any(ids_of(graft) >= PAGE_IDS_MAX for graft in sent(effects, Graft, P[2])):
+    while not any(ids_of(graft) >= MAX_PAGE_IDS for graft in sent(effects, Graft, P[2])):
         now = now if effects else me.next_deadline()
         entries = [each for graft in sent(effects, Graft, P[2]) for each in graft.entries]
         effects = [] if entries else me.advance(now)
@@ -603,7 +603,7 @@ def test_peer_that_offers_but_never_serves_is_backed_off():
     out = run(me, 3_600.0, first=claimed, answer=claims(claimed))
     requests = [now for now, e in out if requested([e])]
     assert len([now for now in requests if now < 60.0]) <= 20
-    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
+    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / MAX_BACKOFF_S + 1
     assert strikes(out) == []
     assert me.counters.rows_disbelieved > 0
     # Other peers are still asked for the same range immediately.
@@ -636,7 +636,7 @@ def test_silent_peer_gets_no_strike():
     assert strikes(out) == []
     # It costs only an occasional sync.
     assert len(sent([e for _, e in out], Graft)) <= 10
-    assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / SYNC_DELAY_S_MAX + 5
+    assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / MAX_SYNC_DELAY_S + 5
 
 
 def test_late_replies_of_a_slow_peer_are_accepted():
@@ -680,7 +680,7 @@ def test_peer_that_is_always_busy_is_backed_off():
     )
     requests = [now for now, e in out if requested([e])]
     assert len([now for now in requests if now < 60.0]) <= 60
-    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
+    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / MAX_BACKOFF_S + 1
 
 
 def test_peer_that_is_busy_for_30_seconds_serves_everything_later():
