@@ -139,8 +139,8 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
     branches = node.tree()
     # A link is active if we push on it or if it leads to our parent in some tree.
     active = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
-    shown = _members_to_show(members, links, node)
     local = next(member for member in members if member.node_id == node.id)
+    shown = _members_to_show(members, links, local)
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()
@@ -194,20 +194,18 @@ def _count_lost(stats: Mapping[str, int]) -> int:
 
 
 def _members_to_show(
-    members: Sequence[Member], links: Mapping[NodeId, Peer], node: Node
+    members: Sequence[Member], links: Mapping[NodeId, Peer], local: Member
 ) -> list[Member]:
     """Return all members or, in a large cluster, this node, its neighbors and failing members."""
     if len(members) <= MAX_MEMBERS:
         return list(members)
-    neighbors = [
-        member for member in members if member.node_id in links or member.node_id == node.id
-    ]
+    neighbors = [member for member in members if member.node_id in links]
     failing = [
         member
         for member in members
         if member.node_id not in links and member.state in (MemberState.SUSPECT, MemberState.DEAD)
     ]
-    return [*neighbors, *failing][:MAX_MEMBERS]
+    return [local, *neighbors, *failing][:MAX_MEMBERS]
 
 
 def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:

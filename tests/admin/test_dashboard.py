@@ -94,3 +94,17 @@ async def test_link_to_a_dead_member_is_not_shown(page_data):
     links = {each["id"]: each["link"] for each in page_data["members"]}
     assert links[NEIGHBORS[-1]] is None
     assert links[NEIGHBORS[-2]] is not None
+
+
+async def test_node_lists_itself_even_with_more_links_than_the_page_shows(pki):
+    class Hub(LargeClusterNode):
+        def members(self):
+            return super().members()[::-1]  # this node comes last
+
+        def peers(self):
+            return [Peer(each, "", False, 0.001, 0.5, "", "1.1") for each in OTHERS]
+
+    async with Hub(quic(pki, "me"), listen="127.0.0.1:0") as hub:
+        shown = [each["id"] for each in view(hub, Recorder(hub))["members"]]
+        assert hub.id in shown
+        assert len(shown) == MAX_MEMBERS
