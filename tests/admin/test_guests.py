@@ -28,7 +28,7 @@ from plumtree_quic.admin.peercred import NO_ID, PeerUser
 from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.store.contract import READERS_MAX
 from plumtree_quic.store.names import MAX_GUEST_USERS, key_of
-from tests.rigs import nodes, outsiders
+from tests.rigs import nodes, other_user
 from tests.rigs.clients import read
 from tests.rigs.other_user import GROUP
 from tests.rigs.waiting import WAIT_S, until
@@ -118,7 +118,7 @@ print(json.dumps(message.payload.decode()))
     async with host.node() as node:
         node.subscribe(**BILLING).close()
         await node.broadcast(b"1")
-        assert await outsiders.run(monkeypatch, code, host.state_dir, group=GROUP) == "1"
+        assert await other_user.run(monkeypatch, code, host.state_dir, group=GROUP) == "1"
         await node.broadcast(b"2")
         assert await consume(node, 1) == [b"1"]
 

@@ -18,7 +18,7 @@ from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.config import StorageConfig
-from tests.rigs import nodes, outsiders
+from tests.rigs import nodes, other_user
 from tests.rigs.other_user import GROUP, IS_ROOT, OTHER
 from tests.rigs.waiting import WAIT_S
 
@@ -83,7 +83,7 @@ async def test_group_has_only_its_permissions_plus_status(
 ):
     await serve(f"{GROUP}={permission}")
     # Tests a primary group. The next test covers a supplementary one.
-    found = await outsiders.run(monkeypatch, TRY_ALL, state_dir, group=GROUP)
+    found = await other_user.run(monkeypatch, TRY_ALL, state_dir, group=GROUP)
     denied = {call for call, result in found.items() if result.startswith("NotAllowed")}
     assert found.keys() - denied == {"members", "health", "status", *allowed}
     for call in denied:
@@ -94,7 +94,7 @@ async def test_group_has_only_its_permissions_plus_status(
 
 async def test_default_permissions_are_publish_subscribe_and_request(serve, state_dir, monkeypatch):
     await serve(GROUP)
-    found = await outsiders.run(monkeypatch, TRY_ALL, state_dir, groups=[GROUP])
+    found = await other_user.run(monkeypatch, TRY_ALL, state_dir, groups=[GROUP])
     assert [call for call, result in found.items() if result.startswith("NotAllowed")] == [
         "describe"
     ]
@@ -103,7 +103,7 @@ async def test_default_permissions_are_publish_subscribe_and_request(serve, stat
 @pytest.mark.linux
 async def test_user_outside_the_groups_is_denied_with_a_hint(serve, state_dir, monkeypatch):
     await serve(GROUP, f"{OTHER}=operate")
-    found = await outsiders.run(monkeypatch, TRY_ALL, state_dir)
+    found = await other_user.run(monkeypatch, TRY_ALL, state_dir)
     for result in found.values():
         assert result.startswith("NotAllowed")
         assert "usermod -aG" in result
@@ -125,7 +125,7 @@ def read(name):
 names = {sorted(files.keys() - sockets)}
 print(json.dumps([outcome(os.listdir, state_dir), *(outcome(read, each) for each in names)]))
 """
-    found = await outsiders.run(monkeypatch, code, state_dir, group=GROUP)
+    found = await other_user.run(monkeypatch, code, state_dir, group=GROUP)
     assert all(each.startswith("PermissionError") for each in found) or not IS_ROOT
 
 
@@ -135,7 +135,7 @@ async def test_group_finds_every_node_in_a_shared_directory(serve, state_dir, mo
     assert second.path.parent.parent == first.path.parent == state_dir
     await first.close()
     code = "print(json.dumps(outcome(Client(state_dir).members)))"
-    assert await outsiders.run(monkeypatch, code, state_dir, group=GROUP) == "done"
+    assert await other_user.run(monkeypatch, code, state_dir, group=GROUP) == "done"
 
 
 @pytest.mark.linux
@@ -151,7 +151,7 @@ calls = [outcome(send_request, path, {"op": "status"})]
 calls.append(outcome(Client(state_dir, timeout=0.1).members))
 print(json.dumps(calls))
 """
-    for result in await outsiders.run(monkeypatch, code, state_dir):
+    for result in await other_user.run(monkeypatch, code, state_dir):
         assert result.startswith("LinkError: this node is restricted to group")
         assert "usermod -aG" in result
 
@@ -175,7 +175,7 @@ async def attempt(call):
 from plumtree_quic import AsyncClient
 print(json.dumps([outcome(Client(state_dir, timeout=1e6).members), *asyncio.run(twice())]))
 """
-    found = await outsiders.run(monkeypatch, code, state_dir)
+    found = await other_user.run(monkeypatch, code, state_dir)
     state_dir.chmod(0o700)
     for result in found:
         assert result.startswith("LinkError: ")

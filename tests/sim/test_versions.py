@@ -7,7 +7,7 @@ from plumtree_quic.sim.faults import WAN_CONDITIONS
 from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.wire import bundles, signed
 from plumtree_quic.wire.values import pack
-from tests.rigs import newer
+from tests.rigs import future_version
 
 
 @pytest.mark.slow
@@ -21,10 +21,10 @@ def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
     def init(end, link, owner, *rest):
         real_init(end, link, owner, *rest)
         if is_newer(owner.id):
-            end._encoder = newer.Encoder()
+            end._encoder = future_version.Encoder()
 
     def pack_longer(fields):
-        longer = newer.extend_signed_header(fields)
+        longer = future_version.extend_signed_header(fields)
         if longer is not fields and isinstance(fields[0], str):
             if not is_newer(fields[0]):
                 return pack(fields)

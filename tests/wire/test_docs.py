@@ -41,7 +41,7 @@ def test_limits_match_the_code():
         name: value
         for module in (bundles, calls, frames, headers, origins, signed, values)
         for name, value in vars(module).items()
-        if re.fullmatch(r"[A-Z][A-Z_]+_MAX", name)
+        if re.fullmatch(r"MAX_[A-Z_]+", name)
     }
     assert {name: value for name, value in in_code.items() if name not in in_prose} == table
     assert [in_code[name] for name in in_prose] == [
