@@ -129,9 +129,7 @@ def _build_node_settings(raw: RawSettings) -> NodeSettings:
         elif field.name == "socket_group":
             values["socket_group"] = _parse_list(entry, split_groups, '["web", "ops=operate"]')
         elif field.name == "http_names":
-            with prefix_errors_with_source({field.name: entry.place}, always=True):
-                names = _parse_list(entry, host_names, '["node-5.example"]')
-                values["http_names"] = ",".join(names)
+            values["http_names"] = ",".join(_parse_list(entry, host_names, '["node-5.example"]'))
         elif type(entry.value) is not str:
             raise invalid_setting(entry.subject, entry.value, "a string")
         else:
@@ -150,5 +148,6 @@ def _parse_list(
     for item in value:
         if problem := placeholder_problem(item):
             raise ConfigError(f"{raw.subject} has {quote(item)}: {problem}")
-    # Redact first, because a password may contain a separator.
-    return tuple(dict.fromkeys(entry for item in value for entry in split(redact(item))))
+    with prefix_errors_with_source({raw.subject: raw.place}, always=True):
+        # Redact first, because a password may contain a separator.
+        return tuple(dict.fromkeys(entry for item in value for entry in split(redact(item))))

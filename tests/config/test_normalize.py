@@ -185,6 +185,15 @@ def test_placeholder_in_a_list_is_rejected(tmp_path, line):
         Settings.read({"PLUMTREE_CONFIG": str(path)})
 
 
+@pytest.mark.parametrize("value", ['["${NAME}"]', "[1]", '["[x"]'])
+def test_http_names_error_names_its_source_once(tmp_path, value):
+    path = tmp_path / "node.toml"
+    path.write_text(f"[node]\nhttp_names = {value}")
+    with pytest.raises(ConfigError) as caught:
+        Settings.read({"PLUMTREE_CONFIG": str(path)})
+    assert str(caught.value).count(f"{path} [node] http_names") == 1
+
+
 # --- paths --------------------------------------------------------------------------------------
 
 
