@@ -208,9 +208,7 @@ class MessageStore(Protocol):
         """
 
     def attach(
-        self,
-        post: Callable[[Callable[[], None]], object],
-        on_commit: Callable[[Committed], None],
+        self, post: Callable[[Callable[[], None]], object], on_commit: Callable[[Committed], None]
     ) -> None:
         """Register the commit callback.
 
@@ -249,12 +247,7 @@ class MessageStore(Protocol):
         """Delete all data of an expired stream."""
 
     def read(
-        self,
-        key: StreamKey,
-        first: int,
-        last: int,
-        bytes_max: int,
-        done: Callable[[Page], None],
+        self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read the committed bundles that overlap a sequence range, in ascending order.
 

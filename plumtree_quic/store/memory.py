@@ -5,7 +5,7 @@ subscribers can catch up.
 """
 
 from bisect import bisect_right
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 
 from plumtree_quic.config.arguments import check_count
@@ -46,11 +46,7 @@ class MemoryStore:
     waiting_bytes = 0
 
     def __init__(
-        self,
-        *,
-        retention_s: float = 300.0,
-        messages_max: int = 100_000,
-        bytes_max: int = 256 << 20,
+        self, *, retention_s: float = 300.0, messages_max: int = 100_000, bytes_max: int = 256 << 20
     ) -> None:
         self.retention_s = check_retention(retention_s)
         self.head = 1
@@ -62,8 +58,8 @@ class MemoryStore:
         self._evicted_prefix = 0
         # Offsets of bundles from expired streams that are still in `_order`.
         self._tombstones: dict[int, None] = {}
-        self._indexes: dict[StreamKey, BundleIndex[Kept]] = {}
-        self._seen: dict[StreamKey, Intervals] = {}
+        self._indexes: defaultdict[StreamKey, BundleIndex[Kept]] = defaultdict(BundleIndex)
+        self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
         self._floors: dict[StreamKey, Intervals] = {}
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
         self._chain_refs: Counter[bytes] = Counter()
@@ -72,8 +68,6 @@ class MemoryStore:
         self._tickets = 0
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
-
-    # --- lifecycle ------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:  # noqa: ARG002
         """Return the state left by a previous node that used this object, as in tests."""
@@ -102,8 +96,6 @@ class MemoryStore:
         """Detach the callback. There is nothing to flush."""
         self._on_commit = None
 
-    # --- writes ---------------------------------------------------------------------------------
-
     def put(
         self,
         bundle: Bundle,
@@ -117,17 +109,14 @@ class MemoryStore:
         """Store a bundle, evicting the oldest ones if a limit is exceeded."""
         key = (bundle.origin, bundle.epoch)
         offset, self.head = self.head, self.head + bundle.count
-        self._mark_seen(key, bundle.first, bundle.last)
+        self._seen[key].add(bundle.first, bundle.last)
         floor = self._floors.get(key)
         if floor is not None:
             floor.remove(bundle.first, bundle.last)
         stored = Kept(offset, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
-        index = self._indexes.get(key)
-        if index is None:
-            index = self._indexes[key] = BundleIndex()
-        index.put(stored)
+        self._indexes[key].put(stored)
         self._order.append(stored)
         self._offsets.append(offset)
         self._chain_refs[bundle.key_id] += 1
@@ -138,7 +127,7 @@ class MemoryStore:
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""
-        self._mark_seen(key, first, last)
+        self._seen[key].add(first, last)
         return self._next_ticket()
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
@@ -188,15 +177,8 @@ class MemoryStore:
         """Evict expired bundles."""
         self._shrink(now_ms)
 
-    # --- queries --------------------------------------------------------------------------------
-
     def read(
-        self,
-        key: StreamKey,
-        first: int,
-        last: int,
-        bytes_max: int,
-        done: Callable[[Page], None],
+        self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read bundles of one stream."""
         index = self._indexes.get(key)
@@ -204,10 +186,8 @@ class MemoryStore:
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
-        position = (
-            max(bisect_right(self._offsets, at, self._evicted_prefix) - 1, self._evicted_prefix)
-            - self._evicted_prefix
-        )
+        skipped = self._evicted_prefix
+        position = max(bisect_right(self._offsets, at, skipped) - 1 - skipped, 0)
         if position < len(self._order) and self._order[position].next_at <= at:
             position += 1
         # Indexing a deque is slow in the middle, but most readers are near one end.
@@ -233,17 +213,9 @@ class MemoryStore:
             "store_unacked_evicted": self._unacked,
         }
 
-    # --- internals ------------------------------------------------------------------------------
-
     def _next_ticket(self) -> int:
         self._tickets += 1
         return self._tickets
-
-    def _mark_seen(self, key: StreamKey, first: int, last: int) -> None:
-        seen = self._seen.get(key)
-        if seen is None:
-            seen = self._seen[key] = Intervals()
-        seen.add(first, last)
 
     def _shrink(self, now_ms: int) -> None:
         oldest_ms = now_ms - int(self.retention_s * 1000)

@@ -37,12 +37,12 @@ from plumtree_quic.store.contract import (
 )
 from plumtree_quic.store.names import check_new_key, split_key
 from plumtree_quic.store.sqlite_schema import (
-    MOVE_AWAY_HINT,
     BundleRow,
     Connect,
     acquire_lock,
     connect_reader,
     connect_writer,
+    damaged_error,
     is_corruption,
     open_error,
     prepare,
@@ -82,6 +82,8 @@ _BY_ARRIVAL = (
     "WHERE at >= coalesce((SELECT max(at) FROM bundles WHERE at <= :at), :at) "
     "AND at + last - first >= :at ORDER BY at"
 )
+
+_Post = Callable[[Callable[[], None]], object]
 
 
 @attrs.define
@@ -167,9 +169,7 @@ class SqliteStore:
         # Reader positions as callers see them. The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._unowned: set[str] = set()
-        self._callbacks: (
-            tuple[Callable[[Callable[[], None]], object], Callable[[Committed], None]] | None
-        ) = None
+        self._callbacks: tuple[_Post, Callable[[Committed], None]] | None = None
         # Guards the next four fields and `waiting_bytes`, which all three threads modify.
         self._changed = threading.Condition()
         self._batch = _Batch()
@@ -189,10 +189,8 @@ class SqliteStore:
     @property
     def files(self) -> tuple[Path, ...]:
         """The paths of all files that belong to this store, whether or not it is open."""
-        return tuple(
-            self._path.with_name(self._path.name + suffix)
-            for suffix in ("", "-wal", "-shm", ".lock")
-        )
+        suffixes = ("", "-wal", "-shm", ".lock")
+        return tuple(self._path.with_name(self._path.name + suffix) for suffix in suffixes)
 
     # --- lifecycle ------------------------------------------------------------------------------
 
@@ -203,16 +201,13 @@ class SqliteStore:
             StoreError: the store is unusable. The message gives the file and a suggested fix.
         """
         if self._lock is not None:
-            raise store_error(
-                self._path, "the store is already open", "give each node its own store"
-            )
+            hint = "give each node its own store"
+            raise store_error(self._path, "the store is already open", hint)
         if was_open(self._path):
             # SQLite connections must not cross a fork(): https://sqlite.org/howtocorrupt.html
-            raise store_error(
-                self._path,
-                "the file was open when this process was forked, so SQLite could corrupt it",
-                "use another file, or start this process with `spawn` instead of `fork`",
-            )
+            problem = "the file was open when this process was forked, so SQLite could corrupt it"
+            hint = "use another file, or start this process with `spawn` instead of `fork`"
+            raise store_error(self._path, problem, hint)
         lock = acquire_lock(self._path, self.bytes_max)
         opened: list[sqlite3.Connection] = []
         try:
@@ -238,18 +233,8 @@ class SqliteStore:
         }
         self._unowned = writer.unowned()
         self._update_stats(result)
-        self._writer = threading.Thread(
-            target=self._supervise,
-            args=(self._write_loop, writer, db),
-            name="store-writer",
-            daemon=True,
-        )
-        self._reader = threading.Thread(
-            target=self._supervise,
-            args=(self._read_loop, opened[1], decode),
-            name="store-reader",
-            daemon=True,
-        )
+        self._writer = self._make_thread("store-writer", self._write_loop, writer, db)
+        self._reader = self._make_thread("store-reader", self._read_loop, opened[1], decode)
         try:
             self._reader.start()
             self._writer.start()
@@ -263,9 +248,8 @@ class SqliteStore:
             db.close()
             self._lock = None
             os.close(lock)
-            raise store_error(
-                self._path, f"cannot start its two threads: {error}", "raise the thread limit"
-            )
+            problem = f"cannot start its two threads: {error}"
+            raise store_error(self._path, problem, "raise the thread limit")
         return recovered
 
     def _reset(self) -> None:
@@ -277,11 +261,7 @@ class SqliteStore:
         self.failing = self._fatal_error = ""
         self._inode = _inode(self._path)
 
-    def attach(
-        self,
-        post: Callable[[Callable[[], None]], object],
-        on_commit: Callable[[Committed], None],
-    ) -> None:
+    def attach(self, post: _Post, on_commit: Callable[[Committed], None]) -> None:
         """Register the commit callback."""
         self._callbacks = (post, on_commit)
 
@@ -363,12 +343,7 @@ class SqliteStore:
     # --- queries --------------------------------------------------------------------------------
 
     def read(
-        self,
-        key: StreamKey,
-        first: int,
-        last: int,
-        bytes_max: int,
-        done: Callable[[Page], None],
+        self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read bundles of one stream."""
         assert self._callbacks is not None, "attach() must be called first"
@@ -446,6 +421,9 @@ class SqliteStore:
             logger.exception(
                 "store %s: the post callback failed", self._path, extra={"event": "store.error"}
             )
+
+    def _make_thread(self, name: str, *args: object) -> threading.Thread:
+        return threading.Thread(target=self._supervise, args=args, name=name, daemon=True)
 
     def _supervise(self, target: Callable[..., None], *args: object) -> None:
         """Run a thread's main loop, and mark the store as failing if it crashes."""
@@ -600,10 +578,7 @@ class SqliteStore:
                 page, reason = Page((), more=True), safe_message(error)
                 if is_corruption(error):
                     # The next start would reject the file, so new writes are not durable.
-                    problem = f"the file is damaged: {reason}"
-                    self.failing = self._fatal_error = str(
-                        store_error(self._path, problem, MOVE_AWAY_HINT)
-                    )
+                    self.failing = self._fatal_error = str(damaged_error(self._path, reason))
                 if self._unreadable_log.allow():
                     logger.error(
                         "store %s cannot be read: %s",

@@ -94,8 +94,12 @@ class StoreDamaged(StoreError):
 
 def store_error(path: Path, problem: object, hint: str) -> StoreError:
     """Build the error for an unusable store, with a hint on how to fix it."""
-    kind = StoreDamaged if hint == MOVE_AWAY_HINT else StoreError
-    return kind(f"store {path}: {problem}; {hint}")
+    return StoreError(f"store {path}: {problem}; {hint}")
+
+
+def damaged_error(path: Path, problem: str) -> StoreDamaged:
+    """Build the error for a corrupt file."""
+    return StoreDamaged(f"store {path}: the file is damaged: {problem}; {MOVE_AWAY_HINT}")
 
 
 def is_corruption(error: Exception) -> bool:
@@ -116,16 +120,10 @@ def open_error(path: Path, error: Exception) -> StoreError:
     """Convert a failure to open the store into a StoreError."""
     # SQLite's message can be undecodable if it includes the name of a corrupt table.
     if isinstance(error, UnicodeDecodeError) or is_corruption(error):
-        return store_error(
-            path,
-            f"the file is damaged or is not a message store: {safe_message(error)}",
-            MOVE_AWAY_HINT,
-        )
-    return store_error(
-        path,
-        f"the file cannot be opened: {safe_message(error)}",
-        "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY_HINT,
-    )
+        problem = f"the file is damaged or is not a message store: {safe_message(error)}"
+        return StoreDamaged(f"store {path}: {problem}; {MOVE_AWAY_HINT}")
+    hint = "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY_HINT
+    return store_error(path, f"the file cannot be opened: {safe_message(error)}", hint)
 
 
 def acquire_lock(path: Path, bytes_max: int) -> int:
@@ -138,9 +136,7 @@ def acquire_lock(path: Path, bytes_max: int) -> int:
     """
     directory = path.parent
     try:
-        missing = [
-            ancestor for ancestor in (directory, *directory.parents) if not ancestor.exists()
-        ]
+        missing = [folder for folder in (directory, *directory.parents) if not folder.exists()]
         if missing:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             # Set the mode again, because the umask may have changed it.
@@ -149,34 +145,28 @@ def acquire_lock(path: Path, bytes_max: int) -> int:
                 _sync_directory(ancestor.parent)
         lock = _open_private(path.with_name(path.name + ".lock"))
     except OSError as error:
-        raise store_error(
-            path,
-            f"the directory {directory} cannot be used: {error.strerror or error}",
-            "make it writable by this user, or choose another directory",
-        )
+        problem = f"the directory {directory} cannot be used: {error.strerror or error}"
+        hint = "make it writable by this user, or choose another directory"
+        raise store_error(path, problem, hint)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # Open the file only after locking: closing any descriptor for it releases all of SQLite's
         # locks on it in this process.
         _check_files(path, bytes_max)
-        _touch(path)
-        for suffix in ("-wal", "-shm"):
-            _restrict(path.with_name(path.name + suffix))
+        os.close(_open_private(path))
+        # Set mode 0600 on leftover sidecar files. New ones inherit the database's mode.
+        for sidecar in (path.with_name(path.name + suffix) for suffix in ("-wal", "-shm")):
+            if sidecar.exists():
+                os.close(_open_private(sidecar))
         _sync_directory(directory)
     except BlockingIOError:
         os.close(lock)
-        raise store_error(
-            path,
-            "the file is in use by another process",
-            "stop that process, or give each node its own path",
-        )
+        hint = "stop that process, or give each node its own path"
+        raise store_error(path, "the file is in use by another process", hint)
     except OSError as error:
         os.close(lock)
-        raise store_error(
-            path,
-            f"the file cannot be used: {error.strerror or error}",
-            "make it a regular file that this user can read and write, or " + MOVE_AWAY_HINT,
-        )
+        hint = "make it a regular file that this user can read and write, or " + MOVE_AWAY_HINT
+        raise store_error(path, f"the file cannot be used: {error.strerror or error}", hint)
     except StoreError:
         os.close(lock)
         raise
@@ -198,10 +188,11 @@ def _check_files(path: Path, bytes_max: int) -> None:
             raise store_error(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY_HINT)
         if file == path and 0 < info.st_size < MIN_PAGE_BYTES:
             # SQLite would treat it as empty and overwrite it.
-            raise store_error(path, "the file is not a database", MOVE_AWAY_HINT)
+            raise StoreDamaged(f"store {path}: the file is not a database; {MOVE_AWAY_HINT}")
 
 
 def _open_private(path: Path) -> int:
+    """Open or create a regular file, and set its mode to 0600."""
     # O_NONBLOCK, because opening a FIFO would otherwise wait for its other end.
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     descriptor = os.open(path, flags, 0o600)
@@ -215,17 +206,6 @@ def _open_private(path: Path) -> int:
         os.close(descriptor)
         raise
     return descriptor
-
-
-def _touch(path: Path) -> None:
-    """Create the file if needed, and set its mode to 0600."""
-    os.close(_open_private(path))
-
-
-def _restrict(path: Path) -> None:
-    """Set mode 0600 on a leftover sidecar file. New ones inherit the database's mode."""
-    if path.exists():
-        _touch(path)
 
 
 def _sync_directory(directory: Path) -> None:
@@ -245,11 +225,8 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
     try:
         mode = db.execute("PRAGMA journal_mode = WAL").fetchone()[0]
         if mode != "wal":
-            raise store_error(
-                path,
-                f"write-ahead logging is not available here (SQLite chose {mode!r})",
-                "put it on a local file system",
-            )
+            problem = f"write-ahead logging is not available here (SQLite chose {mode!r})"
+            raise store_error(path, problem, "put the file on a local file system")
         db.execute(f"PRAGMA synchronous = {synchronous}")
         db.execute("PRAGMA fullfsync = ON")  # SQLite's equivalent of `system.sync`
         db.execute(f"PRAGMA journal_size_limit = {MAX_WAL_BYTES}")
@@ -263,12 +240,9 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
 
 def connect_reader(path: Path) -> sqlite3.Connection:
     """Open a read-only connection, which sees only committed data."""
+    uri = path.absolute().as_uri() + "?mode=ro"
     return sqlite3.connect(
-        path.absolute().as_uri() + "?mode=ro",
-        uri=True,
-        isolation_level=None,
-        check_same_thread=False,
-        timeout=BUSY_TIMEOUT_S,
+        uri, uri=True, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
     )
 
 
@@ -313,7 +287,7 @@ def _check(db: sqlite3.Connection, path: Path) -> int:
     # Unlike quick_check, this verifies the index, which reads rely on.
     result = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if result != "ok":
-        raise store_error(path, f"the file is damaged: {result}", MOVE_AWAY_HINT)
+        raise damaged_error(path, result)
     return version
 
 
@@ -323,16 +297,14 @@ def _version(db: sqlite3.Connection, path: Path) -> int:
     if application_id != APPLICATION_ID:
         # A crash during creation can leave a database with no tables.
         if version or db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            raise store_error(
-                path, "the database belongs to another program", "choose another path"
-            )
+            problem = "the database belongs to another program"
+            raise store_error(path, problem, "choose another path")
         return 0
     if version > len(MIGRATIONS):
-        raise store_error(
-            path,
-            f"the schema is version {version}, but this release supports up to {len(MIGRATIONS)}",
-            "use the release that wrote it, or " + MOVE_AWAY_HINT,
+        problem = (
+            f"the schema is version {version}, but this release supports up to {len(MIGRATIONS)}"
         )
+        raise store_error(path, problem, "use the release that wrote it, or " + MOVE_AWAY_HINT)
     return version
 
 

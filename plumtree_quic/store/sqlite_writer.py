@@ -5,7 +5,7 @@ the file after a failed transaction so that the two never diverge.
 """
 
 import sqlite3
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -19,13 +19,12 @@ from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, Recovered, Stored
 # Shared, so that `bytes_max` means the same in every store.
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
 from plumtree_quic.store.sqlite_schema import (
-    MOVE_AWAY_HINT,
     BundleRow,
     checksum,
+    damaged_error,
     insert_rows,
     pack_chain,
     pack_ranges,
-    store_error,
     transaction,
     unpack_chain,
     unpack_ranges,
@@ -150,7 +149,7 @@ class SqliteWriter:
         self.head = 1
         self._applied = self._joined = 0
         self._bundles = self._messages = self._bytes = 0
-        self._streams: dict[StreamKey, _Stream] = {}
+        self._streams: defaultdict[StreamKey, _Stream] = defaultdict(_Stream)
         self.readers: dict[str, tuple[int, Intervals]] = {}
         self._origins: set[bytes] = set()
         self._stored_chains: set[bytes] = set()
@@ -189,11 +188,7 @@ class SqliteWriter:
         for key, intervals in held.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
             if not all(seen.covers(first, last) for first, last in intervals.ranges()):
-                raise store_error(
-                    self._path,
-                    "the file is damaged: stored bundles are not marked as seen",
-                    MOVE_AWAY_HINT,
-                )
+                raise damaged_error(self._path, "stored bundles are not marked as seen")
         streams = tuple(
             StoredStream(
                 key,
@@ -203,9 +198,8 @@ class SqliteWriter:
             )
             for key, stream in self._streams.items()
         )
-        return Recovered(streams, bool(self._joined), self._chains()), attrs.evolve(
-            result, corrupt=len(damaged)
-        )
+        recovered = Recovered(streams, bool(self._joined), self._chains())
+        return recovered, attrs.evolve(result, corrupt=len(damaged))
 
     def unowned(self) -> set[str]:
         """Return the readers stored by an older release that no user has claimed yet."""
@@ -215,20 +209,15 @@ class SqliteWriter:
     def _meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
         if row is None or row[3] != _safe_checksum(*row[:3]) or not row[0]:
-            raise store_error(
-                self._path, "the file is damaged: invalid head offset", MOVE_AWAY_HINT
-            )
+            raise damaged_error(self._path, "invalid head offset")
         head, applied, joined, _ = row
         return head, applied, joined
 
     def _damaged_rows(self) -> list[tuple[int]]:
         """Return the offsets of rows that fail their checksum or have no valid origin."""
         head, _, _ = self._meta()
-        origins = {
-            key
-            for key, node_id in self._db.execute("SELECT key, node_id FROM origins")
-            if decode_origin(key, node_id) is not None
-        }
+        rows = self._db.execute("SELECT key, node_id FROM origins")
+        origins = {key for key, node_id in rows if decode_origin(key, node_id) is not None}
         damaged: list[tuple[int]] = []
         next_offset = 1
         for columns in self._db.execute(f"SELECT {BundleRow.COLUMNS} FROM bundles ORDER BY at"):  # noqa: S608
@@ -237,17 +226,14 @@ class SqliteWriter:
                 damaged.append((columns[0],))
                 continue
             if row.offset < next_offset or row.offset + row.count > head:
-                raise store_error(
-                    self._path, "the file is damaged: overlapping offsets", MOVE_AWAY_HINT
-                )
+                raise damaged_error(self._path, "overlapping offsets")
             next_offset = row.offset + row.count
         return damaged
 
     def _held_ranges(self) -> dict[StreamKey, Intervals]:
         held: dict[StreamKey, Intervals] = {}
-        for origin, epoch, first, last in self._db.execute(
-            "SELECT origin, epoch, first, last FROM bundles ORDER BY at"
-        ):
+        rows = self._db.execute("SELECT origin, epoch, first, last FROM bundles ORDER BY at")
+        for origin, epoch, first, last in rows:
             held.setdefault((MemberKey(origin), epoch), Intervals()).add(first, last)
         return held
 
@@ -264,19 +250,14 @@ class SqliteWriter:
         self._clear()
         db = self._db
         self.head, self._applied, self._joined = self._meta()
-        for origin, epoch, seen, floor, crc in db.execute(
-            "SELECT origin, epoch, seen, floor, crc FROM streams ORDER BY rowid"
-        ):
+        rows = db.execute("SELECT origin, epoch, seen, floor, crc FROM streams ORDER BY rowid")
+        for origin, epoch, seen, floor, crc in rows:
             if crc != _safe_checksum(origin, epoch, seen, floor):
-                raise store_error(
-                    self._path, "the file is damaged: invalid stream state", MOVE_AWAY_HINT
-                )
+                raise damaged_error(self._path, "invalid stream state")
             self._streams[MemberKey(origin), epoch] = _Stream(_intervals(seen), _intervals(floor))
         for name, start, acked, crc in db.execute("SELECT name, start, acked, crc FROM readers"):
             if crc != _safe_checksum(name, start, acked):
-                raise store_error(
-                    self._path, "the file is damaged: invalid subscription position", MOVE_AWAY_HINT
-                )
+                raise damaged_error(self._path, "invalid subscription position")
             self.readers[name.decode()] = (start, _intervals(acked))
         self._origins = {key for (key,) in db.execute("SELECT key FROM origins")}
         self._stored_chains = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
@@ -393,10 +374,8 @@ class SqliteWriter:
         """Store a bundle, mark it as seen and enforce the limits."""
         bundle = stored.bundle
         if bundle.origin not in self._origins:
-            self._db.execute(
-                "INSERT OR REPLACE INTO origins VALUES (?, ?)",
-                (bundle.origin, stored.origin.encode("ascii")),
-            )
+            columns = (bundle.origin, stored.origin.encode("ascii"))
+            self._db.execute("INSERT OR REPLACE INTO origins VALUES (?, ?)", columns)
             self._origins.add(bundle.origin)
         if chain and bundle.key_id not in self._stored_chains:
             self._store_chain(bundle.key_id, chain)
@@ -421,7 +400,7 @@ class SqliteWriter:
         self._bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
         key = (bundle.origin, bundle.epoch)
         self.mark_seen(key, bundle.first, bundle.last)
-        self._stream(key).floor.remove(bundle.first, bundle.last)
+        self._streams[key].floor.remove(bundle.first, bundle.last)
         self.expire(now_ms)
 
     def mark_joined(self) -> None:
@@ -431,7 +410,7 @@ class SqliteWriter:
 
     def mark_seen(self, key: StreamKey, first: int, last: int) -> None:
         """Mark messages as seen."""
-        seen = self._stream(key).seen
+        seen = self._streams[key].seen
         if not seen.covers(first, last):
             seen.add(first, last)
             self._changes.streams.add(key)
@@ -440,24 +419,16 @@ class SqliteWriter:
         """Replace the floor."""
         if not floor and key not in self._streams:
             return
-        stream = self._stream(key)
+        stream = self._streams[key]
         stream.floor = Intervals.of(floor)
         if not floor and not stream.seen:
             del self._streams[key]
         self._changes.streams.add(key)
 
-    def _stream(self, key: StreamKey) -> _Stream:
-        stream = self._streams.get(key)
-        if stream is None:
-            stream = self._streams[key] = _Stream()
-        return stream
-
     def _store_chain(self, key_id: bytes, chain: tuple[bytes, ...]) -> None:
         packed = pack_chain(chain)
-        self._db.execute(
-            "INSERT OR REPLACE INTO chains VALUES (?, ?, ?)",
-            (key_id, packed, checksum(key_id, packed)),
-        )
+        columns = (key_id, packed, checksum(key_id, packed))
+        self._db.execute("INSERT OR REPLACE INTO chains VALUES (?, ?, ?)", columns)
         self._stored_chains.add(key_id)
 
     def delete_stream(self, key: StreamKey) -> None:
@@ -536,19 +507,17 @@ class SqliteWriter:
             self._cutoff = oldest.next_offset
             self._release(oldest)
             changes.messages_evicted += oldest.count
+            last_offset = oldest.next_offset - 1
             for start, acked in self.readers.values():
-                if oldest.next_offset > start and not acked.covers(
-                    oldest.offset, oldest.next_offset - 1
-                ):
+                if last_offset >= start and not acked.covers(oldest.offset, last_offset):
                     changes.unacked += oldest.count
             changes.evicted.append((oldest.key, (oldest.first, oldest.last)))
 
     def _find_oldest(self) -> _RowHeader | None:
         if not self._oldest and self._bundles:
             self._flush()
-            self._oldest.extend(
-                self._select(f"at >= ? ORDER BY at LIMIT {PREFETCH_ROWS}", (self._cutoff,))
-            )
+            where = f"at >= ? ORDER BY at LIMIT {PREFETCH_ROWS}"
+            self._oldest.extend(self._select(where, (self._cutoff,)))
         return self._oldest[0] if self._oldest else None
 
     def _select(self, where: str, arguments: tuple[object, ...]) -> list[_RowHeader]:

@@ -51,11 +51,7 @@ class Cache:
     """
 
     def __init__(
-        self,
-        ttl_s: float,
-        messages_max: int,
-        repair_s: float,
-        bytes_max: int = MAX_CACHE_BYTES,
+        self, ttl_s: float, messages_max: int, repair_s: float, bytes_max: int = MAX_CACHE_BYTES
     ) -> None:
         self._ttl_s = ttl_s
         self._messages_max = messages_max
@@ -67,7 +63,6 @@ class Cache:
         self._last_graft_at = -inf
         self.messages = 0
         self.bytes = 0
-        self.evicted = 0
 
     def __len__(self) -> int:
         """Return the number of bundles."""
@@ -114,4 +109,3 @@ class Cache:
         self._indexes.popleft().drop(entry)
         self.messages -= entry.count
         self.bytes -= len(entry.raw) + ENTRY_OVERHEAD_BYTES
-        self.evicted += 1

@@ -70,13 +70,10 @@ class OriginExpiry:
         if key != identity:
             allowance = self._allowances.get(identity, MAX_DEPARTED)
             if not allowance:
-                instances = [
+                departed = [
                     instance
                     for instance in streams.origins.values()
-                    if instance.identity == identity
-                ]
-                departed = [
-                    instance for instance in instances if self._is_departed_instance(instance)
+                    if instance.identity == identity and self._is_departed_instance(instance)
                 ]
                 allowance = self._trim(identity, departed, effects)
             self._allowances[identity] = allowance - 1

@@ -148,9 +148,8 @@ class Grafter:
                     missing.schedule(gap, due)
                     continue
             if gap.grafted_peer is not None:
-                if gap.announcers.get(gap.grafted_peer) == DIGEST and self._extend_timeout(
-                    gap, now
-                ):
+                is_from_digest = gap.announcers.get(gap.grafted_peer) == DIGEST
+                if is_from_digest and self._extend_timeout(gap, now):
                     continue
                 unresponsive = self._links.by_peer.get(gap.grafted_peer)
                 if unresponsive is not None:
@@ -240,10 +239,8 @@ class Grafter:
                 origin.full_links |= link.bit
                 origin.full_at = now
         elif frame.reason is GraftRefusedReason.BUSY:
-            from_digest = [
-                self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges
-            ]
-            if any(from_digest):
+            busy = [self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges]
+            if any(busy):  # at least one range came from a digest
                 self._puller.on_busy(link.peer, now)
         else:
             for span in frame.ranges:

@@ -5,6 +5,7 @@ the IHAVE is sent or the peer is known to have the bundle, but never by a change
 """
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 import attrs
 
@@ -119,9 +120,8 @@ class IHaveQueue:
                 self._split(entry, entry.mask, entry.first, first - 1)
                 entry.first = first
             if entry.last > last:
-                remainder = attrs.evolve(
-                    entry, first=last + 1, queued_at=next_at or entry.queued_at
-                )
+                queued_at = next_at or entry.queued_at
+                remainder = attrs.evolve(entry, first=last + 1, queued_at=queued_at)
                 # Insert after `entry`, so that the next bundle can extend it.
                 pending.insert(pending.index(entry) + 1, remainder)
                 self._entries.append(remainder)
@@ -155,7 +155,7 @@ class IHaveQueue:
         """Remove and return all announcements for the links in a bitmask."""
         selected = [entry for entry in self._entries if entry.mask & links]
         # Splitting can leave fragments out of order.
-        selected.sort(key=_first)
+        selected.sort(key=attrgetter("first"))
         common, union = links, 0
         for entry in selected:
             common &= entry.mask
@@ -190,10 +190,6 @@ class IHaveQueue:
         self._entries = remaining
 
 
-def _first(entry: PendingIHave) -> int:
-    return entry.first
-
-
 def _announcements(entries: Sequence[PendingIHave]) -> tuple[Announcement, ...]:
     """Merge adjacent entries with equal hop counts into announcements."""
     ranges: list[tuple[StreamKey, int, int, int]] = []
@@ -208,7 +204,4 @@ def _announcements(entries: Sequence[PendingIHave]) -> tuple[Announcement, ...]:
                 continue
         indexes[entry.key] = len(ranges)
         ranges.append((entry.key, entry.first, entry.last, entry.hop))
-    return tuple(
-        Announcement(origin, epoch, first, last, hop)
-        for (origin, epoch), first, last, hop in ranges
-    )
+    return tuple(Announcement(*key, first, last, hop) for key, first, last, hop in ranges)

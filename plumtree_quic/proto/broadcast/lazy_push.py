@@ -58,12 +58,12 @@ class Announcer:
         is_mesh: whether the overlay is a full mesh.
     """
 
-    def __init__(self, config: PlumtreeConfig, rng: Random) -> None:
+    def __init__(self, config: PlumtreeConfig, rng: Random, queue: IHaveQueue) -> None:
         self._rng = rng
         self._urgent_s = config.ihave_interval
         self._late_s = late_interval_s(config)
         self._batch_size = config.ihave_batch_size
-        self._queue = IHaveQueue()
+        self._queue = queue
         self.urgent_links = 0
         self.is_mesh = False
         # Whether any queued bundle was also pushed to a child.
@@ -74,18 +74,10 @@ class Announcer:
         self._urgent_at = inf
         self._late_at = inf
 
-    def __len__(self) -> int:
-        """Return the number of queued entries, each covering a range of bundles."""
-        return len(self._queue)
-
-    # --- links ----------------------------------------------------------------------------------
-
     def remove_link(self, bit: int) -> None:
         """Drop the IHAVEs queued for a closed link."""
         self._queue.remove_link(bit)
         self._urgent_batch &= ~bit
-
-    # --- bundles --------------------------------------------------------------------------------
 
     def add(
         self,
@@ -137,10 +129,6 @@ class Announcer:
         oldest_at = self._queue.oldest()
         self._late_at = inf if oldest_at is None else oldest_at + self._late_delay_s()
 
-    def cancel(self, pending: list[PendingIHave], bit: int, first: int, last: int) -> None:
-        """Cancel the IHAVE for a range that the peer on link `bit` already has."""
-        self._queue.cancel(pending, bit, first, last)
-
     def defer(
         self, pending: list[PendingIHave], first: int, last: int, next_at: float | None
     ) -> None:
@@ -150,12 +138,6 @@ class Announcer:
         """
         self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_s, next_at)
         self._schedule_late()
-
-    def remove_stream(self, pending: list[PendingIHave]) -> None:
-        """Drop the IHAVEs queued for a closed stream."""
-        self._queue.remove_stream(pending)
-
-    # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `pop_due` should next be called, or inf if idle."""
@@ -189,7 +171,3 @@ class Announcer:
         links, self._urgent_batch = self._urgent_batch, 0
         self._urgent_entries, self._urgent_at = 0, inf
         return links
-
-    def pop_link(self, bit: int) -> IHavesByLink:
-        """Remove and return all IHAVEs for link `bit`, due or not."""
-        return self._queue.pop(bit)

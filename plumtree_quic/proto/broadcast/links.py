@@ -90,13 +90,10 @@ class TreeLinks:
     def add(self, peer: NodeId, zone: str, now: float) -> TreeLink:
         """Register a new link and assign it a bit."""
         config = self._config
-        graft_bucket = TokenBucket(
-            config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
-        )
+        rate, burst = config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
         bit = self._free_bits.pop() if self._free_bits else 1 << len(self.by_peer)
-        link = self.by_peer[peer] = TreeLink(
-            peer, bit, zone, zone != config.zone, now, graft_bucket
-        )
+        link = TreeLink(peer, bit, zone, zone != config.zone, now, TokenBucket(rate, burst))
+        self.by_peer[peer] = link
         self.all |= bit
         self.cross_zone |= bit if link.cross_zone else 0
         return link
@@ -118,9 +115,8 @@ class TreeLinks:
         link = self.by_peer.get(peer)
         if link is not None and link.zone != zone:
             link.zone, link.cross_zone = zone, zone != self._config.zone
-            self.cross_zone = (
-                self.cross_zone | link.bit if link.cross_zone else self.cross_zone & ~link.bit
-            )
+            self.cross_zone &= ~link.bit
+            self.cross_zone |= link.bit if link.cross_zone else 0
 
     def on_activity(
         self,

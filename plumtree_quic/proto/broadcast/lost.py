@@ -7,20 +7,11 @@ open, so a late message is still delivered.
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Protocol
 
 import attrs
 
-from plumtree_quic.intervals import Intervals
 from plumtree_quic.proto.broadcast.missing import StreamKey
-
-
-class _Stream(Protocol):
-    @property
-    def seen(self) -> Intervals: ...
-
-    @property
-    def history(self) -> Intervals: ...
+from plumtree_quic.proto.broadcast.streams import Stream
 
 
 @attrs.define(eq=False)
@@ -59,7 +50,7 @@ class LostMessages:
 
     def check(
         self,
-        streams: Mapping[StreamKey, _Stream],
+        streams: Mapping[StreamKey, Stream],
         may_be_repaired: Callable[[StreamKey], bool],
         now: float,
     ) -> int:
@@ -86,7 +77,7 @@ class LostMessages:
         return missed
 
 
-def _count_missing(stream: _Stream, highest: int) -> int:
+def _count_missing(stream: Stream, highest: int) -> int:
     """Count the missing messages up to `highest`, excluding history."""
     return sum(
         last - first + 1 - sum(high - low + 1 for low, high in stream.history.within(first, last))

@@ -5,6 +5,7 @@ State is kept per range, never per message. grafting.py decides which peer to gr
 
 from bisect import bisect_left, insort
 from heapq import heappop, heappush
+from operator import attrgetter
 
 import attrs
 
@@ -51,12 +52,7 @@ class MissingRange:
     is_open: bool = True
 
 
-def _last_of(gap: MissingRange) -> int:
-    return gap.last
-
-
-def _first_of(gap: MissingRange) -> int:
-    return gap.first
+_FIRST, _LAST = attrgetter("first"), attrgetter("last")
 
 
 class MissingRanges:
@@ -81,10 +77,6 @@ class MissingRanges:
     def __len__(self) -> int:
         """Return the number of ranges."""
         return sum(len(gaps) for gaps in self.by_stream.values())
-
-    def gaps(self, key: StreamKey) -> list[MissingRange]:
-        """Return the missing ranges of one stream, in ascending order."""
-        return list(self.by_stream.get(key, ()))
 
     def grafted_count(self) -> int:
         """Return the number of ranges that are no longer waiting for a push."""
@@ -132,10 +124,8 @@ class MissingRanges:
             budget = min(budget, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
             if budget <= 0:
                 return False
-        gaps = self.by_stream.get(key)
-        if gaps is None:
-            gaps = self.by_stream[key] = []
-        index = bisect_left(gaps, first, key=_last_of)
+        gaps = self.by_stream.setdefault(key, [])
+        index = bisect_left(gaps, first, key=_LAST)
         while first <= last and budget > 0:
             gap = gaps[index] if index < len(gaps) else None
             if gap is None or gap.first > first:
@@ -165,18 +155,14 @@ class MissingRanges:
 
     def announced_at(self, key: StreamKey, seq: int) -> float | None:
         """Return when `seq` was first announced, or None if it is not missing."""
-        gaps = self.by_stream.get(key)
-        if gaps is None:
-            return None
-        index = bisect_left(gaps, seq, key=_last_of)
+        gaps = self.by_stream.get(key, ())
+        index = bisect_left(gaps, seq, key=_LAST)
         return gaps[index].since if index < len(gaps) and gaps[index].first <= seq else None
 
     def first_announcer(self, key: StreamKey, seq: int) -> NodeId | None:
         """Return the first peer to announce `seq`, or None if it was learned from a digest."""
-        gaps = self.by_stream.get(key)
-        if gaps is None:
-            return None
-        index = bisect_left(gaps, seq, key=_last_of)
+        gaps = self.by_stream.get(key, ())
+        index = bisect_left(gaps, seq, key=_LAST)
         if index == len(gaps) or gaps[index].first > seq:
             return None
         peer, hop = next(iter(gaps[index].announcers.items()), (None, DIGEST))
@@ -192,7 +178,7 @@ class MissingRanges:
         gaps = self.by_stream.get(key)
         if gaps is None:
             return ()
-        low = bisect_left(gaps, first, key=_last_of)
+        low = bisect_left(gaps, first, key=_LAST)
         if low == len(gaps) or gaps[low].first > last:
             return ()
         high = low
@@ -354,14 +340,10 @@ class MissingRanges:
 
     def _split(self, gaps: list[MissingRange], gap: MissingRange, seq: int) -> MissingRange:
         """Split `gap` before `seq`, and return the right part with a copy of its state."""
-        right = attrs.evolve(
-            gap,
-            first=seq,
-            announcers=dict(gap.announcers),
-            graft_counts=dict(gap.graft_counts),
-        )
+        announcers, graft_counts = dict(gap.announcers), dict(gap.graft_counts)
+        right = attrs.evolve(gap, first=seq, announcers=announcers, graft_counts=graft_counts)
         gap.last = seq - 1
-        insort(gaps, right, key=_first_of)
+        insort(gaps, right, key=_FIRST)
         for peer, hop in right.announcers.items():
             if hop == DIGEST:
                 self._digest_ranges[peer] += 1
@@ -376,10 +358,8 @@ class MissingRanges:
 
     def _slice(self, key: StreamKey, first: int, last: int, peer: NodeId) -> list[MissingRange]:
         """Return the gaps that `peer` announced within a range, split at its boundaries."""
-        gaps = self.by_stream.get(key)
-        if gaps is None:
-            return []
-        index = bisect_left(gaps, first, key=_last_of)
+        gaps = self.by_stream.get(key, [])
+        index = bisect_left(gaps, first, key=_LAST)
         result: list[MissingRange] = []
         while index < len(gaps) and gaps[index].first <= last:
             gap = gaps[index]

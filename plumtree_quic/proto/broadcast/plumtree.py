@@ -33,7 +33,7 @@ from plumtree_quic.messages.signed import Bundle, Decode
 from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES, Cache, CachedBundle
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.grafting import Grafter
-from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
+from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink
 from plumtree_quic.proto.broadcast.join.baseline import JoinBaseline
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
@@ -82,25 +82,24 @@ class Plumtree:
         hashes = self._hashes = SeenHashes(by_key)
         sync = self.sync = AntiEntropy(config.sync, rng, by_key, hashes, missing, counters)
         puller = self.puller = Puller((me, epoch), config, by_key, missing, sync, counters)
-        cache = self._cache = Cache(
-            ttl_s, config.message_cache_max_size, min(REPAIR_WINDOW_S, ttl_s)
-        )
-        announcer = self._announcer = Announcer(config, rng)
+        repair_s = min(REPAIR_WINDOW_S, ttl_s)
+        cache = self._cache = Cache(ttl_s, config.message_cache_max_size, repair_s)
+        ihaves = self._ihaves = IHaveQueue()
+        self._announcer = Announcer(config, rng, ihaves)
         streams = self.streams = Streams(
-            (me, epoch), by_key, links, decode, hashes, missing, announcer
+            (me, epoch), by_key, links, decode, hashes, missing, ihaves
         )
         trees = self.trees = Trees(me, config, rng, links, streams.origins, counters)
         grafter = self._grafter = Grafter(
             me, config, rng, links, streams, trees, missing, sync, puller, counters
         )
         self._repair_server = RepairServer(
-            config, decode, links, streams, trees, cache, announcer, self._send_ihaves, counters
+            config, decode, links, streams, trees, cache, ihaves, self._send_ihaves, counters
         )
         lost = self._lost = LostMessages(ttl_s)
-        pull = grafter.pull
         recovery = RestartRecovery(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
         self.baseline = JoinBaseline(
-            recovery, lost, links, streams, hashes, missing, sync, puller, pull, counters
+            recovery, lost, links, streams, hashes, missing, sync, puller, grafter.pull, counters
         )
         # Time of the next cache sweep; inf while the cache is empty.
         self._sweep_at = inf
@@ -134,7 +133,7 @@ class Plumtree:
         link = self.links.add(peer, zone, now)
         self._update_urgent_links()
         local_origin = self.streams.local.origin
-        has_restarted = peer in self.baseline.recovery
+        has_restarted = self.baseline.recovery.has_outage(peer)
         if (
             local_origin.started
             and has_restarted
@@ -261,12 +260,7 @@ class Plumtree:
         return effects
 
     def reject(
-        self,
-        peer: NodeId,
-        frame: Gossip | Chunk | Repair,
-        now: float,
-        *,
-        is_expired: bool = False,
+        self, peer: NodeId, frame: Gossip | Chunk | Repair, now: float, *, is_expired: bool = False
     ) -> list[Effect]:
         """Mark a bundle as seen without delivering or forwarding it.
 
@@ -343,7 +337,7 @@ class Plumtree:
                 self._accept_repair(stream, link, frame, now, effects)
         else:
             self.counters.tree_repairs_late += 1
-            self._announcer.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
+            self._ihaves.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
         if self.puller.has_pending(link.peer):
             self._grafter.pull(link, now, effects)
 
@@ -442,7 +436,7 @@ class Plumtree:
         if self._missing.by_stream:
             for peer in self._missing.fill(stream.key, bundle.first, bundle.last, now, served_by):
                 known |= self.links.by_peer[peer].bit
-        if origin.active_at is inf:
+        if origin.active_at == inf:
             origin.active_at = now
         return known
 
@@ -473,9 +467,8 @@ class Plumtree:
         self.counters.tree_delivered += 1
         pushed_by = link.peer if link is not None and not repair else None
         is_announced = known != 0 and not repair
-        self._cache.put(
-            stream.cached, CachedBundle(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
-        )
+        cached = CachedBundle(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
+        self._cache.put(stream.cached, cached)
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
@@ -486,21 +479,18 @@ class Plumtree:
             self._lost.on_chunk(stream.key)
         pushed = origin.eager_links & ~(known | congested)
         if pushed:
-            peers = (
-                origin.targets
-                if pushed == origin.targets_mask
-                else self._update_targets(origin, pushed)
-            )
-            self.counters.tree_pushed += len(peers)
-            effects.append(Push(peers, make_push_frame(hop, bundle)))
+            if pushed != origin.targets_mask:
+                origin.targets = tuple(child.peer for child in links.select(pushed))
+                origin.targets_mask = pushed
+            self.counters.tree_pushed += len(origin.targets)
+            effects.append(Push(origin.targets, make_push_frame(hop, bundle)))
         lazy = links.all & ~(known | pushed)
         if not lazy:
             return
         # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
         # push was skipped because of congestion.
-        urgent = (
-            lazy if is_converging or (link is None and not pushed) else lazy & origin.eager_links
-        )
+        is_urgent = is_converging or (link is None and not pushed)
+        urgent = lazy if is_urgent else lazy & origin.eager_links
         is_full = self._announcer.add(
             stream.pending_ihaves,
             stream.key,
@@ -524,11 +514,6 @@ class Plumtree:
         origin.fast_ihave_at = now
         return True
 
-    def _update_targets(self, origin: Origin, mask: int) -> tuple[NodeId, ...]:
-        origin.targets = tuple(link.peer for link in self.links.select(mask))
-        origin.targets_mask = mask
-        return origin.targets
-
     def _on_duplicate(
         self,
         stream: Stream,
@@ -541,7 +526,7 @@ class Plumtree:
         self.counters.tree_duplicates += 1
         self._grafter.on_duplicate(link, stream.key, bundle.first, now)
         if stream.pending_ihaves:
-            self._announcer.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
+            self._ihaves.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
         self.trees.on_duplicate_push(stream, link, frame.hop - 1, bundle.last, now, effects)
 
     # --- lazy push ------------------------------------------------------------------------------
@@ -570,7 +555,7 @@ class Plumtree:
                 unseen = [(first, last)]
             else:
                 if stream.pending_ihaves:
-                    self._announcer.cancel(stream.pending_ihaves, link.bit, first, last)
+                    self._ihaves.cancel(stream.pending_ihaves, link.bit, first, last)
                     if self.links.is_mesh:
                         following = stream.cached.find(last + 1)
                         next_at = None if following is None else following.received_at
@@ -675,6 +660,6 @@ class Plumtree:
             "cache_messages": self._cache.messages,
             "cache_bytes": self._cache.bytes,
             "missing_ranges": len(self._missing),
-            "announcements_owed": len(self._announcer),
+            "announcements_owed": len(self._ihaves),
             "streams": len(self.streams.by_key) - 1,
         }

@@ -23,8 +23,7 @@ from plumtree_quic.messages.signed import Bundle, Decode, Range
 from plumtree_quic.proto.broadcast.cache import Cache
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import MAX_GRAFT_RANGES
-from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
-from plumtree_quic.proto.broadcast.lazy_push import Announcer
+from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.streams import Origin, Stream, Streams
 from plumtree_quic.proto.broadcast.trees import Trees
@@ -54,7 +53,7 @@ class RepairServer:
     _streams: Streams
     _trees: Trees
     _cache: Cache
-    _announcer: Announcer
+    _ihaves: IHaveQueue
     _send_ihaves: Callable[[IHavesByLink, list[Effect]], None]
     _counters: Counters
 
@@ -105,23 +104,18 @@ class RepairServer:
         since = now - self._config.ihave_interval
         has_older = False
         for stream in origin.epochs.values():
-            ranges = [
-                (pending.first, pending.last)
-                for pending in stream.pending_ihaves
-                if pending.mask & link.bit
-            ]
+            ranges = [(e.first, e.last) for e in stream.pending_ihaves if e.mask & link.bit]
             unannounced = [cached for span in ranges for cached in stream.cached.between(*span)]
             recent = [cached for cached in unannounced if cached.received_at >= since]
             has_older = has_older or len(recent) < len(unannounced)
             for span in Intervals.of((cached.first, cached.last) for cached in recent).ranges():
-                self._announcer.cancel(stream.pending_ihaves, link.bit, *span)
+                self._ihaves.cancel(stream.pending_ihaves, link.bit, *span)
             for cached in recent:
                 self._counters.tree_pushed += 1
-                effects.append(
-                    Push((link.peer,), make_push_frame(cached.hop, self._decode(cached.raw)))
-                )
+                frame = make_push_frame(cached.hop, self._decode(cached.raw))
+                effects.append(Push((link.peer,), frame))
         if has_older:
-            self._send_ihaves(self._announcer.pop_link(link.bit), effects)
+            self._send_ihaves(self._ihaves.pop(link.bit), effects)
 
     def _serve(
         self, link: TreeLink, entry: GraftEntry, stream: Stream, budget: int, effects: list[Effect]

@@ -13,8 +13,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import BundleIndex, Intervals
 from plumtree_quic.messages.signed import Bundle, Decode, Range
 from plumtree_quic.proto.broadcast.cache import CachedBundle
-from plumtree_quic.proto.broadcast.ihave_queue import PendingIHave
-from plumtree_quic.proto.broadcast.lazy_push import Announcer
+from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, PendingIHave
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
@@ -123,9 +122,8 @@ class Stream:
             self.history.remove(bundle.first, bundle.last)
             return is_history
         is_history = self.history.covers(*bundle.chunk_range)
-        if not is_history or self.seen.missing(*bundle.chunk_range) == [
-            (bundle.first, bundle.last)
-        ]:
+        unseen = self.seen.missing(*bundle.chunk_range) if is_history else None
+        if not is_history or unseen == [(bundle.first, bundle.last)]:
             self.history.remove(*bundle.chunk_range)
         return is_history
 
@@ -139,9 +137,8 @@ class Stream:
         if not self.cached.held:
             return []
         entries = self.cached.between(1, self.cached.held.highest)
-        return Intervals.of(
-            (entry.first, entry.last) for entry in entries if entry.received_at >= since
-        ).ranges()
+        recent = [(entry.first, entry.last) for entry in entries if entry.received_at >= since]
+        return Intervals.of(recent).ranges()
 
 
 @attrs.define(eq=False)
@@ -163,7 +160,7 @@ class Streams:
     _decode: Decode
     _hashes: SeenHashes
     _missing: MissingRanges
-    _announcer: Announcer
+    _ihaves: IHaveQueue
     origins: dict[MemberKey, Origin] = attrs.field(factory=dict, init=False)
     pending_parents: dict[MemberKey, tuple[float, NodeId]] = attrs.field(factory=dict, init=False)
     local: Stream = attrs.field(init=False)
@@ -172,9 +169,8 @@ class Streams:
     newest_ms: int = attrs.field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.local = self._create_stream(
-            self._ensure_origin(self._local_key[0]), self._local_key[1]
-        )
+        key, epoch = self._local_key
+        self.local = self._create_stream(self._ensure_origin(key), epoch)
 
     # --- opening and closing --------------------------------------------------------------------
 
@@ -222,7 +218,7 @@ class Streams:
         del self.by_key[stream.key]
         self._hashes.close(stream.key)
         self._missing.remove_stream(stream.key)
-        self._announcer.remove_stream(stream.pending_ihaves)
+        self._ihaves.remove_stream(stream.pending_ihaves)
 
     def remove_origin(self, origin: Origin, effects: list[Effect]) -> None:
         """Close all streams of an origin and discard its state."""
@@ -270,11 +266,7 @@ class Streams:
     # --- persistence ----------------------------------------------------------------------------
 
     def recover(
-        self,
-        key: StreamKey,
-        seen: Sequence[Range],
-        floor: Sequence[Range],
-        held: Sequence[Range],
+        self, key: StreamKey, seen: Sequence[Range], floor: Sequence[Range], held: Sequence[Range]
     ) -> list[Effect]:
         """Restore a stream from the store. Call before any link is up.
 
@@ -309,9 +301,8 @@ class Streams:
         for key in sorted(previous.by_key, key=lambda stream_key: stream_key[1]):
             old = previous.by_key[key]
             if old.seen:
-                effects += self.recover(
-                    key, old.seen.ranges(), old.baseline.ranges(), old.stored.ranges()
-                )
+                seen, floor, held = old.seen.ranges(), old.baseline.ranges(), old.stored.ranges()
+                effects += self.recover(key, seen, floor, held)
         return effects
 
     def _recover_times(self, key: StreamKey, ms: int) -> None:

@@ -124,11 +124,8 @@ class Trees:
             # us if needed. After a cross-zone repair, it still has to be built.
             origin.started = True
             return
-        candidates = [
-            link
-            for link in self._links.by_peer.values()
-            if link is not source and link is not origin.parent
-        ]
+        links = self._links.by_peer.values()
+        candidates = [link for link in links if link is not source and link is not origin.parent]
         if not candidates:
             return
         origin.started = True
@@ -162,8 +159,7 @@ class Trees:
         """Reset the tree of an origin that has been idle for ORIGIN_IDLE_S."""
         if now - origin.active_at <= ORIGIN_IDLE_S:
             return
-        for link in self._links.by_peer.values():
-            self.set_eager(origin, link, False, effects)
+        self.clear_eager(origin, effects)
         origin.started = False
         origin.parent = origin.challenger = None
         origin.full_links = 0
@@ -208,13 +204,7 @@ class Trees:
         origin.pushed_at = now
 
     def on_duplicate_push(
-        self,
-        stream: Stream,
-        link: TreeLink,
-        hop: int,
-        last: int,
-        now: float,
-        effects: list[Effect],
+        self, stream: Stream, link: TreeLink, hop: int, last: int, now: float, effects: list[Effect]
     ) -> None:
         """Prune `link` after a duplicate push, unless it should replace a cross-zone parent.
 
@@ -405,18 +395,11 @@ class Trees:
     def all(self) -> list[Tree]:
         """Return the trees that have carried a message since startup, most recent first."""
         trees = [
-            Tree(
-                key,
-                origin.parent.peer if origin.parent is not None else None,
-                self.eager_peers(key),
-                origin.hops,
-                origin.received_at,
-            )
+            Tree(key, self.parent(key), self.eager_peers(key), origin.hops, origin.received_at)
             for key, origin in self._origins.items()
             if origin.received_at > -inf
         ]
-        trees.sort(key=lambda tree: tree.received_at, reverse=True)
-        return trees
+        return sorted(trees, key=lambda tree: tree.received_at, reverse=True)
 
     def count_publishers(self, now: float) -> int:
         """Count the origins, including this node, that published in the last RECENT_S seconds.

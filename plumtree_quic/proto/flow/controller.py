@@ -32,6 +32,8 @@ RETRY_INTERVAL_S = 0.5
 WIDE_DURATION_S = 10.0
 # A member that stays below this rate for half of message_cache_ttl is also marked as lagging.
 MIN_BYTES_PER_S = 16_000
+# Chunks (the parts of a large message) have their own sequence ranges, lane and window.
+_LANES = (Lane.GOSSIP, Lane.BULK)
 
 
 @attrs.define(eq=False)
@@ -110,10 +112,7 @@ class FlowController:
         self._round_trip_s = round_trip_s
         self.receivers = Receivers(members, cache_ttl_s)
         self._publishers = publishers
-        # Chunks have their own sequence ranges, lane and window.
-        self._lanes = {
-            lane: _LaneState(SendWindow(cache_ttl_s)) for lane in (Lane.GOSSIP, Lane.BULK)
-        }
+        self._lanes = {lane: _LaneState(SendWindow(cache_ttl_s)) for lane in _LANES}
         self._query_at = -inf
         # The latest confirmed range, used to probe lagging members.
         self._last_confirmed: SentRange | None = None
@@ -124,8 +123,6 @@ class FlowController:
         self.slowest: set[bytes] = set()
         self.queries_sent = 0
         self.lagging_total = 0
-
-    # --- publishing -----------------------------------------------------------------------------
 
     def on_sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
         """Record a local bundle pushed on `lane`."""
@@ -148,8 +145,6 @@ class FlowController:
         spans = [span for span in bounds if span is not None]
         return (min(span[0] for span in spans), max(span[1] for span in spans)) if spans else None
 
-    # --- members --------------------------------------------------------------------------------
-
     def on_member_unavailable(self, key: MemberKey) -> bool:
         """Stop waiting for a suspect, dead or departed member.
 
@@ -159,8 +154,6 @@ class FlowController:
         for query in open_queries:
             query.required.discard(key[:KEY_PREFIX_BYTES])
         return any(query.is_complete for query in open_queries)
-
-    # --- queries --------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `due_queries` should next be called, or inf if idle."""
@@ -180,12 +173,8 @@ class FlowController:
         if self._probe_at <= now and not self._is_probing:
             self._is_probing = True
             assert self._last_confirmed is not None
-            lagging = set(self.receivers.lagging)
-            queries.append(
-                FlowQuery(
-                    self, None, self._last_confirmed, now, QUERY_TIMEOUT_S, lagging, wide=True
-                )
-            )
+            span, lagging = self._last_confirmed, set(self.receivers.lagging)
+            queries.append(FlowQuery(self, None, span, now, QUERY_TIMEOUT_S, lagging, wide=True))
         self.queries_sent += len(queries)
         return queries
 
@@ -245,8 +234,6 @@ class FlowController:
             state.stalled_since = min(state.stalled_since, now)
         return effects
 
-    # --- lagging members ------------------------------------------------------------------------
-
     def _too_slow(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
         """Return the members that have been slower than their zone for too long."""
         slow = self.receivers.outliers(query.elapsed_s, query.required)
@@ -269,7 +256,6 @@ class FlowController:
     def _on_probe_finished(self, query: FlowQuery, now: float) -> list[Effect]:
         self._is_probing = False
         caught_up = self.receivers.record_probe(query.elapsed_s)
-        self._probe_at = (
-            now + self.receivers.max_lag_s / MIN_PROBES if self.receivers.lagging else inf
-        )
+        interval_s = self.receivers.max_lag_s / MIN_PROBES
+        self._probe_at = now + interval_s if self.receivers.lagging else inf
         return [CaughtUp(node_id) for node_id in caught_up]

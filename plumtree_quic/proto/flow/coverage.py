@@ -53,6 +53,12 @@ _QueryId = tuple[MemberKey, int, int, int]
 """(origin, epoch, seq, round)."""
 
 
+def split_prefixes(packed: bytes) -> list[bytes]:
+    """Split a frame's concatenated key prefixes."""
+    offsets = range(0, len(packed), KEY_PREFIX_BYTES)
+    return [packed[offset : offset + KEY_PREFIX_BYTES] for offset in offsets]
+
+
 class ReplyCollector(Protocol):
     """Receives the replies to a local query as they arrive."""
 
@@ -98,23 +104,21 @@ class _Query:
 
     Attributes:
         requester: the peer that sent the query, or None if it is local.
-        include_baseline: whether messages that predate a member's join count as received.
         flush_at: when to start forwarding replies as they arrive.
         pending: the peers that have not finished replying.
         forwarded: the number of `keys` already sent to the requester.
     """
 
+    id: _QueryId
+    frame: CoverageQuery
     requester: NodeId | None
-    first: int
-    last: int
-    include_baseline: bool
+    collector: ReplyCollector | None
     flush_at: float
     deadline: float
-    check_at: float
     pending: dict[NodeId, None]
+    check_at: float = inf
     keys: dict[bytes, None] = attrs.field(factory=dict)
     forwarded: int = 0
-    collector: ReplyCollector | None = None
 
 
 class CoverageQueries:
@@ -151,11 +155,8 @@ class CoverageQueries:
         Returns the round number that `Covered` will carry, and the effects.
         """
         self._round += 1
-        query_id = (self._me, epoch, seq, self._round)
-        effects: list[Effect] = []
-        frame = CoverageQuery(*query_id, wide=wide, timeout_s=timeout_s, last=last)
-        self._start(query_id, None, frame, now, effects)
-        return self._round, effects
+        frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last)
+        return self._round, self._start(frame, None, now)
 
     def query_range(
         self,
@@ -171,44 +172,33 @@ class CoverageQueries:
         self._round += 1
         first, last = span
         # Members on wire version 1.1 check only `seq` through `last`.
-        query_id = (self._me, epoch, max(first, last - MAX_QUERY_IDS + 1), self._round)
-        effects: list[Effect] = []
-        frame = CoverageQuery(*query_id, wide=wide, timeout_s=timeout_s, last=last, since=first)
-        self._start(query_id, None, frame, now, effects, collector)
-        return effects
+        seq = max(first, last - MAX_QUERY_IDS + 1)
+        frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last, since=first)
+        return self._start(frame, None, now, collector)
 
     def recheck(self, now: float) -> list[Effect]:
         """Finish any local queries that were waiting only for a departed member."""
         effects: list[Effect] = []
-        for query_id, query in list(self._queries.items()):
+        for query in list(self._queries.values()):
             if query.collector is not None:
-                self._check(query_id, query, now, effects)
+                self._check(query, now, effects)
         return effects
 
     def on_query(self, peer: NodeId, frame: CoverageQuery, now: float) -> list[Effect]:
         """Forward a peer's query, and reply once the children have."""
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
-        effects: list[Effect] = []
-        is_known = (
-            frame.origin == self._me or query_id in self._queries or query_id in self._finished
-        )
-        if is_known or not self._admit_query(peer, now):
+        is_known = query_id in self._queries or query_id in self._finished
+        if frame.origin == self._me or is_known or not self._admit_query(peer, now):
             # Only the first requester gets this node's real reply.
-            effects.append(Send(peer, CoverageReply(*query_id, b"", last=True)))
-        else:
-            self._start(query_id, peer, frame, now, effects)
-        return effects
+            return [Send(peer, CoverageReply(*query_id, b"", last=True))]
+        return self._start(frame, peer, now)
 
     def on_reply(self, peer: NodeId, frame: CoverageReply, now: float) -> list[Effect]:
         """Merge a child's reply into its query."""
-        query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
-        query = self._queries.get(query_id)
+        query = self._queries.get((frame.origin, frame.epoch, frame.seq, frame.round))
         if query is None or peer not in query.pending:
             return []
-        prefixes = [
-            frame.keys[offset : offset + KEY_PREFIX_BYTES]
-            for offset in range(0, len(frame.keys), KEY_PREFIX_BYTES)
-        ]
+        prefixes = split_prefixes(frame.keys)
         if query.collector is not None:
             query.collector.on_reply(prefixes, now)
         for prefix in prefixes:
@@ -221,7 +211,7 @@ class CoverageQueries:
         if frame.last:
             del query.pending[peer]
         if frame.last or query.collector is not None or now >= query.flush_at:
-            self._check(query_id, query, now, effects)
+            self._check(query, now, effects)
         return effects
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
@@ -233,24 +223,19 @@ class CoverageQueries:
                 self._finish(query_id)
             elif peer in query.pending:
                 del query.pending[peer]
-                self._check(query_id, query, now, effects)
+                self._check(query, now, effects)
         return effects
 
-    @property
-    def has_open_queries(self) -> bool:
-        """Whether any query is open."""
-        return bool(self._queries)
-
-    def next_deadline(self) -> float | None:
-        """Return when `advance` should next be called, or None if idle."""
-        return min((query.check_at for query in self._queries.values()), default=None)
+    def next_deadline(self) -> float:
+        """Return when `advance` should next be called, or inf if idle."""
+        return min(query.check_at for query in self._queries.values()) if self._queries else inf
 
     def advance(self, now: float) -> list[Effect]:
         """Check the queries whose timers are due."""
         effects: list[Effect] = []
-        for query_id, query in list(self._queries.items()):
+        for query in list(self._queries.values()):
             if query.check_at <= now:
-                self._check(query_id, query, now, effects)
+                self._check(query, now, effects)
         return effects
 
     # --- internals ------------------------------------------------------------------------------
@@ -261,62 +246,45 @@ class CoverageQueries:
 
     def _start(
         self,
-        query_id: _QueryId,
-        requester: NodeId | None,
         frame: CoverageQuery,
+        requester: NodeId | None,
         now: float,
-        effects: list[Effect],
         collector: ReplyCollector | None = None,
-    ) -> None:
-        children = [peer for peer in self._links(query_id[0], frame.wide) if peer != requester]
-        deadline = now + frame.timeout_s
-        scope = (frame.first, frame.last, frame.since > 0)
-        flush_at = now + FLUSH_FRACTION * frame.timeout_s
-        query = _Query(
-            requester,
-            *scope,
-            flush_at,
-            deadline,
-            deadline,
-            dict.fromkeys(children),
-            collector=collector,
+    ) -> list[Effect]:
+        query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
+        children = [peer for peer in self._links(frame.origin, frame.wide) if peer != requester]
+        flush_at, deadline = now + FLUSH_FRACTION * frame.timeout_s, now + frame.timeout_s
+        query = self._queries[query_id] = _Query(
+            query_id, frame, requester, collector, flush_at, deadline, dict.fromkeys(children)
         )
-        self._queries[query_id] = query
         child_frame = attrs.evolve(frame, timeout_s=frame.timeout_s * CHILD_TIMEOUT_FRACTION)
-        effects += [Send(child, child_frame) for child in children]
-        self._check(query_id, query, now, effects)
+        effects: list[Effect] = [Send(child, child_frame) for child in children]
+        self._check(query, now, effects)
+        return effects
 
-    def _check(self, query_id: _QueryId, query: _Query, now: float, effects: list[Effect]) -> None:
+    def _check(self, query: _Query, now: float, effects: list[Effect]) -> None:
         """Finish the query if it is complete or has timed out; otherwise keep waiting."""
-        origin, epoch, seq, round_number = query_id
-        has_message = origin == self._me or self._has(
-            origin, epoch, query.first, query.last, query.include_baseline
+        frame, collector = query.frame, query.collector
+        has_message = frame.origin == self._me or self._has(
+            frame.origin, frame.epoch, frame.first, frame.last, frame.since > 0
         )
-        collector = query.collector
         is_done = now >= query.deadline or (collector is not None and collector.is_complete)
         if not is_done and (query.pending or not has_message):
-            self._wait(query_id, query, has_message, now, effects)
+            self._wait(query, has_message, now, effects)
             return
         if query.requester is not None:
-            self._reply(query_id, query, has_message, effects, is_last=True)
-        self._finish(query_id)
+            self._reply(query, has_message, effects, is_last=True)
+        self._finish(query.id)
         if collector is not None:
             effects += collector.on_finished(now)
-        elif origin == self._me:
-            effects.append(Covered(epoch, seq, round_number, tuple(query.keys)))
+        elif frame.origin == self._me:
+            effects.append(Covered(frame.epoch, frame.seq, frame.round, tuple(query.keys)))
 
-    def _wait(
-        self,
-        query_id: _QueryId,
-        query: _Query,
-        has_message: bool,
-        now: float,
-        effects: list[Effect],
-    ) -> None:
+    def _wait(self, query: _Query, has_message: bool, now: float, effects: list[Effect]) -> None:
         """Send a partial reply if one is due, and schedule the next check."""
         is_relay = query.requester is not None
         if is_relay and now >= query.flush_at:
-            self._reply(query_id, query, has_message, effects, is_last=False)
+            self._reply(query, has_message, effects, is_last=False)
         # Replies trigger `_check`, but the message's arrival has to be polled.
         wait_s = POLL_INTERVAL_S if not has_message else inf
         if query.pending and (now < query.flush_at or not is_relay):
@@ -325,13 +293,7 @@ class CoverageQueries:
         query.check_at = min(query.deadline, now + wait_s, flush_at)
 
     def _reply(
-        self,
-        query_id: _QueryId,
-        query: _Query,
-        has_message: bool,
-        effects: list[Effect],
-        *,
-        is_last: bool,
+        self, query: _Query, has_message: bool, effects: list[Effect], *, is_last: bool
     ) -> None:
         """Send the requester the key prefixes that it has not received yet."""
         local_prefix = self._me[:KEY_PREFIX_BYTES]
@@ -344,9 +306,8 @@ class CoverageQueries:
         for offset in range(0, max(len(keys), is_last), MAX_COVERAGE_KEYS):
             packed = b"".join(keys[offset : offset + MAX_COVERAGE_KEYS])
             is_final_frame = is_last and offset + MAX_COVERAGE_KEYS >= len(keys)
-            effects.append(
-                Send(query.requester, CoverageReply(*query_id, packed, last=is_final_frame))
-            )
+            reply = CoverageReply(*query.id, packed, last=is_final_frame)
+            effects.append(Send(query.requester, reply))
 
     def _finish(self, query_id: _QueryId) -> None:
         self._key_count -= len(self._queries.pop(query_id).keys)

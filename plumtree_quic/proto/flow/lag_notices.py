@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import Behind
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
+from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, split_prefixes
 
 # Number of publishers whose latest notice is remembered for deduplication.
 MAX_ORIGINS = 1_024
@@ -44,23 +44,14 @@ class LagNotices:
         if len(self._newest) >= MAX_ORIGINS:
             del self._newest[next(iter(self._newest))]
         self._newest[frame.origin] = version
-        return self._me[:KEY_PREFIX_BYTES] in _key_prefixes(frame), self._forward(frame, peer)
+        is_listed = self._me[:KEY_PREFIX_BYTES] in split_prefixes(frame.keys)
+        return is_listed, self._forward(frame, peer)
 
     def _forward(self, frame: Behind, source: NodeId | None) -> list[Effect]:
-        lagging = _key_prefixes(frame) - {self._me[:KEY_PREFIX_BYTES]}
+        lagging = set(split_prefixes(frame.keys)) - {self._me[:KEY_PREFIX_BYTES]}
         others = [peer for peer in self._links(frame.origin, True) if peer != source]
         targets = [peer for peer in others if member_key(peer)[:KEY_PREFIX_BYTES] in lagging]
         if len(targets) < len(lagging):
-            targets += [
-                peer
-                for peer in self._links(frame.origin, False)
-                if peer != source and peer not in targets
-            ]
+            children = self._links(frame.origin, False)
+            targets += [peer for peer in children if peer != source and peer not in targets]
         return [Send(peer, frame) for peer in targets]
-
-
-def _key_prefixes(frame: Behind) -> set[bytes]:
-    keys = frame.keys
-    return {
-        keys[offset : offset + KEY_PREFIX_BYTES] for offset in range(0, len(keys), KEY_PREFIX_BYTES)
-    }

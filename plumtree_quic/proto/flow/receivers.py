@@ -126,12 +126,8 @@ class Receivers:
 
     def node_ids(self, prefixes: Iterable[bytes]) -> list[NodeId]:
         """Return the sorted node IDs for these prefixes, skipping unknown members."""
-        receivers = self._receivers
-        return sorted(
-            receivers[prefix].member.node_id for prefix in prefixes if prefix in receivers
-        )
-
-    # --- lagging members ------------------------------------------------------------------------
+        known = (self._receivers[prefix] for prefix in prefixes if prefix in self._receivers)
+        return sorted(receiver.member.node_id for receiver in known)
 
     def mark_lagging(self, prefixes: Iterable[bytes]) -> list[NodeId]:
         """Stop waiting for these members, and return those that were not already lagging."""
@@ -161,14 +157,10 @@ class Receivers:
                 continue
             receiver.probes_passed = receiver.probes_passed + 1 if prefix in passed else 0
             if receiver.probes_passed >= receiver.probes_required:
-                receiver.is_lagging, receiver.probes_required = (
-                    False,
-                    min(2 * receiver.probes_required, MAX_PROBES),
-                )
+                receiver.is_lagging = False
+                receiver.probes_required = min(2 * receiver.probes_required, MAX_PROBES)
                 reinstated.append(receiver.member.node_id)
         return reinstated
-
-    # --- zone outliers --------------------------------------------------------------------------
 
     def outliers(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
         """Return the members more than MAX_SLOWDOWN times slower than their zone's median.

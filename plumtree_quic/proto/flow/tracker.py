@@ -81,8 +81,6 @@ class PublishTracker:
             return list(self._plumtree.links.by_peer)
         return self._plumtree.trees.eager_peers(origin)
 
-    # --- unreplicated messages ------------------------------------------------------------------
-
     def on_sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
         """Record a published bundle, given the effects of broadcasting it."""
         if not any(type(effect) is Push for effect in effects) and self._peer_count():
@@ -113,8 +111,6 @@ class PublishTracker:
         """Record that some member has the `unreplicated` messages up to `last`."""
         self._replicated_through = last
 
-    # --- queries --------------------------------------------------------------------------------
-
     def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
@@ -132,10 +128,10 @@ class PublishTracker:
         """
         span = self.flow.in_flight()
         required = self.flow.receivers.required(now)
-        # Nodes on wire version 1.1 never confirm messages that predate their join.
-        recovering = (
-            self._plumtree.baseline.recovery.recovering_peers(now) if self.flow.is_v1_2 else []
-        )
+        recovering = self._plumtree.baseline.recovery.recovering_peers(now)
+        if not self.flow.is_v1_2:
+            # Nodes on wire version 1.1 never confirm messages that predate their join.
+            recovering = []
         restarted = self.flow.receivers.filter_required(map(member_key, recovering))
         if restarted and (cached := self._plumtree.streams.local_cached_range(1)):
             span = (cached[0], self._plumtree.streams.local.seen.highest)
@@ -164,8 +160,6 @@ class PublishTracker:
                 return self._notify_lagging(self._coverage.on_reply(peer, frame, now))
             case Behind():
                 return self._on_behind(peer, frame)
-
-    # --- members --------------------------------------------------------------------------------
 
     def lagging_members(self) -> list[NodeId]:
         """Return the members that this node no longer waits for."""
@@ -197,19 +191,14 @@ class PublishTracker:
             effects.append(FellBehind(origin))
         return effects
 
-    # --- timers ---------------------------------------------------------------------------------
-
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""
-        deadline = self.flow.next_deadline()
-        check_at = self._coverage.next_deadline() if self._coverage.has_open_queries else None
-        return deadline if check_at is None else min(deadline, check_at)
+        return min(self.flow.next_deadline(), self._coverage.next_deadline())
 
     def advance(self, now: float) -> list[Effect]:
         """Run the timers that are due at `now`."""
         effects: list[Effect] = []
-        check_at = self._coverage.next_deadline()
-        if check_at is not None and check_at <= now:
+        if self._coverage.next_deadline() <= now:
             effects += self._notify_lagging(self._coverage.advance(now))
         if self.flow.next_deadline() <= now:
             effects += self._notify_lagging(self._send_flow_queries(now))

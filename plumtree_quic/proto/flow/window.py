@@ -10,6 +10,8 @@ from math import inf
 
 import attrs
 
+from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
+
 # The initial window is what a new QUIC connection carries in a second, at one initial congestion
 # window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster paths.
 INITIAL_BYTES = 256 << 10
@@ -23,8 +25,6 @@ QUERY_TTL_FRACTION = 1 / 4
 MIN_WINDOW_BYTES = 64 << 10
 # Shared by all publishers: half of the cache that members use for repairs.
 MAX_WINDOW_BYTES = 48 << 20
-# Per-bundle cache overhead (see proto/broadcast/cache.py).
-ENTRY_OVERHEAD_BYTES = 250
 # The limit in seconds of throughput. Not tuned: longer than a query takes on a loaded machine, but
 # short enough to be an acceptable wait behind a slow member.
 WINDOW_S = 1.0
@@ -147,9 +147,8 @@ class SendWindow:
         # If the window never filled, the query came long after delivery, so measure from the query.
         if now - (newest_at if self.was_full else max(newest_at, queried_at)) > WINDOW_S:
             # An application-limited publisher has not tested the members' capacity.
-            self.limit = min(
-                self.limit, max(target, MIN_WINDOW_BYTES if self.was_full else INITIAL_BYTES)
-            )
+            minimum = MIN_WINDOW_BYTES if self.was_full else INITIAL_BYTES
+            self.limit = min(self.limit, max(target, minimum))
         else:
             minimum = 0 if self.was_full else INITIAL_BYTES
             self.limit = max(self.limit, min(max(target, minimum), 2 * self.limit, self._max_limit))

@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue
 from plumtree_quic.proto.broadcast.lazy_push import Announcer, late_interval_s, max_ihave_delay_s
 from tests.rigs.broadcast import key
 from tests.rigs.marks import rest_slow
@@ -15,7 +16,7 @@ STREAM = (key("o"), 1)
 
 
 def announcer(*, config=LAN, seed=0):
-    return Announcer(config, Random(seed))
+    return Announcer(config, Random(seed), IHaveQueue())
 
 
 def ranges_by_link(frames):
@@ -32,7 +33,7 @@ def test_consecutive_bundles_merge_into_one_announcement():
     subject.add(pending, STREAM, 4, 5, hop=1, links=0b01, urgent=0b01, now=0.0)
     subject.add(pending, STREAM, 6, 6, hop=2, links=0b11, urgent=0b11, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 5), (6, 6)], 0b10: [(1, 3), (6, 6)]}
-    assert len(subject) == 0
+    assert len(subject._queue) == 0
     assert pending == []
 
 
@@ -41,7 +42,7 @@ def test_urgent_frame_includes_everything_pending_for_its_link():
     subject.add(pending, STREAM, 1, 1, hop=1, links=0b11, urgent=0, now=0.0)
     subject.add(pending, STREAM, 2, 2, hop=1, links=0b11, urgent=0b01, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 2)]}
-    assert ranges_by_link(subject.pop_link(0b10)) == {0b10: [(1, 2)]}
+    assert ranges_by_link(subject._queue.pop(0b10)) == {0b10: [(1, 2)]}
 
 
 def test_expedite_makes_all_pending_ihaves_urgent():
@@ -93,7 +94,7 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
         elif newest:
             bit, last = 1 << rng.randrange(5), rng.randint(1, newest)
             first = max(1, last - rng.randint(0, 30))
-            subject.cancel(pending, bit, first, last)
+            subject._queue.cancel(pending, bit, first, last)
             subject.defer(pending, first, last, arrived.get(last + 1))
             for link, seq in tuple(due):
                 if first <= seq <= last:
@@ -103,7 +104,7 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
     while subject.next_deadline() < float("inf"):
         check_sent(subject.pop_due(subject.next_deadline()))
     assert due == {}
-    assert len(subject) == 0
+    assert len(subject._queue) == 0
 
 
 @pytest.mark.parametrize("graft_timeout", [0.01, 0.2])
@@ -172,7 +173,7 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
             case "cancel":
                 link, last = rng.choice(links), rng.randint(0, newest[stream])
                 first = max(1, last - rng.randint(0, 12))
-                subject.cancel(streams[stream], link, first, last)
+                subject._queue.cancel(streams[stream], link, first, last)
                 for seq in range(first, last + 1):
                     due.pop((link, stream, seq), None)
             case "link_down":
@@ -180,9 +181,9 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
                 subject.remove_link(link)
                 due = {each: at for each, at in due.items() if each[0] != link}
             case "close" if rng.random() < 0.1:
-                subject.remove_stream(streams[stream])
+                subject._queue.remove_stream(streams[stream])
                 due = {each: at for each, at in due.items() if each[1] != stream}
     while subject.next_deadline() < float("inf"):
         check_sent(subject.pop_due(subject.next_deadline()))
     assert due == {}
-    assert len(subject) == 0
+    assert len(subject._queue) == 0

@@ -68,7 +68,7 @@ def test_ranges_and_announcers_match_the_model(steps):
 
 
 def check(missing, model):
-    gaps = missing.gaps(STREAM)
+    gaps = missing.by_stream.get(STREAM, [])
     assert [(g.first, g.last) for g in gaps] == sorted((g.first, g.last) for g in gaps)
     held = {n: set(g.announcers) for g in gaps for n in range(g.first, g.last + 1)}
     assert held == model
@@ -123,14 +123,18 @@ def test_digest_ranges_of_a_peer_can_be_discarded():
     announce(missing, (5, 9), PEERS[1], due=5.0)
     announce(missing, (11, 12), PEERS[0], due=5.0)
     missing.discard_digest(PEERS[0], 1.0, STREAM)
-    assert [list(gap.announcers) for gap in missing.gaps(STREAM)] == [[], [PEERS[1]], [PEERS[0]]]
+    assert [list(gap.announcers) for gap in missing.by_stream[STREAM]] == [
+        [],
+        [PEERS[1]],
+        [PEERS[0]],
+    ]
     assert missing.digest_ids(PEERS[0]) == missing.digest_ranges(PEERS[0]) == 0
 
 
 def test_timeout_doubles_with_each_retry_up_to_a_limit():
     missing = MissingRanges(0.2)
     announce(missing, (1, 1), PEERS[0])
-    (gap,) = missing.gaps(STREAM)
+    (gap,) = missing.by_stream[STREAM]
     waits = []
     for gap.retries in range(8):
         waits.append(missing.timeout_s(gap))

@@ -155,7 +155,7 @@ def test_partial_repair_resets_the_retry_count():
     me.advance(LAN.graft_timeout)
     me.advance(LAN.graft_timeout * 3)
     me.receive(P[1], Repair(1, bundle(4)), LAN.graft_timeout * 4)
-    gaps = me._missing.gaps((ORIGIN, 1))
+    gaps = me._missing.by_stream.get((ORIGIN, 1), [])
     assert [(g.first, g.last, g.retries) for g in gaps] == [(1, 3, 0), (5, 10, 0)]
 
 

@@ -69,7 +69,7 @@ def queried(effects):
 def test_leaf_replies_immediately_with_its_own_key():
     rig = Rig(children=0)
     assert replies(rig.query()) == [("d", ME[:KEY_PREFIX_BYTES], True)]
-    assert not rig.queries.has_open_queries
+    assert not rig.queries._queries
 
 
 def test_node_covers_a_large_message_only_with_all_its_chunks():
@@ -165,7 +165,7 @@ def test_range_query_finishes_once_enough_members_reply():
         reply = CoverageReply(ME, 1, query.seq, 1, b"".join(prefixes(name)), True)
         rig.queries.on_reply(node(peer), reply, 0.1)
     assert (tally.finished, tally.prefixes) == (1, prefixes("x", "y"))
-    assert not rig.queries.has_open_queries
+    assert not rig.queries._queries
 
 
 def test_range_query_finishes_when_the_awaited_member_is_gone():
@@ -182,7 +182,7 @@ def test_finished_query_is_not_forwarded_again():
     rig = Rig()
     rig.query("d", wide=True)
     rig.advance(1.0)
-    assert not rig.queries.has_open_queries
+    assert not rig.queries._queries
     effects = rig.query("c", wide=True)
     assert (queried(effects), replies(effects)) == ([], [("c", b"", True)])
 
@@ -191,7 +191,7 @@ def test_own_query_that_returns_late_is_not_forwarded():
     rig = Rig()
     late = CoverageQuery(ME, 1, 5, 1, wide=True, timeout_s=1.0, last=5)
     assert replies(rig.queries.on_query(node("a"), late, 0.0)) == [("a", b"", True)]
-    assert not rig.queries.has_open_queries
+    assert not rig.queries._queries
 
 
 def test_child_with_a_closed_link_is_not_awaited():
@@ -205,7 +205,7 @@ def test_query_is_dropped_when_its_source_link_closes():
     rig = Rig()
     rig.query()
     assert rig.queries.link_down(node("d"), 0.0) == []
-    assert not rig.queries.has_open_queries
+    assert not rig.queries._queries
 
 
 def test_node_reports_itself_only_once_it_has_the_message():
@@ -338,4 +338,4 @@ def test_wide_query_finds_every_reachable_node_once(data):
     (found,) = covered
     assert sorted(found.keys) == sorted(prefixes(*(reached - {"n0"})))
     assert frames <= 4 * len(edges)
-    assert not any(each.has_open_queries for each in cores.values())
+    assert not any(each._queries for each in cores.values())

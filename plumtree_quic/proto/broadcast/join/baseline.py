@@ -67,8 +67,6 @@ class JoinBaseline:
         """When `finish` is due, or inf."""
         return self._first_sync.deadline
 
-    # --- links ----------------------------------------------------------------------------------
-
     def link_up(
         self, peer: NodeId, now: float, effects: list[Effect], *, supports_cutoff: bool
     ) -> None:
@@ -113,8 +111,6 @@ class JoinBaseline:
         """Skip the baseline, because a previous run already joined. Call before any link is up."""
         self._first_sync.is_done = self._sync.has_baseline = True
         self._lost.is_joining = False
-
-    # --- sync frames ----------------------------------------------------------------------------
 
     def on_hashes(
         self, link: TreeLink, frame: DigestHashes, now: float, effects: list[Effect]
@@ -231,8 +227,6 @@ class JoinBaseline:
                     self._retract(stream, *span, effects)
         self._sync.schedule(link.peer, now, 0.0)
 
-    # --- baseline corrections -------------------------------------------------------------------
-
     def was_supplied_by(self, stream: Stream, peer: NodeId, first: int, last: int) -> bool:
         """Return whether `peer` supplied the baseline and the whole range counts as seen."""
         return peer == self._first_sync.source and stream.seen.covers(first, last)
@@ -261,8 +255,6 @@ class JoinBaseline:
         stream.baseline.remove(first, last)
         self._hashes.touch(stream.key)
         effects.append(FloorMoved(*stream.key, tuple(stream.baseline.ranges())))
-
-    # --- history --------------------------------------------------------------------------------
 
     def request_history(self, now: float) -> list[Effect]:
         """Fetch the pre-join messages that peers still hold, to be delivered as history."""

@@ -41,7 +41,7 @@ class RestartRecovery:
     # When each recently restarted peer returned.
     _returned_at: dict[NodeId, float] = attrs.field(factory=dict)
 
-    def __contains__(self, peer: object) -> bool:
+    def has_outage(self, peer: NodeId) -> bool:
         """Return whether `peer` stopped recently."""
         return peer in self._by_peer
 
@@ -77,17 +77,12 @@ class RestartRecovery:
 
     def recovering_peers(self, now: float) -> list[NodeId]:
         """Return the peers that may be missing messages: those offline or recently restarted."""
-        offline = [
-            peer for peer, outage in self._by_peer.items() if not self._is_expired(outage, now)
-        ]
+        outages = self._by_peer.items()
+        offline = [peer for peer, outage in outages if not self._is_expired(outage, now)]
         return [*offline, *self._recently_returned(now)]
 
     def _recently_returned(self, now: float) -> dict[NodeId, float]:
-        return {
-            peer: returned_at
-            for peer, returned_at in self._returned_at.items()
-            if now - returned_at < CATCH_UP_S
-        }
+        return {peer: time for peer, time in self._returned_at.items() if now - time < CATCH_UP_S}
 
     def on_returned_elsewhere(self, peer: NodeId, now: float) -> float | None:
         """End the outage of a peer that got its baseline from another member.

@@ -12,7 +12,6 @@ has seen but no longer holds, to complete the node's baseline (join/baseline.py)
 from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from random import Random
-from typing import Protocol
 
 import attrs
 
@@ -23,6 +22,7 @@ from plumtree_quic.messages.broadcast import MAX_DIGEST_ROUND, Digest, DigestEnt
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MAX_ANNOUNCED_IDS, MissingRanges, StreamKey
+from plumtree_quic.proto.broadcast.streams import Stream
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.rates import TokenBucket
@@ -52,24 +52,6 @@ REPLY_TIMEOUT_S = 10.0
 def floor_to_minute(ms: int) -> int:
     """Round down to a whole minute, so that most peers can share one set of hashes."""
     return max(0, ms - ms % 60_000)
-
-
-class SyncStream(Protocol):
-    """The view of a stream that anti-entropy needs."""
-
-    @property
-    def seen(self) -> Intervals:
-        """Messages that need not be fetched."""
-
-    @property
-    def history(self) -> Intervals:
-        """Pre-join messages that are still being fetched."""
-
-    def available_ranges(self) -> list[Range]:
-        """Return the ranges that can be retransmitted, in ascending order."""
-
-    def cached_since(self, since: float) -> list[Range]:
-        """Return the cached ranges received at or after `since`, in ascending order."""
 
 
 @attrs.define(eq=False)
@@ -124,7 +106,7 @@ class AntiEntropy:
 
     _config: SyncConfig
     _rng: Random
-    _streams: Mapping[StreamKey, SyncStream]
+    _streams: Mapping[StreamKey, Stream]
     _hashes: SeenHashes
     _missing: MissingRanges
     _counters: Counters
@@ -217,10 +199,7 @@ class AntiEntropy:
             if ranges and origin != member_key(peer):
                 entries.append(DigestEntry(origin, epoch, tuple(ranges)))
         if entries:
-            self._counters.digest_rows_sent += len(entries)
-            self._send_digest(
-                self._links[peer], entries, effects, last=True, past=False, reply_round=0
-            )
+            self._send_digest(peer, Digest(tuple(entries), round=0), effects)
 
     # --- replying to sync requests --------------------------------------------------------------
 
@@ -299,30 +278,18 @@ class AntiEntropy:
                 link.cursor = None
         last = not link.buckets
         link.is_replying = not last
-        self._counters.digest_rows_sent += len(held) + len(past)
         if past:
-            self._send_digest(
-                link, past, effects, last=last and not held, past=True, reply_round=link.reply_round
-            )
+            digest = Digest(tuple(past), last=last and not held, past=True, round=link.reply_round)
+            self._send_digest(link.peer, digest, effects)
         if held or not past:
-            self._send_digest(
-                link, held, effects, last=last, past=False, reply_round=link.reply_round
-            )
+            digest = Digest(tuple(held), last=last, round=link.reply_round)
+            self._send_digest(link.peer, digest, effects)
         return DIGEST_PAGE_BYTES - budget + FRAME_OVERHEAD_BYTES
 
-    def _send_digest(
-        self,
-        link: _SyncLink,
-        entries: list[DigestEntry],
-        effects: list[Effect],
-        *,
-        last: bool,
-        past: bool,
-        reply_round: int,
-    ) -> None:
+    def _send_digest(self, peer: NodeId, digest: Digest, effects: list[Effect]) -> None:
         self._counters.digests_sent += 1
-        digest = Digest(tuple(entries), last=last, past=past, round=reply_round)
-        effects.append(Send(link.peer, digest))
+        self._counters.digest_rows_sent += len(digest.entries)
+        effects.append(Send(peer, digest))
 
     def _entries_for(
         self, key: StreamKey, link: _SyncLink
@@ -345,9 +312,8 @@ class AntiEntropy:
         if not link.include_past:
             return entry, None
         # History that this node is still fetching predates the joiner too.
-        unavailable = _subtract(
-            Intervals.of(stream.seen.ranges() + stream.history.ranges()).ranges(), held
-        )
+        known = Intervals.of(stream.seen.ranges() + stream.history.ranges())
+        unavailable = _subtract(known.ranges(), held)
         if shown and unavailable and unavailable[0] == (1, shown[0][0] - 1):
             del unavailable[0]
         unavailable = unavailable[-MAX_DIGEST_RANGES_PER_ENTRY:]
@@ -405,9 +371,8 @@ class AntiEntropy:
                 continue
             del self._scheduled[peer]
             link = self._links[peer]
-            link.backoff_s = min(
-                MAX_SYNC_DELAY_S, link.backoff_s * (1 if link.made_progress else 2)
-            )
+            factor = 1 if link.made_progress else 2
+            link.backoff_s = min(MAX_SYNC_DELAY_S, factor * link.backoff_s)
             link.made_progress = False
             self._send_hashes(link, now, effects, answer=link.request_reverse)
             link.request_reverse = False
@@ -424,23 +389,17 @@ class AntiEntropy:
         deadline = self._sync_at
         if self._scheduled:
             deadline = min(deadline, *self._scheduled.values())
-        if self._deferred:
+        for peer in self._deferred:
+            link = self._links[peer]
             # A deferred request also waits for the reply in progress.
-            links = [self._links[peer] for peer in self._deferred]
-            deadline = min(
-                deadline,
-                *(link.compared_at + REPLY_INTERVAL_S for link in links if not link.is_replying),
-                inf,
-            )
+            if not link.is_replying:
+                deadline = min(deadline, link.compared_at + REPLY_INTERVAL_S)
         if self._replying:
             soonest = min(self._links[peer].next_page_at for peer in self._replying)
-            if self._digest_bucket.updated_at is not None and self._digest_bucket.level <= 0:
-                # Aim for one token rather than zero, to allow for rounding.
-                refilled = (
-                    self._digest_bucket.updated_at
-                    + (1.0 - self._digest_bucket.level) / self._digest_bucket.rate
-                )
-                soonest = max(soonest, refilled)
+            limiter = self._digest_bucket
+            if limiter.updated_at is not None and limiter.level <= 0:
+                # Wait until the level reaches one token rather than zero, to allow for rounding.
+                soonest = max(soonest, limiter.updated_at + (1.0 - limiter.level) / limiter.rate)
             deadline = min(deadline, soonest)
         return deadline
 

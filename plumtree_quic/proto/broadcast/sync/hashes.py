@@ -107,12 +107,8 @@ class SeenHashes:
         local = self.all(oldest_ms)
         if local == hashes:
             return []
-        return [
-            bucket
-            for bucket in range(BUCKETS)
-            if local[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
-            != hashes[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
-        ]
+        slices = (slice(start, start + HASH_BYTES) for start in range(0, len(local), HASH_BYTES))
+        return [bucket for bucket, part in enumerate(slices) if local[part] != hashes[part]]
 
     def streams_of(
         self, bucket: int, after: StreamKey | None, oldest_ms: int = 0

@@ -26,11 +26,8 @@ from plumtree_quic.messages.broadcast import DigestEntry
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
-from plumtree_quic.proto.broadcast.sync.anti_entropy import (
-    MAX_DIGEST_RANGES_PER_ENTRY,
-    AntiEntropy,
-    SyncStream,
-)
+from plumtree_quic.proto.broadcast.streams import Stream
+from plumtree_quic.proto.broadcast.sync.anti_entropy import MAX_DIGEST_RANGES_PER_ENTRY, AntiEntropy
 
 # How far beyond the highest seen sequence number messages are requested or awaited.
 MAX_AHEAD_IDS = 65_536
@@ -184,15 +181,13 @@ class Puller:
 
     _local_key: StreamKey
     _config: PlumtreeConfig
-    _streams: Mapping[StreamKey, SyncStream]
+    _streams: Mapping[StreamKey, Stream]
     _missing: MissingRanges
     _sync: AntiEntropy
     _counters: Counters
     _links: dict[NodeId, _PullLink] = attrs.field(factory=dict, init=False)
     pacer: PullPacer = attrs.field(factory=PullPacer, init=False)
     pull_at: float = attrs.field(default=inf, init=False)
-
-    # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
@@ -204,8 +199,6 @@ class Puller:
         """Discard the pull state of a closed link."""
         del self._links[peer]
 
-    # --- digest entries -------------------------------------------------------------------------
-
     def add(self, peer: NodeId, entry: DigestEntry, now: float) -> None:
         """Add the unseen ranges of a digest entry to the peer's backlog."""
         key = (entry.origin, entry.epoch)
@@ -216,13 +209,9 @@ class Puller:
         if state is not None and now < state.backoff.retry_at:
             return
         stream = self._streams.get(key)
-        ranges = [
-            span
-            for span in entry.held
-            if stream is None or not stream.seen.covers(span[0], span[1])
-        ]
+        ranges = [span for span in entry.held if stream is None or not stream.seen.covers(*span)]
         if state is not None and state.gone:
-            ranges = [span for span in ranges if not state.gone.covers(span[0], span[1])]
+            ranges = [span for span in ranges if not state.gone.covers(*span)]
         since = self._drop(link, key)
         capacity = MAX_BACKLOG_RANGES - link.backlog_ranges
         if capacity < len(ranges):

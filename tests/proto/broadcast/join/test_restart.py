@@ -11,7 +11,7 @@ from tests.rigs.broadcast import bundle, core, key, node
 def test_stop_time_is_returned_once():
     recovery = RestartRecovery(30.0, 4.0)
     recovery.on_stopped(node("a"), synced_until=10.0, now=12.0)
-    assert node("a") in recovery
+    assert recovery.has_outage(node("a"))
     assert recovery.on_returned(node("a"), 15.0) == 10.0
     assert recovery.on_returned(node("a"), 15.0) is None
 
