@@ -9,20 +9,6 @@ import attrs
 
 from plumtree_quic.errors import ConfigError, quote
 
-__all__ = [
-    "MAX_IDENTITY_BYTES",
-    "MAX_INSTANCE_BYTES",
-    "MAX_LEGACY_ID_BYTES",
-    "MAX_NODE_ID_BYTES",
-    "MAX_ZONE_BYTES",
-    "MemberKey",
-    "MessageId",
-    "NodeId",
-    "check_instance_name",
-    "check_text",
-    "member_key",
-]
-
 MAX_IDENTITY_BYTES = 2_048
 # From the SPIFFE-ID specification, section 2.1.
 MAX_TRUST_DOMAIN_BYTES = 255
@@ -42,7 +28,7 @@ _TO_INSTANCE = str.maketrans({":": "-", "[": None, "]": None, "%": "-"})
 _LEGACY_ID = re.compile(r"[a-z0-9:/._-]+\Z")
 
 MemberKey = NewType("MemberKey", bytes)
-"""The first 16 bytes of SHA-256(NodeId). Identifies a node in state updates and bundles."""
+"""The first 16 bytes of SHA-256(NodeId), which identify a node on the wire."""
 
 
 class NodeId(str):
@@ -73,7 +59,7 @@ class NodeId(str):
         """
         if not isinstance(text, str):
             raise ConfigError(f"identity {quote(text)} must be a string")
-        if text[:9] != "spiffe://":
+        if not text.startswith("spiffe://"):
             raise ConfigError(f"identity {quote(text)} must start with 'spiffe://'")
         identity, hash_mark, instance = text.partition("#")
         if hash_mark:
@@ -183,8 +169,8 @@ class MessageId:
         return f"{self.origin.name}/{self.epoch}/{self.seq}"
 
 
-def check_text(text: str, bytes_max: int) -> str:
-    """Return `text` if it fits in `bytes_max` bytes of UTF-8 and is safe to display.
+def check_text(text: str, max_bytes: int) -> str:
+    """Return `text` if it fits in `max_bytes` bytes of UTF-8 and is safe to display.
 
     Senders and receivers both apply this check.
 
@@ -198,8 +184,8 @@ def check_text(text: str, bytes_max: int) -> str:
         size = -1  # raise below: a chained UnicodeEncodeError would leak the text
     if size < 0:
         raise ConfigError("text is not valid Unicode")
-    if size > bytes_max:
-        raise ConfigError(f"text is {size} bytes long, the limit is {bytes_max}")
+    if size > max_bytes:
+        raise ConfigError(f"text is {size} bytes long, the limit is {max_bytes}")
     if _INVISIBLE.search(text):
         raise ConfigError("text contains control characters")
     return text

@@ -1,6 +1,7 @@
-"""Interval sets of sequence numbers (`Intervals`) and lookup of bundles by them (`BundleIndex`).
+"""Sets of sequence numbers (`Intervals`), and an index of bundles by number (`BundleIndex`).
 
-Both are optimized for in-order arrival, which costs one comparison and one assignment per message.
+A bundle is a batch of consecutively numbered messages. Both classes are optimized for in-order
+arrival, which costs one comparison and one assignment per message.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,13 +23,10 @@ class Intervals:
     @classmethod
     def of(cls, ranges: Iterable[Range]) -> Self:
         """Return the set of all numbers in `ranges`."""
-        out = cls()
+        result = cls()
         for first, last in ranges:
-            out.add(first, last)
-        return out
-
-    def __bool__(self) -> bool:
-        return bool(self._starts)
+            result.add(first, last)
+        return result
 
     def __len__(self) -> int:
         """Return the number of ranges, not the number of integers."""
@@ -101,28 +99,28 @@ class Intervals:
     def within(self, first: int, last: int) -> list[Range]:
         """Return the parts of first .. last that are in the set, ascending."""
         starts, ends = self._starts, self._ends
-        out: list[Range] = []
+        ranges: list[Range] = []
         index = bisect_left(ends, first)
         while index < len(starts) and starts[index] <= last:
-            out.append((max(first, starts[index]), min(last, ends[index])))
+            ranges.append((max(first, starts[index]), min(last, ends[index])))
             index += 1
-        return out
+        return ranges
 
     def missing(self, first: int, last: int) -> list[Range]:
         """Return the parts of first .. last that are not in the set, ascending."""
         starts, ends = self._starts, self._ends
         if not ends or first > ends[-1]:
             return [(first, last)]
-        out: list[Range] = []
+        ranges: list[Range] = []
         index = bisect_left(ends, first)
         while first <= last and index < len(starts) and starts[index] <= last:
             if first < starts[index]:
-                out.append((first, starts[index] - 1))
+                ranges.append((first, starts[index] - 1))
             first = ends[index] + 1
             index += 1
         if first <= last:
-            out.append((first, last))
-        return out
+            ranges.append((first, last))
+        return ranges
 
     def add(self, first: int, last: int) -> None:
         """Add first .. last, which may overlap the set."""
@@ -174,12 +172,12 @@ _T = TypeVar("_T", bound=_HasRange)
 
 
 class BundleIndex(Generic[_T]):
-    """The bundles of one (origin, epoch), sorted by sequence number.
+    """The bundles from one run of one publisher, sorted by sequence number.
 
     Optimized for appending the newest bundle and removing the oldest.
 
     Attributes:
-        held: the sequence numbers of all indexed messages, as needed for a digest.
+        held: the sequence numbers of all indexed messages, as advertised in anti-entropy.
     """
 
     __slots__ = ("_entries", "_firsts", "_head", "held")
@@ -226,7 +224,7 @@ class BundleIndex(Generic[_T]):
         first = entry.first
         index = bisect_left(self._firsts, first, self._head)
         if index == self._head:
-            # Release the bundle now, but keep its slot until a batch of slots can be deleted.
+            # Overwrite the reference to free the bundle. Slots are deleted later, in batches.
             self._entries[index] = self._entries[-1]
             self._head += 1
             if self._head == len(self._firsts) or (

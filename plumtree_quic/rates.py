@@ -7,7 +7,8 @@ import attrs
 class TokenBucket:
     """A bucket of up to `burst` tokens that starts full and refills at `rate` tokens per second.
 
-    Times are monotonic seconds. `updated_at` is None until the first use.
+    `level` is the current number of tokens. Times are monotonic seconds, and `updated_at` is None
+    until the first use.
     """
 
     rate: float

@@ -12,7 +12,8 @@ lane (priority class) and keeps it open for the lifetime of the link::
 
 In wire version 1.1, the acceptor sends its Hello first.
 
-Broadcast (Plumtree, Leitao et al. 2007, with one tree per publishing node, called the origin)::
+Broadcast (Plumtree, Leitao et al. 2007) has one tree per publishing node, called the origin. A
+bundle is a batch of one origin's messages::
 
     A --- Gossip(bundle, hop) ---> B            eager push along the tree
     A --- IHave(first..last, hop) -> C          lazy push on all other links, batched
@@ -30,8 +31,8 @@ Membership (SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018)::
     A --- StateUpdates(suspect B) -------> all  no ack from B; its neighbors probe it too
     B --- StateUpdates(alive B, inc+1) --> all  B refutes
 
-Every bundle, record and state update is signed, and carries a 16-byte ID of the signer's
-certificate. A receiver that lacks the certificate requests it from the peer that sent the frame::
+Bundles, state updates and member records are signed, and carry a 16-byte ID of the signer's
+certificate. A receiver that does not have it requests it from the peer that sent the frame::
 
     A --- Gossip(bundle) --------> B            signed with a certificate unknown to B
     B --- CertificatesRequest ---> A            B buffers the bundle

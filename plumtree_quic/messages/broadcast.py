@@ -1,4 +1,7 @@
-"""Frames of Plumtree, anti-entropy and end-to-end flow control."""
+"""Frames of Plumtree, anti-entropy and end-to-end flow control.
+
+The origin is the node that published a message, and the epoch identifies one run of that node.
+"""
 
 from enum import IntEnum
 
@@ -65,8 +68,8 @@ class CoverageQuery:
 
     Attributes:
         round: distinguishes repeated queries about the same message.
-        wide: forward on all links, not only to the eager peers for this origin.
-        since: if nonzero, extends the range back to this sequence number. Version 1.1 ignores it.
+        all_links: forward on all links, not only to the eager peers for this origin.
+        start_seq: if nonzero, the range starts here instead of at `seq`. Version 1.1 ignores it.
     """
 
     origin: MemberKey
@@ -92,7 +95,7 @@ class CoverageReply:
 
     Attributes:
         keys: the concatenated 8-byte prefixes of the members' keys.
-        last: whether this is the final frame of the reply.
+        is_last: whether this is the final frame of the reply.
     """
 
     origin: MemberKey
@@ -107,8 +110,8 @@ class CoverageReply:
 class Behind:
     """Lists the lagging members that the origin has stopped waiting for. Since version 1.2.
 
-    They are missing messages up to `seq`, and notify their application. Every receiver forwards the
-    unsigned frame once, to the listed members and down the origin's tree.
+    Those members are missing messages up to `seq`, and notify their application. Every receiver
+    forwards the unsigned frame once, to the listed members and down the origin's tree.
 
     Attributes:
         round: distinguishes notices from the same origin.
@@ -189,11 +192,11 @@ class DigestHashes:
 
     Attributes:
         round: echoed in the reply.
-        answer: asks the receiver to send its own hashes back if they differ.
-        joins: the sender has just joined. It also asks for the ranges that the receiver has seen
-            but no longer holds, which predate the join.
-        oldest_ms: if nonzero, one side rejects messages signed before this time, so origins with
-            nothing newer are omitted. Since version 1.2.
+        wants_reply: asks the receiver to send its own hashes back if they differ.
+        is_joining: the sender has just joined, and also needs the ranges that the receiver has seen
+            but no longer holds. Those predate the join.
+        oldest_ms: if nonzero, the sender or the receiver rejects messages signed before this time,
+            so origins with nothing newer are omitted. Since version 1.2.
     """
 
     hashes: bytes
@@ -219,8 +222,8 @@ class Digest:
     Like IHave, entries are only hints. The receiver requests missing messages with Graft.
 
     Attributes:
-        last: whether this is the final page.
-        past: the entries list messages the sender has seen but no longer holds, for a new member.
+        is_last: whether this is the final page.
+        seen_only: the sender has seen these messages but no longer holds them. Sent to new members.
         round: the round of the DigestHashes being answered. 0 marks an unsolicited digest of the
             messages that a restarted receiver missed while it was down.
     """

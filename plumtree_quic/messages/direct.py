@@ -1,4 +1,4 @@
-"""Point-to-point frames: RPC calls, replies, and the pieces of large ones."""
+"""Point-to-point frames: RPC calls, replies, and the pieces into which large ones are split."""
 
 from enum import IntEnum
 
@@ -10,6 +10,7 @@ class DirectKind(IntEnum):
 
     MESSAGE = 0
     REQUEST = 1
+    """A request to the node's delegate, as opposed to a named handler."""
     REPLY = 2
     FAILURE = 3
     """The reply to a request whose handler failed. Since version 1.2."""
@@ -22,8 +23,7 @@ class DirectKind(IntEnum):
     LARGE_CALL = 7
     """A CALL that carries only the size of its payload.
 
-    The receiver requests the pieces when it has capacity. This kind and the next three require
-    `Feature.PIECES`.
+    The receiver requests the pieces when it has capacity. Kinds 7 to 10 require `Feature.PIECES`.
     """
     LARGE_REPLY = 8
     """Announces the size of a reply. The caller requests the pieces when it has capacity."""

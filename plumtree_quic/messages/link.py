@@ -1,12 +1,10 @@
-"""Frames that set up and manage a link: Hello, flow-control credit and certificates."""
+"""Frames that set up and manage a link (a QUIC connection): Hello, credit and certificates."""
 
 from enum import IntEnum, IntFlag
 
 import attrs
 
-from plumtree_quic.messages.signed import (
-    Record,
-)
+from plumtree_quic.messages.signed import Record
 
 
 class Lane(IntEnum):
@@ -72,13 +70,13 @@ class Hello:
     Attributes:
         major, minor: the sender's lowest major version, and the highest minor version within it.
         minors: the highest minor version of each later major version, one byte each.
-        record: the sender's record.
-        datagram_bytes_max: the largest UDP payload that the sender accepts.
+        record: the sender's signed description of itself.
+        max_datagram_bytes: the largest UDP payload that the sender accepts.
         link_id: 16 random bytes that identify this link.
         replaces: the `link_id` of an older link between the same nodes, or empty.
-        wanted: whether the sender's overlay wants this link.
-        yours: the sender's latest copy of the *receiver's* record. It tells a node that has lost
-            its state which epochs it has already used.
+        wanted: whether the sender has chosen the receiver as a neighbor.
+        receiver_record: the sender's latest copy of the receiver's record. It tells a node that has
+            lost its state which epochs (start times) it has already used.
     """
 
     major: int
@@ -112,7 +110,7 @@ class Credit:
 
 @attrs.frozen
 class LinkWanted:
-    """Whether the sender's overlay wants this link. A link that neither side wants is closed."""
+    """Whether the sender wants the receiver as a neighbor. A link that neither wants is closed."""
 
     wanted: bool
 
@@ -148,9 +146,6 @@ class Certificates:
 
 @attrs.frozen
 class Undialable:
-    """Reports that the sender could not reach the receiver at its advertised `address`.
-
-    Since version 1.2.
-    """
+    """The sender could not reach the receiver at its advertised `address`. Since version 1.2."""
 
     address: str

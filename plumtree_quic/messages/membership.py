@@ -37,7 +37,7 @@ class MemberEntry:
 class MemberEntries:
     """The sender's entries in `buckets`. The receiver fetches newer ones with RecordsRequest.
 
-    If `answer` is set, the receiver replies with its own entries for these buckets.
+    If `wants_reply` is set, the receiver replies with its own entries for these buckets.
     """
 
     buckets: tuple[int, ...]

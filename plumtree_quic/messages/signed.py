@@ -1,4 +1,7 @@
-"""The signed objects that frames carry: member records, state updates and bundles."""
+"""The signed objects that frames carry: member records, state updates and bundles.
+
+An epoch is a node's start time. An instance name distinguishes processes that share a certificate.
+"""
 
 from collections.abc import Callable
 from enum import IntEnum
@@ -95,9 +98,9 @@ class Record:
 
 @attrs.frozen
 class StateUpdate:
-    """A signed claim about the state of member `subject` at (epoch, incarnation).
+    """A signed claim about the state of member `target` at (epoch, incarnation).
 
-    ALIVE and LEFT must be signed by the subject. SUSPECT counts as one vote by the signer. A
+    ALIVE and LEFT must be signed by the target. SUSPECT counts as one vote by the signer. A
     receiver applies a new update and forwards `raw` to the peers it has not received it from.
 
     `signer` is derived from the certificate's identity and `instance`, the signer's instance name.
@@ -132,7 +135,7 @@ class Extras:
     """The rarely used fields of a `Bundle`."""
 
     chunk: tuple[int, int, int] = UNCHUNKED
-    previous: Range | None = None
+    previous: tuple[int, int] | None = None
     traces: bytes = b""
     instance: str = ""
     has_headers: bool = False
@@ -143,7 +146,7 @@ NO_EXTRAS = Extras()
 
 @attrs.frozen(weakref_slot=False)
 class Bundle:
-    """A signed batch of messages from one origin: the unit of push, caching and repair.
+    """A signed batch of messages from one origin (publisher): the unit of push, caching and repair.
 
     `raw` is the wire encoding, which relays forward unchanged. Its body starts at `body_offset` and
     holds messages `first` to `last` of (origin, epoch). Only subscribers need to decode it.
@@ -173,7 +176,7 @@ class Bundle:
     extras: Extras = NO_EXTRAS
 
     @property
-    def previous(self) -> Range | None:
+    def previous(self) -> tuple[int, int] | None:
         """The origin's previous (epoch, last sequence number), set in an epoch's first bundle.
 
         Ordered subscriptions use it to detect that the previous epoch is complete.
@@ -187,7 +190,7 @@ class Bundle:
 
     @property
     def instance(self) -> str:
-        """The origin's instance name, if any. `origin` is derived from it and the identity."""
+        """The origin's instance name, if any. `origin` hashes the identity and this name."""
         return self.extras.instance
 
     @property
@@ -265,11 +268,11 @@ MAX_LINK_MESSAGES = 3
 MAX_NODE_MESSAGES = 4
 
 
-def chunk_span(index: int, count: int, total: int) -> Range | None:
+def chunk_span(index: int, count: int, total: int) -> tuple[int, int] | None:
     """Return the half-open byte range of chunk `index`, for `total` bytes in `count` chunks.
 
     Return None if the split is invalid because the last chunk would be empty.
     """
     size = -(-total // count)
-    first = index * size
-    return (first, min(first + size, total)) if (count - 1) * size < total else None
+    start = index * size
+    return (start, min(start + size, total)) if (count - 1) * size < total else None

@@ -2,6 +2,9 @@
 
 Every input to the core returns a list of effects. The driver performs them, and derives its
 counters, logs and traces from them.
+
+A link is the QUIC connection to a peer, and a lane is one of its prioritized streams. A bundle is a
+batch of messages from one origin (publishing node). An epoch is one run of a node.
 """
 
 import attrs
@@ -33,7 +36,7 @@ class Push:
 
 @attrs.frozen
 class RepairFromStore:
-    """Retransmit these ranges from the store to `peer`, whenever its sync lane is writable."""
+    """Retransmit these sequence ranges from the store, pausing while the link is backed up."""
 
     peer: NodeId
     origin: MemberKey
@@ -110,7 +113,7 @@ class Deliver:
 
 @attrs.frozen
 class Skipped:
-    """These messages were rejected or given up as lost. They count as seen but not delivered."""
+    """These messages were rejected or declared lost. They count as seen but not delivered."""
 
     origin: MemberKey
     epoch: int
@@ -120,7 +123,7 @@ class Skipped:
 
 @attrs.frozen
 class FloorMoved:
-    """The stream's floor (low-water mark) changed: exactly these ranges predate the join."""
+    """`floor` now lists the messages that predate this node's join, and are not fetched."""
 
     origin: MemberKey
     epoch: int
@@ -129,12 +132,12 @@ class FloorMoved:
 
 @attrs.frozen
 class BaselineSet:
-    """The join baseline is set. From now on, the node fetches every newer message it misses."""
+    """This node knows where its history starts, and from now on fetches every message it misses."""
 
 
 @attrs.frozen
 class EpochExpired:
-    """This epoch has expired and its stream is closed."""
+    """This run of the origin has expired, and no more of its messages are accepted."""
 
     origin: MemberKey
     epoch: int
@@ -149,7 +152,7 @@ class OriginExpired:
 
 @attrs.frozen
 class Covered:
-    """The result of coverage query `number`: the members that have this node's message `seq`.
+    """The members that have this node's message `seq`, as found by coverage query `number`.
 
     `keys` holds member key prefixes. The replies are unauthenticated; see flow/coverage.py.
     """
@@ -176,7 +179,7 @@ class CaughtUp:
 
 @attrs.frozen
 class FellBehind:
-    """The publisher `origin` reported that it stopped waiting for this node (wire 1.2)."""
+    """The publisher `origin` reported that it stopped waiting for this node (wire version 1.2)."""
 
     origin: NodeId
 
@@ -285,9 +288,9 @@ class Strike:
 
 @attrs.frozen
 class Equivocated:
-    """The origin signed two conflicting bundles: `bundle` and the earlier `held`, which wins.
+    """The origin signed two conflicting bundles: `bundle` and the earlier `original`, which wins.
 
-    `held` is None if it is no longer in memory. It is also None if `bundle` is signed with this
+    `original` is None if it is no longer in memory. It is also None if `bundle` is signed with this
     node's key but was not sent by this node, which means that another process has the key.
     """
 

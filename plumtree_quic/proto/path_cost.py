@@ -1,7 +1,7 @@
 """Path cost: the expected one-way latency of a link, from its RTT and packet loss.
 
-Nodes prefer low-cost peers as tree parents and graft targets. RTT alone would favor a short but
-lossy path.
+Nodes prefer low-cost peers as parents in the broadcast tree and as sources of missing messages. RTT
+alone would favor a short but lossy path.
 """
 
 MAX_LOSS = 0.9
@@ -13,11 +13,7 @@ SAMPLE_WEIGHT = 1 / 4
 
 
 class LossMeter:
-    """The smoothed packet loss rate of one path.
-
-    Attributes:
-        loss_rate: from 0.0 to 1.0. It is 0.0 until the first sample.
-    """
+    """The smoothed packet loss rate of one path, from 0.0 (also the initial value) to 1.0."""
 
     def __init__(self) -> None:
         self.loss_rate = 0.0

@@ -5,7 +5,7 @@ while bundles and announcements have custom layouts. Decoders check the type, ra
 every field and raise `WireError` on a violation. Fields appended by a newer minor version are
 ignored, but signed objects keep them in `raw` so that relays forward them.
 
-Layout of signed objects (lengths are big-endian)::
+Message batches (bundles), member records and state updates are signed. Lengths are big-endian::
 
     bundle   u16 header length | header (msgpack array) | u16 signature length | signature | body
     record   msgpack [ signed part (bin), signature (bin) ]
@@ -27,7 +27,6 @@ from plumtree_quic.wire.bundles import (
 )
 from plumtree_quic.wire.calls import (
     MAX_CALL_SECONDS,
-    MAX_HANDLER_BYTES,
     MAX_HANDLERS_BYTES,
     PIECE_BYTES,
     CallPayload,
@@ -40,38 +39,17 @@ from plumtree_quic.wire.calls import (
     read_refusal,
 )
 from plumtree_quic.wire.frames import (
-    MAX_CERTIFICATES_FRAME_BYTES,
-    MAX_CERTIFICATES_PER_REQUEST,
-    MAX_COVERAGE_KEYS,
-    MAX_COVERAGE_MS,
-    MAX_COVERAGE_ROUND,
     MAX_HELLO_BYTES,
-    MAX_RECORDS_FRAME_BYTES,
     decode,
     decode_datagram,
     encode,
     pack_failure,
     read_failure,
 )
-from plumtree_quic.wire.headers import (
-    MAX_HEADERS_BYTES,
-    RUN_BYTES,
-    HeaderRun,
-    pack_headers,
-    read_headers,
-)
+from plumtree_quic.wire.headers import RUN_BYTES, HeaderRun, pack_headers, read_headers
 from plumtree_quic.wire.member_data import pack_data, read_data
-from plumtree_quic.wire.origins import MAX_ORIGINS_PER_LINK, LinkDecoder, LinkEncoder
-from plumtree_quic.wire.signed import (
-    MAX_CERTIFICATE_BYTES,
-    MAX_RECORD_BYTES,
-    MAX_UPDATE_BYTES,
-    SigningArgs,
-    build_record,
-    build_update,
-    pack_record,
-    parse_record,
-)
+from plumtree_quic.wire.origins import LinkDecoder, LinkEncoder
+from plumtree_quic.wire.signed import SigningArgs, build_record, build_update, parse_record
 from plumtree_quic.wire.traces import (
     TRACE_BYTES,
     TRACE_SAMPLED,
@@ -82,19 +60,10 @@ from plumtree_quic.wire.traces import (
 )
 from plumtree_quic.wire.values import (
     MAJOR,
-    MAX_BUNDLE_BYTES,
     MAX_BUNDLE_MESSAGES,
-    MAX_CHUNKS,
-    MAX_EPOCH,
     MAX_FRAME_BYTES,
-    MAX_INCARNATION,
-    MAX_ITEMS,
     MAX_MESSAGE_BYTES,
-    MAX_MILLISECONDS,
-    MAX_NESTING,
     MAX_PAYLOAD_BYTES,
-    MAX_RANGES,
-    MAX_SEQ,
     MAX_SIGNATURE_BYTES,
     MINOR,
     VERSIONS,
@@ -103,37 +72,16 @@ from plumtree_quic.wire.values import (
 
 __all__ = [
     "MAJOR",
-    "MAX_BUNDLE_BYTES",
     "MAX_BUNDLE_MESSAGES",
     "MAX_CALL_SECONDS",
-    "MAX_CERTIFICATES_FRAME_BYTES",
-    "MAX_CERTIFICATES_PER_REQUEST",
-    "MAX_CERTIFICATE_BYTES",
-    "MAX_CHUNKS",
-    "MAX_COVERAGE_KEYS",
-    "MAX_COVERAGE_MS",
-    "MAX_COVERAGE_ROUND",
-    "MAX_EPOCH",
     "MAX_FRAME_BYTES",
     "MAX_HANDLERS_BYTES",
-    "MAX_HANDLER_BYTES",
-    "MAX_HEADERS_BYTES",
     "MAX_HELLO_BYTES",
-    "MAX_INCARNATION",
-    "MAX_ITEMS",
     "MAX_MESSAGE_BYTES",
-    "MAX_MILLISECONDS",
-    "MAX_NESTING",
-    "MAX_ORIGINS_PER_LINK",
     "MAX_PAYLOAD_BYTES",
-    "MAX_RANGES",
-    "MAX_RECORDS_FRAME_BYTES",
-    "MAX_RECORD_BYTES",
-    "MAX_SEQ",
     "MAX_SIGNATURE_BYTES",
     "MAX_TOPICS",
     "MAX_TOPIC_BYTES",
-    "MAX_UPDATE_BYTES",
     "MINOR",
     "PIECE_BYTES",
     "RUN_BYTES",
@@ -162,7 +110,6 @@ __all__ = [
     "pack_failure",
     "pack_headers",
     "pack_large",
-    "pack_record",
     "pack_refusal",
     "pack_trace",
     "parse_bundle",

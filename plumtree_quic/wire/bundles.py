@@ -1,4 +1,7 @@
-"""Encodes and decodes bundles: batches of one origin's messages under one signature."""
+"""Encodes and decodes bundles: batches of messages from one origin (publisher), signed once.
+
+A message too large for one bundle is split across several, called chunks.
+"""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -52,9 +55,8 @@ _decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES
 
 # Interns the header fields that an origin's bundles have in common, which saves a fifth of a small
 # cached bundle's memory. The table is kept small because any member can fill it.
-_interned: dict[
-    tuple[MemberKey, int, tuple[str, ...], bytes], tuple[MemberKey, int, tuple[str, ...], bytes]
-] = {}
+_CommonFields = tuple[MemberKey, int, tuple[str, ...], bytes]
+_interned: dict[_CommonFields, _CommonFields] = {}
 _MAX_INTERNED = 512
 
 
@@ -85,7 +87,7 @@ def build_bundle(
     """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
     The caller validates sizes and topics, and passes 1 to MAX_BUNDLE_MESSAGES messages. The body is
-    compressed before signing if `zstd_level` is set, it has at least `zstd_bytes_min` bytes, and
+    compressed before signing if `zstd_level` is set, it has at least `min_zstd_bytes` bytes, and
     compression makes it smaller.
 
     Args:
@@ -104,30 +106,18 @@ def build_bundle(
     compression = Compression.NONE
     if zstd_level is not None and body_bytes >= zstd_bytes_min:
         body, compression = _compress(body, zstd_level)
-    names = tuple(topics)
+    topic_names = tuple(topics)
     packed_traces = b"".join(index.to_bytes(2, "big") + context for index, context in traces)
-    extension: tuple[bytes | str, ...] = (
-        (packed_traces, instance) if instance else (packed_traces,) if packed_traces else ()
-    )
+    fields: list[object] = [origin, epoch, first, len(messages), topic_names, *chunk]
+    fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
+    # The extension array ends with its last nonempty field.
     if headers:
-        extension = (packed_traces, instance, pack_runs(headers))
-    header = pack(
-        (
-            origin,
-            epoch,
-            first,
-            len(messages),
-            names,
-            *chunk,
-            int(compression),
-            body_bytes,
-            int(algorithm),
-            key_id,
-            signed_at,
-            *(previous or ()),
-            *((extension,) if extension else ()),
-        )
-    )
+        fields.append((packed_traces, instance, pack_runs(headers)))
+    elif instance:
+        fields.append((packed_traces, instance))
+    elif packed_traces:
+        fields.append((packed_traces,))
+    header = pack(fields)
     signature = sign(header, body)
     sizes = len(header).to_bytes(2, "big"), len(signature).to_bytes(2, "big")
     raw = b"".join((sizes[0], header, sizes[1], signature, body))
@@ -136,7 +126,7 @@ def build_bundle(
         epoch=epoch,
         first=first,
         count=len(messages),
-        topics=names,
+        topics=topic_names,
         compression=compression,
         uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
         algorithm=algorithm,
@@ -169,7 +159,7 @@ def parse_bundle(raw: bytes) -> Bundle:
         raise WireError("truncated bundle header")
     signature = raw[header_end + 2 : signature_end]
     if len(signature) > MAX_SIGNATURE_BYTES:
-        raise WireError("bundle's signature is too long")
+        raise WireError("bundle signature is too long")
     fields = unpack_array(header, 13)
     first = read_integer(fields[2], 1, MAX_SEQ)
     count = read_integer(fields[3], 1, MAX_BUNDLE_MESSAGES)
@@ -181,7 +171,7 @@ def parse_bundle(raw: bytes) -> Bundle:
     chunk_index = read_integer(fields[5], 0, MAX_CHUNKS - 1)
     chunk_count = read_integer(fields[6], 1, MAX_CHUNKS)
     if chunk_index >= chunk_count:
-        raise WireError("chunk index is not below the chunk count")
+        raise WireError("chunk index out of range")
     chunk_bytes = read_integer(fields[7], 0, MAX_MESSAGE_BYTES)
     body_bytes = read_integer(fields[9], 1, MAX_BUNDLE_BYTES)
     if chunk_count > 1:
@@ -236,7 +226,7 @@ def _extras(
 def _extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the header's extension array: trace contexts, instance name, message headers.
 
-    It follows the previous epoch, or the fixed fields if there is no previous epoch.
+    The array follows the two previous-epoch fields if they are present, otherwise the fixed fields.
     """
     extension = fields[15] if len(fields) > 15 else fields[13]
     return extension if type(extension) is tuple else ()
@@ -274,7 +264,7 @@ def _chunk_body_bytes(index: int, count: int, total: int) -> int:
 def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
     """Return the origin's previous epoch and its last sequence number.
 
-    Both are nil if there is no previous epoch but a newer minor version appends fields.
+    Both are nil if there is no previous epoch but a newer minor version appends more fields.
     """
     if fields[0] is None and fields[1] is None:
         return None

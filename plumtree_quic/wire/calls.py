@@ -1,6 +1,6 @@
-"""Encodes and decodes RPC payloads: those of `DirectKind.CALL` and the kinds that follow it.
+"""Encodes and decodes RPC payloads. Large calls and replies are announced, then sent in pieces.
 
-::
+The payload layouts, by `DirectKind`::
 
     CALL           timeout in milliseconds (varint) | name length (1 byte) | name
                    | headers length (varint) | headers | payload
@@ -18,12 +18,7 @@ from plumtree_quic.config.arguments import check_string
 from plumtree_quic.errors import ConfigError, WireError, quote
 from plumtree_quic.messages.direct import DirectKind, RejectReason
 from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
-from plumtree_quic.wire.values import (
-    MAX_MESSAGE_BYTES,
-    MAX_PAYLOAD_BYTES,
-    pull_varint,
-    varint,
-)
+from plumtree_quic.wire.values import MAX_MESSAGE_BYTES, MAX_PAYLOAD_BYTES, pull_varint, varint
 
 MAX_HANDLER_BYTES = 63
 """The maximum length of a handler name."""
@@ -112,7 +107,7 @@ def check_direct(kind: DirectKind, payload: bytes) -> None:
     elif kind is DirectKind.PIECES_WANTED and payload not in (b"\x00", b"\x01"):
         raise WireError("invalid call/reply flag in a request for pieces")
     if len(payload) > MAX_PAYLOAD_BYTES:
-        raise WireError("a direct message is too large")
+        raise WireError("direct message is too large")
 
 
 def pack_refusal(reason: RejectReason) -> bytes:

@@ -1,4 +1,8 @@
-"""Encodes and decodes frames: a type byte followed by that type's fields."""
+"""Encodes and decodes frames: a type byte followed by that type's fields.
+
+Each type belongs to one lane (a prioritized QUIC stream), except for Ping and Ack, which are
+datagrams. docs/wire.md specifies the layouts.
+"""
 
 from collections.abc import Callable
 
@@ -47,7 +51,6 @@ from plumtree_quic.wire.calls import PIECE_BYTES, check_direct
 from plumtree_quic.wire.signed import (
     MAX_ADDRESS_BYTES,
     MAX_RECORD_BYTES,
-    pack_record,
     parse_record,
     read_chain,
     read_state,
@@ -82,7 +85,7 @@ MAX_CERTIFICATES_PER_REQUEST = 64
 MAX_CERTIFICATES_FRAME_BYTES = 30_720
 MAX_HOP = 255
 
-# Limits on a coverage query's round and timeout, and on the keys in a reply.
+# Limits on a coverage query, which asks which members have a message, and on its reply.
 MAX_COVERAGE_ROUND = (1 << 32) - 1
 MAX_COVERAGE_MS = 60_000
 MAX_COVERAGE_KEYS = 4_096
@@ -91,17 +94,11 @@ MAX_COVERAGE_KEYS = 4_096
 _HELLO, _CREDIT, _LINK_WANTED, _STATE_UPDATES, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
 _CERTIFICATES_REQUEST, _CERTIFICATES, _UNDIALABLE = 0x06, 0x07, 0x08
 _GRAFT, _PRUNE, _GRAFT_REFUSED = 0x11, 0x12, 0x13
+_DIGEST_HASHES, _COVERAGE_QUERY, _COVERAGE_REPLY, _BEHIND = 0x14, 0x15, 0x16, 0x17
 IHAVE_TYPE = 0x21
 GOSSIP_TYPE = 0x31
-REPAIR_TYPE, DIGEST_TYPE, _BUCKET_HASHES, _MEMBER_ENTRIES, _RECORDS_REQUEST, _RECORDS = (
-    0x41,
-    0x42,
-    0x43,
-    0x44,
-    0x45,
-    0x46,
-)
-_DIGEST_HASHES, _COVERAGE_QUERY, _COVERAGE_REPLY, _BEHIND = 0x14, 0x15, 0x16, 0x17
+REPAIR_TYPE, DIGEST_TYPE = 0x41, 0x42
+_BUCKET_HASHES, _MEMBER_ENTRIES, _RECORDS_REQUEST, _RECORDS = 0x43, 0x44, 0x45, 0x46
 _DIRECT = 0x51
 CHUNK_TYPE, _PIECE = 0x61, 0x62
 _PING, _ACK = 0x71, 0x72
@@ -135,9 +132,8 @@ def encode(frame: Frame) -> bytes:
         case Repair(hop, bundle):
             return bytes((REPAIR_TYPE, min(hop, MAX_HOP))) + bundle.raw
         case Credit(consumed):
-            return bytes((_CREDIT,)) + b"".join(
-                bytes((lane,)) + varint(count) for lane, count in consumed
-            )
+            items = b"".join(bytes((lane,)) + varint(count) for lane, count in consumed)
+            return bytes((_CREDIT,)) + items
         case Ping(nonce, updates):
             return bytes((_PING,)) + nonce + pack(tuple(update.raw for update in updates))
         case Ack(nonce, updates):
@@ -147,27 +143,28 @@ def encode(frame: Frame) -> bytes:
         case Prune(origins):
             return bytes((_PRUNE,)) + b"".join(origins)
         case Graft(entries):
-            items = tuple((e.origin, e.epoch, e.ranges, e.promote) for e in entries)
-            return bytes((_GRAFT,)) + pack(items)
+            arrays = tuple((e.origin, e.epoch, e.ranges, e.promote) for e in entries)
+            return bytes((_GRAFT,)) + pack(arrays)
         case GraftRefused(origin, epoch, ranges, reason):
             return bytes((_GRAFT_REFUSED,)) + pack((origin, epoch, ranges, int(reason)))
         case BucketHashes(hashes):
             return bytes((_BUCKET_HASHES,)) + hashes
-        case DigestHashes(hashes, round_, answer, joins, oldest_ms):
+        case DigestHashes(hashes, round_, wants_reply, is_joining, oldest_ms):
+            flags = wants_reply | is_joining << 1 | round_ << 3
             oldest = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
-            return bytes((_DIGEST_HASHES, answer | joins << 1 | round_ << 3)) + hashes + oldest
-        case CoverageQuery(origin, epoch, seq, round_, wide, timeout_s, last, since):
+            return bytes((_DIGEST_HASHES, flags)) + hashes + oldest
+        case CoverageQuery(origin, epoch, seq, round_, all_links, timeout_s, last, start_seq):
             timeout_ms = min(max(round(1000 * timeout_s), 1), MAX_COVERAGE_MS)
-            fields = (origin, epoch, seq, round_, wide, timeout_ms, last - seq)
+            fields = (origin, epoch, seq, round_, all_links, timeout_ms, last - seq)
             # Version 1.1 ignores the extra field.
-            return bytes((_COVERAGE_QUERY,)) + pack((*fields, since) if since else fields)
+            return bytes((_COVERAGE_QUERY,)) + pack((*fields, start_seq) if start_seq else fields)
         case CoverageReply(origin, epoch, seq, round_, keys, last):
             return bytes((_COVERAGE_REPLY,)) + pack((origin, epoch, seq, round_, keys, last))
         case Behind(origin, epoch, seq, round_, keys):
             return bytes((_BEHIND,)) + pack((origin, epoch, seq, round_, keys))
-        case MemberEntries(buckets, members, answer):
-            arrays = tuple((m.key, m.epoch, m.incarnation, int(m.state)) for m in members)
-            return bytes((_MEMBER_ENTRIES,)) + pack((bytes(buckets), arrays, answer))
+        case MemberEntries(buckets, members, wants_reply):
+            rows = tuple((m.key, m.epoch, m.incarnation, int(m.state)) for m in members)
+            return bytes((_MEMBER_ENTRIES,)) + pack((bytes(buckets), rows, wants_reply))
         case RecordsRequest(keys):
             return bytes((_RECORDS_REQUEST,)) + b"".join(keys)
         case Records(records, updates, addresses):
@@ -188,22 +185,11 @@ def encode(frame: Frame) -> bytes:
         case Undialable(address):
             return bytes((_UNDIALABLE,)) + pack((address,))
         case Hello():
-            return bytes((_HELLO,)) + pack(
-                (
-                    frame.major,
-                    frame.minor,
-                    frame.features,
-                    frame.cluster,
-                    frame.record.raw,
-                    frame.datagram_bytes_max,
-                    frame.link_id,
-                    frame.wanted,
-                    frame.replaces,
-                    pack_record(frame.yours),
-                    # Added in version 1.1, and omitted if there is only one major version.
-                    *((frame.minors,) if frame.minors else ()),
-                )
-            )
+            hello = [frame.major, frame.minor, frame.features, frame.cluster, frame.record.raw]
+            hello += (frame.datagram_bytes_max, frame.link_id, frame.wanted, frame.replaces)
+            hello.append(frame.yours.raw if frame.yours else b"")
+            # `minors` was added in version 1.1, and is omitted if there is only one major version.
+            return bytes((_HELLO,)) + pack([*hello, frame.minors] if frame.minors else hello)
         case _:
             raise AssertionError(f"{type(frame).__name__} needs a LinkEncoder")
 
@@ -259,7 +245,7 @@ def _decode_credit(body: bytes) -> Credit:
     offset = 1
     while offset < len(body):
         if body[offset] > max(Lane) or len(consumed) > max(Lane):
-            raise WireError("credit for a lane that does not exist")
+            raise WireError("unknown lane in Credit")
         lane = Lane(body[offset])
         count, offset = pull_varint(body, offset + 1)
         consumed.append((lane, count))
@@ -375,9 +361,9 @@ def _decode_behind(body: bytes) -> Behind:
     )
 
 
-def _read_key_prefixes(value: object, count_min: int) -> bytes:
-    """Read at least `count_min` concatenated 8-byte member key prefixes."""
-    keys = read_bytes(value, 8 * count_min, 8 * MAX_COVERAGE_KEYS)
+def _read_key_prefixes(value: object, min_count: int) -> bytes:
+    """Read at least `min_count` concatenated 8-byte member key prefixes."""
+    keys = read_bytes(value, 8 * min_count, 8 * MAX_COVERAGE_KEYS)
     if len(keys) % 8:
         raise WireError("truncated member key prefix")
     return keys
@@ -436,9 +422,9 @@ def _decode_piece(body: bytes) -> Piece:
 
 def _decode_hello(body: bytes) -> Hello:
     if len(body) > MAX_HELLO_BYTES:
-        raise WireError("hello is too large")
+        raise WireError("Hello frame is too large")
     fields = unpack_array(body[1:], 10)
-    yours = read_bytes(fields[9], 0, MAX_RECORD_BYTES)
+    receiver_record = read_bytes(fields[9], 0, MAX_RECORD_BYTES)
     return Hello(
         major=read_integer(fields[0], 0, 255),
         minor=read_integer(fields[1], 0, 255),
@@ -449,7 +435,7 @@ def _decode_hello(body: bytes) -> Hello:
         link_id=read_bytes(fields[6], 16, 16),
         wanted=read_flag(fields[7]),
         replaces=read_id(fields[8]),
-        yours=parse_record(yours) if yours else None,
+        yours=parse_record(receiver_record) if receiver_record else None,
         minors=read_bytes(fields[10], 0, 255 - fields[0]) if len(fields) > 10 else b"",
     )
 

@@ -1,7 +1,7 @@
 """Encodes and decodes message headers: short application-defined string pairs.
 
-Each header is packed as a UTF-8 ``name:value`` line. Consecutive messages in a bundle that have
-identical headers share one copy, called a run.
+Each header is packed as a UTF-8 ``name:value`` line. Messages are sent in batches (bundles), in
+which a run of consecutive messages with identical headers shares one copy.
 """
 
 import re

@@ -1,8 +1,9 @@
 """The stateful per-link codec, which replaces repeated origin keys with small indexes.
 
-IHave and Digest encode an origin as a varint: 0 assigns the next index to the key and epoch that
-follow, 1 resets the table, and n + 2 refers to index n. Frames are ordered within a lane but not
-across lanes, so each lane has its own table.
+An origin is a publishing node, identified by its key and epoch (start time). IHave and Digest
+encode an origin as a varint: 0 assigns the next index to the key and epoch that follow, 1 resets
+the table, and n + 2 refers to index n. The two frame types use different lanes (QUIC streams),
+which are not ordered relative to each other, so each type has its own table.
 """
 
 from plumtree_quic.errors import WireError
@@ -46,8 +47,8 @@ class LinkEncoder:
     """Encodes the frames that a node sends on one link."""
 
     def __init__(self) -> None:
-        self._ihave: dict[tuple[MemberKey, int], int] = {}
-        self._sync: dict[tuple[MemberKey, int], int] = {}
+        self._ihave_origins: dict[tuple[MemberKey, int], int] = {}
+        self._digest_origins: dict[tuple[MemberKey, int], int] = {}
 
     def encode(self, frame: Frame) -> tuple[bytes, ...]:
         """Return the frame body in parts, to avoid copying a bundle."""
@@ -55,7 +56,7 @@ class LinkEncoder:
             case IHave(announcements):
                 out = bytearray((IHAVE_TYPE,))
                 for entry in announcements:
-                    _push_origin(out, self._ihave, entry.origin, entry.epoch)
+                    _push_origin(out, self._ihave_origins, entry.origin, entry.epoch)
                     out += varint(entry.first)
                     out += varint(entry.last - entry.first)
                     out.append(min(entry.hop, MAX_HOP))
@@ -70,7 +71,7 @@ class LinkEncoder:
                 flags = frame.last | frame.past << 2
                 out = bytearray((DIGEST_TYPE, flags | frame.round << 3))
                 for item in entries:
-                    _push_origin(out, self._sync, item.origin, item.epoch)
+                    _push_origin(out, self._digest_origins, item.origin, item.epoch)
                     out += varint(len(item.held))
                     previous_last = 0
                     for first, last in item.held:
@@ -100,8 +101,8 @@ class LinkDecoder:
     """Decodes the frames that a node receives on one link."""
 
     def __init__(self) -> None:
-        self._ihave: list[tuple[MemberKey, int]] = []
-        self._sync: list[tuple[MemberKey, int]] = []
+        self._ihave_origins: list[tuple[MemberKey, int]] = []
+        self._digest_origins: list[tuple[MemberKey, int]] = []
 
     def decode(self, lane: Lane, body: bytes) -> Frame:
         """Decode the body of a frame that arrived on `lane`. Raises only WireError."""
@@ -114,18 +115,18 @@ class LinkDecoder:
 
     def _decode_ihave(self, body: bytes) -> IHave:
         announcements: list[Announcement] = []
-        offset, size, table = 1, len(body), self._ihave
+        offset, size, table = 1, len(body), self._ihave_origins
         while offset < size:
             origin, epoch, offset = _pull_origin(body, offset, table)
             first, offset = pull_varint(body, offset)
             if offset < size and body[offset] == 0:
                 # Fast path: most announcements cover a single message.
-                extra, offset = 0, offset + 1
+                span, offset = 0, offset + 1
             else:
-                extra, offset = pull_varint(body, offset)
-            if first < 1 or first + extra > MAX_SEQ or offset >= size:
+                span, offset = pull_varint(body, offset)
+            if first < 1 or first + span > MAX_SEQ or offset >= size:
                 raise WireError("announcement is out of range or truncated")
-            announcements.append(Announcement(origin, epoch, first, first + extra, body[offset]))
+            announcements.append(Announcement(origin, epoch, first, first + span, body[offset]))
             offset += 1
             if len(announcements) > MAX_ITEMS:
                 raise WireError("too many announcements in one frame")
@@ -136,25 +137,25 @@ class LinkDecoder:
             raise WireError("truncated digest")
         flags = body[1]
         if flags & 2:
-            raise WireError("a digest has an unknown flag")
+            raise WireError("unknown flag in digest")
         entries: list[DigestEntry] = []
         offset = 2
         while offset < len(body):
-            origin, epoch, offset = _pull_origin(body, offset, self._sync)
+            origin, epoch, offset = _pull_origin(body, offset, self._digest_origins)
             count, offset = pull_varint(body, offset)
             if count > MAX_ITEMS or len(entries) >= MAX_ITEMS:
                 raise WireError("too many entries or ranges in a digest")
-            held: list[Range] = []
+            ranges: list[Range] = []
             last = 0
             for _ in range(count):
-                skip, offset = pull_varint(body, offset)
-                extra, offset = pull_varint(body, offset)
-                first = last + skip
-                last = first + extra
-                if skip < 1 or last > MAX_SEQ:
+                gap, offset = pull_varint(body, offset)
+                span, offset = pull_varint(body, offset)
+                first = last + gap
+                last = first + span
+                if gap < 1 or last > MAX_SEQ:
                     raise WireError("digest ranges are not ascending")
-                held.append((first, last))
-            entries.append(DigestEntry(origin, epoch, tuple(held)))
+                ranges.append((first, last))
+            entries.append(DigestEntry(origin, epoch, tuple(ranges)))
         return Digest(tuple(entries), bool(flags & 1), bool(flags & 4), flags >> 3)
 
 

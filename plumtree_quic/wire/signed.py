@@ -1,4 +1,7 @@
-"""Builds and parses the signed membership objects: records and state updates."""
+"""Builds and parses the signed membership objects: member records and SWIM state updates.
+
+A record lists a member's ID, addresses, metadata and certificate chain.
+"""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -84,31 +87,31 @@ def read_instance(value: object) -> str:
         try:
             check_instance_name(name)
         except ConfigError:
-            raise WireError("an instance name is not well-formed")
+            raise WireError("malformed instance name")
     return name
 
 
-def _pull_signed(
-    blob: object, bytes_max: int, fields_min: int
+def _unpack_signed(
+    blob: object, max_bytes: int, min_fields: int
 ) -> tuple[tuple[Any, ...], bytes, tuple[int, int]]:
     """Return the fields, the signature, and the span of the signed part within `blob`."""
-    raw = read_bytes(blob, 1, bytes_max)
+    raw = read_bytes(blob, 1, max_bytes)
     fields = unpack_array(raw, 2)
-    signed = read_bytes(fields[0], 1, bytes_max)
+    signed = read_bytes(fields[0], 1, max_bytes)
     # If these bytes occur twice in `raw`, either span is valid.
     start = raw.index(signed)
     span = (start, start + len(signed))
-    return unpack_array(signed, fields_min), read_bytes(fields[1], 0, MAX_SIGNATURE_BYTES), span
+    return unpack_array(signed, min_fields), read_bytes(fields[1], 0, MAX_SIGNATURE_BYTES), span
 
 
-def read_chain(value: object, count_min: int) -> tuple[bytes, ...]:
-    """Read a chain of at least `count_min` DER certificates."""
+def read_chain(value: object, min_count: int) -> tuple[bytes, ...]:
+    """Read a chain of at least `min_count` DER certificates."""
     chain = tuple(
         read_bytes(item, 1, MAX_CERTIFICATE_BYTES)
         for item in read_array(value, MAX_CHAIN_CERTIFICATES)
     )
-    if len(chain) < count_min:
-        raise WireError("a certificate chain is empty")
+    if len(chain) < min_count:
+        raise WireError("empty certificate chain")
     return chain
 
 
@@ -138,24 +141,15 @@ def build_record(
     Raises:
         ConfigError: other nodes would reject the record.
     """
-    signed = pack(
-        (
-            str(node_id),
-            epoch,
-            incarnation,
-            addresses,
-            zone,
-            meta,
-            valid_until,
-            chain,
-            int(algorithm),
-            key_id,
-            signed_at,
-            *((minor,) if minor else ()),
-            *((" ".join(handlers),) if handlers or policy_digest else ()),
-            *((policy_digest,) if policy_digest else ()),
-        )
-    )
+    fields: list[object] = [str(node_id), epoch, incarnation, addresses, zone, meta, valid_until]
+    fields += (chain, int(algorithm), key_id, signed_at)
+    if minor:
+        fields.append(minor)
+    if handlers or policy_digest:
+        fields.append(" ".join(handlers))
+    if policy_digest:
+        fields.append(policy_digest)
+    signed = pack(fields)
     for number, der in enumerate(chain):
         if len(der) > MAX_CERTIFICATE_BYTES:
             label = f"intermediate {number}" if number else "the certificate"
@@ -181,16 +175,20 @@ def build_record(
 @lru_cache(maxsize=RECORD_CACHE_SIZE)
 def parse_record(raw: bytes) -> Record:
     """Decode and validate a record, except for its signature. Raises WireError."""
-    fields, signature, span = _pull_signed(raw, MAX_RECORD_BYTES, 11)
+    fields, signature, span = _unpack_signed(raw, MAX_RECORD_BYTES, 11)
     text = read_text(fields[0], MAX_NODE_ID_BYTES)
     try:
         node_id = NodeId.parse(text)
     except ConfigError:
-        raise WireError("a record's subject is not a well-formed identity")
+        raise WireError("malformed node ID in record")
     addresses = tuple(
         read_text(item, MAX_ADDRESS_BYTES) for item in read_array(fields[3], MAX_ADDRESSES)
     )
-    digest = fields[13] if len(fields) > 13 else None
+    handlers = read_text(fields[12], MAX_HANDLERS_BYTES) if len(fields) > 12 else ""
+    digest = fields[13] if len(fields) > 13 else b""
+    if type(digest) is not bytes or len(digest) != POLICY_DIGEST_BYTES:
+        # Older nodes relay any value in this field, so a malformed one must not close the link.
+        digest = b""
     return Record(
         node_id=node_id,
         epoch=read_epoch(fields[1]),
@@ -207,19 +205,9 @@ def parse_record(raw: bytes) -> Record:
         raw=raw,
         signed_span=span,
         minor=read_integer(fields[11], 0, 255) if len(fields) > 11 else 1,
-        handlers=(
-            tuple(read_text(fields[12], MAX_HANDLERS_BYTES).split()) if len(fields) > 12 else ()
-        ),
-        # Older nodes relay any value in this field, so a malformed one must not close the link.
-        policy_digest=digest
-        if type(digest) is bytes and len(digest) == POLICY_DIGEST_BYTES
-        else b"",
+        handlers=tuple(handlers.split()),
+        policy_digest=digest,
     )
-
-
-def pack_record(record: Record | None) -> bytes:
-    """Return the encoded `record`, or b"" for None."""
-    return record.raw if record is not None else b""
 
 
 def build_update(
@@ -247,7 +235,7 @@ def _parse_update(raw: object) -> StateUpdate:
 
 @lru_cache(maxsize=UPDATE_CACHE_SIZE)
 def _parse_update_bytes(blob: bytes) -> StateUpdate:
-    fields, signature, span = _pull_signed(blob, MAX_UPDATE_BYTES, 8)
+    fields, signature, span = _unpack_signed(blob, MAX_UPDATE_BYTES, 8)
     state = read_state(fields[3])
     if state is MemberState.DEAD:
         raise WireError("DEAD is not allowed in a state update")
@@ -267,6 +255,6 @@ def _parse_update_bytes(blob: bytes) -> StateUpdate:
     )
 
 
-def read_updates(value: object, high: int) -> tuple[StateUpdate, ...]:
-    """Read an array of at most `high` state updates."""
-    return tuple(_parse_update(item) for item in read_array(value, high))
+def read_updates(value: object, max_count: int) -> tuple[StateUpdate, ...]:
+    """Read an array of at most `max_count` state updates."""
+    return tuple(_parse_update(item) for item in read_array(value, max_count))

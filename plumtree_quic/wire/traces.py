@@ -1,4 +1,4 @@
-"""Encodes and decodes the W3C trace contexts carried in a bundle's header."""
+"""Encodes and decodes the W3C trace contexts in the header of a bundle (a batch of messages)."""
 
 import re
 
@@ -9,7 +9,6 @@ from plumtree_quic.messages.signed import Bundle
 TRACE_BYTES = 25
 TRACE_SAMPLED = 0x01
 _TRACE_ENTRY_BYTES = 2 + TRACE_BYTES
-
 
 # W3C Trace Context, section 3.2. Fields that later versions add after the flags are ignored.
 _TRACEPARENT = re.compile(r"(?!ff)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")

@@ -64,7 +64,7 @@ def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 
 def pack(value: object) -> bytes:
-    """Encode integers, strings, bytes and nested tuples with msgpack."""
+    """Encode integers, strings, bytes and nested sequences with msgpack."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
@@ -78,8 +78,8 @@ def _reject_extension(_code: int, _data: bytes) -> object:
     raise WireError("msgpack extensions are not allowed")
 
 
-def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
-    """Decode one msgpack array of at least `fields_min` fields, without maps or extensions."""
+def unpack_array(data: bytes, min_fields: int) -> tuple[Any, ...]:
+    """Decode one msgpack array of at least `min_fields` fields, without maps or extensions."""
     try:
         value = msgpack.unpackb(
             data,
@@ -97,9 +97,9 @@ def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
     except WireError:
         raise
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError):
-        raise WireError("not a well-formed array")
-    if type(value) is not tuple or len(value) < fields_min:
-        raise WireError("not an array, or fields are missing")
+        raise WireError("malformed msgpack")
+    if type(value) is not tuple or len(value) < min_fields:
+        raise WireError("not an array, or too few fields")
     for item in value:
         if type(item) is tuple:
             _check_nesting(item, MAX_NESTING - 1)
@@ -117,44 +117,44 @@ def _check_nesting(value: tuple[Any, ...], levels: int) -> None:
 def read_integer(value: object, low: int, high: int) -> int:
     """Read an integer from `low` to `high`, inclusive."""
     if type(value) is not int or not low <= value <= high:
-        raise WireError("a number is of the wrong type or out of range")
+        raise WireError("invalid or out-of-range integer")
     return value
 
 
-def read_bytes(value: object, low: int, high: int) -> bytes:
-    """Read a byte string of `low` to `high` bytes."""
-    if type(value) is not bytes or not low <= len(value) <= high:
-        raise WireError("a byte string is of the wrong type or length")
+def read_bytes(value: object, min_bytes: int, max_bytes: int) -> bytes:
+    """Read a byte string of `min_bytes` to `max_bytes` bytes."""
+    if type(value) is not bytes or not min_bytes <= len(value) <= max_bytes:
+        raise WireError("invalid bytes type or length")
     return value
 
 
 def read_id(value: object) -> bytes:
     """Read an ID that is either 16 bytes long or empty."""
     if type(value) is not bytes or len(value) not in (0, 16):
-        raise WireError("a byte string is of the wrong type or length")
+        raise WireError("invalid ID type or length")
     return value
 
 
 def read_flag(value: object) -> bool:
     """Read a boolean."""
     if type(value) is not bool:
-        raise WireError("a flag is not a boolean")
+        raise WireError("expected a boolean")
     return value
 
 
-def read_array(value: object, high: int) -> tuple[Any, ...]:
-    """Read an array of at most `high` items."""
-    if type(value) is not tuple or len(value) > high:
-        raise WireError("a list is of the wrong type or too long")
+def read_array(value: object, max_items: int) -> tuple[Any, ...]:
+    """Read an array of at most `max_items` items."""
+    if type(value) is not tuple or len(value) > max_items:
+        raise WireError("not an array, or too many items")
     return value
 
 
-def read_text(value: object, bytes_max: int) -> str:
-    """Read a string of at most `bytes_max` bytes without control characters."""
+def read_text(value: object, max_bytes: int) -> str:
+    """Read a string of at most `max_bytes` bytes without control characters."""
     if type(value) is not str:
         raise WireError("expected a string")
     try:
-        return check_text(value, bytes_max)
+        return check_text(value, max_bytes)
     except ConfigError as error:
         raise WireError(str(error))
 
@@ -165,18 +165,18 @@ def read_key(value: object) -> MemberKey:
 
 
 def read_epoch(value: object) -> int:
-    """Read an epoch."""
+    """Read an epoch: a node's start time in Unix milliseconds."""
     return read_integer(value, 1, MAX_EPOCH)
 
 
-def read_ranges(value: object, high: int = MAX_RANGES) -> tuple[Range, ...]:
-    """Read at most `high` ascending, disjoint ranges of sequence numbers."""
+def read_ranges(value: object, max_ranges: int = MAX_RANGES) -> tuple[Range, ...]:
+    """Read at most `max_ranges` ascending, disjoint ranges of sequence numbers."""
     ranges: list[Range] = []
     previous_last = 0
-    for item in read_array(value, high):
+    for item in read_array(value, max_ranges):
         pair = read_array(item, 2)
         if len(pair) != 2:
-            raise WireError("a range is not a pair")
+            raise WireError("range is not a pair")
         first = read_integer(pair[0], previous_last + 1, MAX_SEQ)
         last = read_integer(pair[1], first, MAX_SEQ)
         ranges.append((first, last))

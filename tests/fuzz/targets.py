@@ -112,7 +112,7 @@ def bundle(data: bytes) -> None:
     except WireError:
         return
     assert len(messages) == parsed.count
-    assert sum(len(payload) for _, payload in messages) <= wire.MAX_BUNDLE_BYTES
+    assert sum(len(payload) for _, payload in messages) <= wire.values.MAX_BUNDLE_BYTES
 
 
 def record(data: bytes) -> None:

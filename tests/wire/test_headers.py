@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from plumtree_quic import ConfigError, wire
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.wire import MAX_HEADERS_BYTES, pack_headers, read_headers
-from plumtree_quic.wire.headers import read_runs
+from plumtree_quic.wire.headers import MAX_HEADERS_BYTES, pack_headers, read_headers, read_runs
 from tests.rigs.wire_examples import EPOCH, KEY_A, TRACE
 from tests.wire.test_traces import read_by_1_0
 
@@ -133,7 +132,7 @@ def test_largest_message_with_all_options_fits_a_frame():
         [(0, 0, pack_headers({"a": "x" * MAX_VALUE_BYTES}))],
         [("t" * wire.MAX_TOPIC_BYTES, bytes(wire.MAX_PAYLOAD_BYTES))],
         first=1,
-        previous=(EPOCH - 1, wire.MAX_SEQ),
+        previous=(EPOCH - 1, wire.values.MAX_SEQ),
         traces=[(0, TRACE)],
         instance=name,
         key_id=bytes(16),

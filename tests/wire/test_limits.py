@@ -55,7 +55,7 @@ def bundle(topics=("t",), signature=b"", body=b"\x00\x00", body_bytes=None, comp
 def largest_body(spare):
     """Return a body that fills the largest bundle. Relays do not decode it."""
     empty = len(bundle(body=b"", body_bytes=1, compression=1))
-    return bytes(wire.MAX_BUNDLE_BYTES + 1_024 - empty + spare)
+    return bytes(wire.values.MAX_BUNDLE_BYTES + 1_024 - empty + spare)
 
 
 def control(body):
@@ -163,11 +163,11 @@ LIMITS = {
         lambda n: lambda: wire.parse_bundle(bundle(signature=bytes(n))),
     ),
     "bytes of a bundle": (
-        wire.MAX_BUNDLE_BYTES + 1_024,
+        wire.values.MAX_BUNDLE_BYTES + 1_024,
         lambda n: (
             lambda: wire.parse_bundle(
                 bundle(
-                    body=largest_body(n - wire.MAX_BUNDLE_BYTES - 1_024),
+                    body=largest_body(n - wire.values.MAX_BUNDLE_BYTES - 1_024),
                     body_bytes=1,
                     compression=1,
                 )
@@ -175,7 +175,7 @@ LIMITS = {
         ),
     ),
     "bytes of an unpacked body": (
-        wire.MAX_BUNDLE_BYTES,
+        wire.values.MAX_BUNDLE_BYTES,
         lambda n: lambda: wire.parse_bundle(bundle(body=bytes(n))),
     ),
     "bytes of a direct message": (
@@ -203,7 +203,7 @@ def test_limit_is_accepted_and_one_more_is_rejected(name):
         (0x4000, 4),
         (0x3FFF_FFFF, 4),
         (0x4000_0000, 8),
-        (wire.MAX_SEQ, 8),
+        (wire.values.MAX_SEQ, 8),
     ],
 )
 def test_varint_uses_the_shortest_rfc_9000_encoding(value, size):
@@ -220,7 +220,7 @@ def test_negative_varint_is_rejected():
 @pytest.mark.parametrize("cut", range(1, 8))
 def test_truncated_varint_is_rejected(cut):
     with pytest.raises(WireError, match="truncated varint"):
-        wire.decode(Lane.CONTROL, b"\x02\x03" + wire.varint(wire.MAX_SEQ)[:cut])
+        wire.decode(Lane.CONTROL, b"\x02\x03" + wire.varint(wire.values.MAX_SEQ)[:cut])
     with pytest.raises(WireError, match="truncated varint"):
         wire.decode(Lane.CONTROL, b"\x02\x03")
 
@@ -276,7 +276,7 @@ def test_oversized_records_frame_is_rejected():
         valid_until=1,
         chain=(bytes(3_000),),
     )
-    fits = (wire.MAX_RECORDS_FRAME_BYTES - 64) // (len(record.raw) + 3)
+    fits = (wire.frames.MAX_RECORDS_FRAME_BYTES - 64) // (len(record.raw) + 3)
     body = wire.encode(Records((record,) * fits))
     assert len(wire.decode(Lane.SYNC, body).records) == fits
     with pytest.raises(WireError, match="Records frame is too large"):
@@ -285,7 +285,7 @@ def test_oversized_records_frame_is_rejected():
 
 def test_oversized_certificates_frame_is_rejected():
     chain = (bytes(3_000),)
-    fits = (wire.MAX_CERTIFICATES_FRAME_BYTES - 8) // 3_004
+    fits = (wire.frames.MAX_CERTIFICATES_FRAME_BYTES - 8) // 3_004
     body = wire.encode(Certificates((chain,) * fits))
     assert len(wire.decode(Lane.CONTROL, body).chains) == fits
     with pytest.raises(WireError, match="Certificates frame is too large"):
@@ -294,12 +294,12 @@ def test_oversized_certificates_frame_is_rejected():
 
 def test_certificate_chain_has_one_to_four_entries():
     assert wire.decode(Lane.CONTROL, wire.encode(Certificates(((b"x",) * 4,))))
-    for chain in ((), (b"x",) * 5, (b"",), (bytes(wire.MAX_CERTIFICATE_BYTES + 1),)):
+    for chain in ((), (b"x",) * 5, (b"",), (bytes(wire.signed.MAX_CERTIFICATE_BYTES + 1),)):
         with pytest.raises(WireError):
             wire.decode(Lane.CONTROL, wire.encode(Certificates((chain,))))
 
 
-@pytest.mark.parametrize("count", [0, wire.MAX_CERTIFICATES_PER_REQUEST + 1])
+@pytest.mark.parametrize("count", [0, wire.frames.MAX_CERTIFICATES_PER_REQUEST + 1])
 def test_certificates_request_has_1_to_64_key_ids(count):
     with pytest.raises(WireError, match="key ID list"):
         wire.decode(Lane.CONTROL, wire.encode(CertificatesRequest((bytes(16),) * count)))
@@ -316,8 +316,8 @@ def test_signed_parts_exclude_the_signature(thing):
 
 
 def test_verifier_limits_match_the_wire_limits():
-    assert verifier.MAX_REQUESTED == wire.MAX_CERTIFICATES_PER_REQUEST
-    assert verifier.MAX_CERTIFICATES_BYTES == wire.MAX_CERTIFICATES_FRAME_BYTES
+    assert verifier.MAX_REQUESTED == wire.frames.MAX_CERTIFICATES_PER_REQUEST
+    assert verifier.MAX_CERTIFICATES_BYTES == wire.frames.MAX_CERTIFICATES_FRAME_BYTES
 
 
 def test_sender_frame_sizes_fit_the_lane_limits():
@@ -326,10 +326,10 @@ def test_sender_frame_sizes_fit_the_lane_limits():
         framing.FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL],
         framing.FRAME_BYTES_MAX_BY_LANE[Lane.SYNC],
     )
-    assert control > dissemination.MAX_BATCH_BYTES + wire.MAX_UPDATE_BYTES
-    assert control > wire.MAX_CERTIFICATES_FRAME_BYTES
-    assert 2 * wire.MAX_RECORD_BYTES < wire.MAX_HELLO_BYTES < control
-    assert push_pull.MAX_RECORDS_BYTES < wire.MAX_RECORDS_FRAME_BYTES < sync
+    assert control > dissemination.MAX_BATCH_BYTES + wire.signed.MAX_UPDATE_BYTES
+    assert control > wire.frames.MAX_CERTIFICATES_FRAME_BYTES
+    assert 2 * wire.signed.MAX_RECORD_BYTES < wire.MAX_HELLO_BYTES < control
+    assert push_pull.MAX_RECORDS_BYTES < wire.frames.MAX_RECORDS_FRAME_BYTES < sync
     assert sync > anti_entropy.DIGEST_PAGE_BYTES
     entry_bytes = 16 + 9 + 9 + 3
     assert push_pull.MAX_ENTRIES_PER_FRAME * entry_bytes + 300 < sync

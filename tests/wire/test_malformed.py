@@ -171,7 +171,7 @@ def test_false_declared_length_allocates_little(kind, bomb):
         b"\xff\xff" + bytes(9),
         bundle()[:-6] + b"\xff\xff" + b"\x00\x02hi",
         bundle(signature=bytes(wire.MAX_SIGNATURE_BYTES + 1)),
-        bytes(wire.MAX_BUNDLE_BYTES + 1_025),
+        bytes(wire.values.MAX_BUNDLE_BYTES + 1_025),
         b"",
         b"\x00",
     ],
@@ -203,7 +203,7 @@ def test_body_with_inconsistent_lengths_is_rejected(body):
     assert peak_bytes(lambda: wire.open_bundle(parsed)) < 4096
 
 
-@pytest.mark.parametrize("count", [1 << 31, (1 << 62) - 1, wire.MAX_ITEMS + 1])
+@pytest.mark.parametrize("count", [1 << 31, (1 << 62) - 1, wire.values.MAX_ITEMS + 1])
 def test_digest_with_an_excessive_range_count_is_rejected_early(count):
     body = b"\x42\x01\x00" + KEY_A + EPOCH.to_bytes(6, "big") + wire.varint(count) + b"\x01\x00" * 9
     assert peak_bytes(lambda: wire.LinkDecoder().decode(Lane.SYNC, body)) < 16_384
@@ -215,7 +215,7 @@ def test_digest_with_an_unknown_flag_is_rejected():
 
 
 def test_too_many_items_are_rejected():
-    over = wire.MAX_ITEMS + 1
+    over = wire.values.MAX_ITEMS + 1
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
     decoder = wire.LinkDecoder()
     with pytest.raises(WireError, match="too many"):
@@ -226,7 +226,7 @@ def test_too_many_items_are_rejected():
         assert_rejected(kind, KEY_A * over)
         assert_rejected(kind, b"")
         assert_rejected(kind, KEY_A[:-1])
-    assert_rejected(0x11, ((KEY_A, EPOCH, (), False),) * (wire.MAX_RANGES + 1))
+    assert_rejected(0x11, ((KEY_A, EPOCH, (), False),) * (wire.values.MAX_RANGES + 1))
     assert_rejected(0x11, ((KEY_A, EPOCH, tuple((n, n) for n in range(1, 34)), False),) * 2)
     assert_rejected(0x13, (KEY_A, EPOCH, tuple((n, n) for n in range(1, 66)), 1))
     assert_rejected(0x44, (b"", ((KEY_A, EPOCH, 1, 0),) * over, True))
@@ -236,7 +236,7 @@ def test_too_many_items_are_rejected():
     assert_rejected(0x02, b"\x00\x00" * 8)
     assert_rejected(0x43, bytes(2_047))
     assert_rejected(0x43, bytes(2_049))
-    for keys in (b"7 bytes", b"9 bytes. ", bytes(8 * wire.MAX_COVERAGE_KEYS + 8)):
+    for keys in (b"7 bytes", b"9 bytes. ", bytes(8 * wire.frames.MAX_COVERAGE_KEYS + 8)):
         assert_rejected(0x16, (KEY_A, EPOCH, 1, 1, keys, True))
         assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, keys))
     assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, b""))
@@ -269,8 +269,8 @@ TINY_ITEMS = {
 def test_frame_full_of_tiny_items_uses_bounded_memory(kind, item):
     # Fill a frame with arrays of the maximum length.
     count = wire.MAX_FRAME_BYTES // len(item)
-    arrays, rest = divmod(count, wire.MAX_ITEMS)
-    inner = b"\xdc\x0f\xff" + item * (wire.MAX_ITEMS - 1)
+    arrays, rest = divmod(count, wire.values.MAX_ITEMS)
+    inner = b"\xdc\x0f\xff" + item * (wire.values.MAX_ITEMS - 1)
     body = bytes((0x90 + min(arrays, 15),)) + inner * min(arrays, 15)
     if arrays == 0:
         body = b"\xdc" + rest.to_bytes(2, "big") + item * rest
@@ -290,11 +290,11 @@ def nested(levels):
 def test_nesting_deeper_than_8_is_rejected_in_appended_fields(kind, levels):
     # The frame itself is one level.
     fields = (*COMPLETE[kind], nested(levels))
-    if levels < wire.MAX_NESTING:
+    if levels < wire.values.MAX_NESTING:
         decode(kind, fields)
     else:
         assert_rejected(kind, fields)
-    decode(kind, (*COMPLETE[kind], nested(wire.MAX_NESTING - 1)))
+    decode(kind, (*COMPLETE[kind], nested(wire.values.MAX_NESTING - 1)))
 
 
 @pytest.mark.parametrize("levels", [9, 512, 60_000])
@@ -360,8 +360,8 @@ BOMBS = {
     "512 MiB, size not stated": (zstd_frame(zeros(HALF_GIB), window_log=17), 4),
     "512 MiB, small size stated": (zstd_frame(zeros(HALF_GIB), content_size=4), 4),
     "512 MiB, the cap stated": (
-        zstd_frame(zeros(HALF_GIB), content_size=wire.MAX_BUNDLE_BYTES),
-        wire.MAX_BUNDLE_BYTES,
+        zstd_frame(zeros(HALF_GIB), content_size=wire.values.MAX_BUNDLE_BYTES),
+        wire.values.MAX_BUNDLE_BYTES,
     ),
     "less than stated": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=60_000), 60_000),
     "window of 2 GiB": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, window_log=31), 4),
@@ -397,10 +397,10 @@ def test_zstd_fixtures_are_valid():
 @pytest.mark.parametrize("packed", BOMBS.values(), ids=BOMBS)
 def test_decompression_is_bounded_by_the_declared_size(packed):
     opened = zstd_bundle(*packed)
-    assert peak_bytes(lambda: wire.open_bundle(opened)) < 2 * wire.MAX_BUNDLE_BYTES
+    assert peak_bytes(lambda: wire.open_bundle(opened)) < 2 * wire.values.MAX_BUNDLE_BYTES
 
 
-@pytest.mark.parametrize("size", [0, wire.MAX_BUNDLE_BYTES + 1, HALF_GIB, -1])
+@pytest.mark.parametrize("size", [0, wire.values.MAX_BUNDLE_BYTES + 1, HALF_GIB, -1])
 def test_declared_size_out_of_range_is_rejected_in_the_header(size):
     with pytest.raises(WireError):
         zstd_bundle(GOOD, size)
@@ -507,28 +507,28 @@ def test_record_with_an_invalid_identity_is_rejected(subject):
 NUMBERS = (-1, -(1 << 63), (1 << 64) - 1, math.nan, math.inf, -math.inf, 1.0, True, None, b"", "1")
 RECORD_NUMBERS = {
     # field: (index, minimum, maximum)
-    "epoch": (1, 1, wire.MAX_EPOCH),
-    "incarnation": (2, 0, wire.MAX_INCARNATION),
-    "valid_until": (6, 0, wire.MAX_MILLISECONDS),
+    "epoch": (1, 1, wire.values.MAX_EPOCH),
+    "incarnation": (2, 0, wire.values.MAX_INCARNATION),
+    "valid_until": (6, 0, wire.values.MAX_MILLISECONDS),
     "algorithm": (8, 0, 5),
-    "signed_at": (10, 0, wire.MAX_MILLISECONDS),
+    "signed_at": (10, 0, wire.values.MAX_MILLISECONDS),
 }
 UPDATE_NUMBERS = {
-    "epoch": (1, 1, wire.MAX_EPOCH),
-    "incarnation": (2, 0, wire.MAX_INCARNATION),
+    "epoch": (1, 1, wire.values.MAX_EPOCH),
+    "incarnation": (2, 0, wire.values.MAX_INCARNATION),
     "state": (3, 0, 1),
     "algorithm": (5, 0, 5),
-    "signed_at": (7, 0, wire.MAX_MILLISECONDS),
+    "signed_at": (7, 0, wire.values.MAX_MILLISECONDS),
 }
 BUNDLE_NUMBERS = {
-    "epoch": (1, 1, wire.MAX_EPOCH),
-    "first": (2, 1, wire.MAX_SEQ),
+    "epoch": (1, 1, wire.values.MAX_EPOCH),
+    "first": (2, 1, wire.values.MAX_SEQ),
     "count": (3, 1, wire.MAX_BUNDLE_MESSAGES),
     "chunk_index": (5, 0, 0),
     "chunk_count": (6, 1, 1),
     "chunk_bytes": (7, 0, 0),
     "algorithm": (10, 0, 5),
-    "signed_at": (12, 0, wire.MAX_MILLISECONDS),
+    "signed_at": (12, 0, wire.values.MAX_MILLISECONDS),
 }
 
 
@@ -556,30 +556,32 @@ def test_bundle_numbers_are_bounded():
 
 
 def test_previous_epoch_of_a_bundle_is_bounded():
-    limits = {"previous epoch": (13, 1, EPOCH - 1), "previous last": (14, 1, wire.MAX_SEQ)}
+    limits = {"previous epoch": (13, 1, EPOCH - 1), "previous last": (14, 1, wire.values.MAX_SEQ)}
     check_numbers(lambda f: wire.parse_bundle(bundle(f)), (*BUNDLE_FIELDS, 1, 1), limits)
 
 
 def test_numbers_in_other_frames_are_bounded():
     limits = {
         0x01: {"major": (0, 0, 255), "minor": (1, 0, 255), "features": (2, 0, (1 << 62) - 1),
-               "datagram_bytes_max": (5, 1_200, 65_527)},
+               "max_datagram_bytes": (5, 1_200, 65_527)},
         0x05: {"code": (0, 0, 65_535)},
-        0x13: {"epoch": (1, 1, wire.MAX_EPOCH), "reason": (3, 1, 3)},
-        0x15: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
-               "round": (3, 1, wire.MAX_COVERAGE_ROUND),
-               "milliseconds": (5, 1, wire.MAX_COVERAGE_MS), "more": (6, 0, wire.MAX_CHUNKS - 1)},
-        0x16: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
-               "round": (3, 1, wire.MAX_COVERAGE_ROUND)},
-        0x17: {"epoch": (1, 1, wire.MAX_EPOCH), "seq": (2, 1, wire.MAX_SEQ),
-               "round": (3, 1, wire.MAX_COVERAGE_ROUND)},
+        0x13: {"epoch": (1, 1, wire.values.MAX_EPOCH), "reason": (3, 1, 3)},
+        0x15: {"epoch": (1, 1, wire.values.MAX_EPOCH), "seq": (2, 1, wire.values.MAX_SEQ),
+               "round": (3, 1, wire.frames.MAX_COVERAGE_ROUND),
+               "milliseconds": (5, 1, wire.frames.MAX_COVERAGE_MS),
+               "more": (6, 0, wire.values.MAX_CHUNKS - 1)},
+        0x16: {"epoch": (1, 1, wire.values.MAX_EPOCH), "seq": (2, 1, wire.values.MAX_SEQ),
+               "round": (3, 1, wire.frames.MAX_COVERAGE_ROUND)},
+        0x17: {"epoch": (1, 1, wire.values.MAX_EPOCH), "seq": (2, 1, wire.values.MAX_SEQ),
+               "round": (3, 1, wire.frames.MAX_COVERAGE_ROUND)},
     }  # fmt: skip
     for kind, each in limits.items():
         check_numbers(lambda f, kind=kind: decode(kind, f), PACKED[kind], each)
-    member_entry = {"epoch": (1, 1, wire.MAX_EPOCH), "incarnation": (2, 0, wire.MAX_INCARNATION),
-           "state": (3, 0, max(MemberState))}  # fmt: skip
+    member_entry = {"epoch": (1, 1, wire.values.MAX_EPOCH),
+                    "incarnation": (2, 0, wire.values.MAX_INCARNATION),
+                    "state": (3, 0, max(MemberState))}  # fmt: skip
     check_numbers(lambda f: decode(0x44, (b"", (f,), True)), (KEY_A, EPOCH, 1, 0), member_entry)
-    entry = {"epoch": (1, 1, wire.MAX_EPOCH)}
+    entry = {"epoch": (1, 1, wire.values.MAX_EPOCH)}
     check_numbers(lambda f: decode(0x11, (f,)), LISTS[0x11], entry)
 
 
@@ -590,7 +592,7 @@ def test_numbers_in_other_frames_are_bounded():
         ((2, 1),),
         ((1, 2), (2, 3)),
         ((5, 6), (1, 2)),
-        ((1, wire.MAX_SEQ + 1),),
+        ((1, wire.values.MAX_SEQ + 1),),
         ((1, 2, 3),),
         ((1,),),
         (1, 2),
@@ -606,11 +608,11 @@ def test_ranges_must_be_ascending_disjoint_and_in_bounds(ranges):
 
 
 def test_last_sequence_number_is_bounded():
-    last = with_field(with_field(BUNDLE_FIELDS, 2, wire.MAX_SEQ), 3, 2)
+    last = with_field(with_field(BUNDLE_FIELDS, 2, wire.values.MAX_SEQ), 3, 2)
     with pytest.raises(WireError, match="sequence number overflow"):
         wire.parse_bundle(bundle(last))
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
-    top = wire.varint(wire.MAX_SEQ)
+    top = wire.varint(wire.values.MAX_SEQ)
     for lane, body in (
         (Lane.IHAVE, b"\x21" + origin + top + b"\x01\x00"),
         (Lane.IHAVE, b"\x21" + origin + b"\x00\x00\x00"),
@@ -709,7 +711,7 @@ def chunk(index, count, total, first=5_000, body=b"\x00\x02hi", **others):
 
 
 def test_chunk_index_must_be_below_the_chunk_count():
-    limit = wire.MAX_CHUNKS
+    limit = wire.values.MAX_CHUNKS
     assert wire.parse_bundle(chunk(limit - 1, limit, 2 * limit)).chunk_count == 4_096
     for index, count in ((1, 1), (4_096, 4_096), (3, 2), (0, 0), (0, 4_097)):
         with pytest.raises(WireError):
@@ -730,7 +732,7 @@ def test_chunk_has_one_payload_of_the_length_its_header_implies():
         chunk(0, 2, wire.MAX_MESSAGE_BYTES + 1),
         chunk(0, 1, 2),  # an unchunked message with a total size
         chunk(2, 3, 6, first=2),  # the first chunk would have sequence number 0
-        chunk(0, 3, 6, first=wire.MAX_SEQ - 1),
+        chunk(0, 3, 6, first=wire.values.MAX_SEQ - 1),
     ):
         with pytest.raises(WireError):
             wire.parse_bundle(raw)

@@ -57,10 +57,10 @@ from tests.rigs.wire_examples import ALIVE, BARE_RECORD, EPOCH, KEY_A, KEY_B, RE
 
 keys = st.binary(min_size=16, max_size=16)
 empty_or_16 = st.sampled_from((b"", bytes(16), b"k" * 16))
-epochs = st.integers(1, wire.MAX_EPOCH)
-seqs = st.integers(1, wire.MAX_SEQ)
-incarnations = st.integers(0, wire.MAX_INCARNATION)
-times = st.integers(0, wire.MAX_MILLISECONDS)
+epochs = st.integers(1, wire.values.MAX_EPOCH)
+seqs = st.integers(1, wire.values.MAX_SEQ)
+incarnations = st.integers(0, wire.values.MAX_INCARNATION)
+times = st.integers(0, wire.values.MAX_MILLISECONDS)
 hops = st.integers(0, 255)
 
 
@@ -121,8 +121,8 @@ bundles = st.builds(
     payloads=st.lists(st.binary(max_size=200), min_size=1, max_size=20),
     previous=st.none() | st.tuples(st.just(1), seqs),
     origin=keys,
-    epoch=st.integers(2, wire.MAX_EPOCH),
-    first=st.integers(1, wire.MAX_SEQ - 20),
+    epoch=st.integers(2, wire.values.MAX_EPOCH),
+    first=st.integers(1, wire.values.MAX_SEQ - 20),
     zstd_level=st.sampled_from((None, 1, 3, 19)),
     zstd_bytes_min=st.sampled_from((0, 256)),
 )
@@ -137,7 +137,7 @@ def chunks(draw):
     return wire.build_bundle(
         origin=draw(keys),
         epoch=draw(epochs),
-        first=draw(st.integers(10, wire.MAX_SEQ - 20)),
+        first=draw(st.integers(10, wire.values.MAX_SEQ - 20)),
         messages=[(draw(topics), draw(st.binary(min_size=end - first, max_size=end - first)))],
         zstd_level=draw(st.sampled_from((None, 3))),
         chunk=(index, count, total),
@@ -148,7 +148,7 @@ def chunks(draw):
 update_lists = st.lists(state_updates, max_size=4).map(tuple)
 announcements = st.builds(
     lambda origin, epoch, first, extra, hop: Announcement(
-        origin, epoch, first, min(first + extra, wire.MAX_SEQ), hop
+        origin, epoch, first, min(first + extra, wire.values.MAX_SEQ), hop
     ),
     st.sampled_from([bytes([n]) * 16 for n in range(6)]),
     st.integers(1, 3),
@@ -165,7 +165,7 @@ calls = st.builds(
     wire.CallPayload,
     st.from_regex(r"[A-Za-z0-9._-]{1,63}", fullmatch=True),
     st.integers(1, 3_600_000).map(lambda ms: ms / 1000),
-    st.binary(max_size=wire.MAX_HEADERS_BYTES),
+    st.binary(max_size=wire.headers.MAX_HEADERS_BYTES),
     st.binary(max_size=300),
 )
 large_sizes = st.integers(wire.MAX_PAYLOAD_BYTES + 1, wire.MAX_MESSAGE_BYTES)
@@ -191,7 +191,7 @@ MESSAGES = {
         empty_or_16,
         st.none() | records,
     ),
-    Credit: st.dictionaries(st.sampled_from(Lane), st.integers(0, wire.MAX_SEQ)).map(
+    Credit: st.dictionaries(st.sampled_from(Lane), st.integers(0, wire.values.MAX_SEQ)).map(
         lambda consumed: Credit(tuple(consumed.items()))
     ),
     LinkWanted: st.builds(LinkWanted, st.booleans()),
@@ -225,15 +225,22 @@ MESSAGES = {
     ),
     CoverageQuery: st.builds(
         lambda key, epoch, seq, number, wide, ms, more, since: CoverageQuery(
-            key, epoch, seq, number, wide, ms / 1000, min(seq + more, wire.MAX_SEQ), min(since, seq)
+            key,
+            epoch,
+            seq,
+            number,
+            wide,
+            ms / 1000,
+            min(seq + more, wire.values.MAX_SEQ),
+            min(since, seq),
         ),
         keys,
         epochs,
         seqs,
-        st.integers(1, wire.MAX_COVERAGE_ROUND),
+        st.integers(1, wire.frames.MAX_COVERAGE_ROUND),
         st.booleans(),
-        st.integers(1, wire.MAX_COVERAGE_MS),
-        st.integers(0, wire.MAX_CHUNKS - 1),
+        st.integers(1, wire.frames.MAX_COVERAGE_MS),
+        st.integers(0, wire.values.MAX_CHUNKS - 1),
         st.one_of(st.just(0), seqs),
     ),
     Behind: st.builds(
@@ -241,7 +248,7 @@ MESSAGES = {
         keys,
         epochs,
         seqs,
-        st.integers(1, wire.MAX_COVERAGE_ROUND),
+        st.integers(1, wire.frames.MAX_COVERAGE_ROUND),
         st.lists(st.binary(min_size=8, max_size=8), min_size=1, max_size=9).map(b"".join),
     ),
     Undialable: st.builds(Undialable, texts(40)),
@@ -250,7 +257,7 @@ MESSAGES = {
         keys,
         epochs,
         seqs,
-        st.integers(1, wire.MAX_COVERAGE_ROUND),
+        st.integers(1, wire.frames.MAX_COVERAGE_ROUND),
         st.lists(st.binary(min_size=8, max_size=8), max_size=9).map(b"".join),
         st.booleans(),
     ),
@@ -262,7 +269,9 @@ MESSAGES = {
         st.booleans(),
     ),
     CertificatesRequest: st.lists(
-        st.binary(min_size=16, max_size=16), min_size=1, max_size=wire.MAX_CERTIFICATES_PER_REQUEST
+        st.binary(min_size=16, max_size=16),
+        min_size=1,
+        max_size=wire.frames.MAX_CERTIFICATES_PER_REQUEST,
     ).map(lambda each: CertificatesRequest(tuple(each))),
     Certificates: st.lists(
         st.lists(st.binary(min_size=1, max_size=60), min_size=1, max_size=4).map(tuple), max_size=8
@@ -279,19 +288,19 @@ MESSAGES = {
     Direct: st.builds(
         Direct,
         st.sampled_from([kind for kind in DirectKind if kind not in PACKED_KINDS]),
-        st.integers(0, wire.MAX_SEQ),
+        st.integers(0, wire.values.MAX_SEQ),
         st.binary(max_size=300),
     )
     | st.builds(
         Direct,
         st.just(DirectKind.CALL),
-        st.integers(0, wire.MAX_SEQ),
+        st.integers(0, wire.values.MAX_SEQ),
         calls.map(wire.pack_call),
     )
     | st.builds(
         Direct,
         st.just(DirectKind.LARGE_CALL),
-        st.integers(0, wire.MAX_SEQ),
+        st.integers(0, wire.values.MAX_SEQ),
         st.builds(
             lambda size, call: wire.pack_large(
                 size, wire.pack_call(attrs.evolve(call, payload=b""))
@@ -303,13 +312,13 @@ MESSAGES = {
     | st.builds(
         Direct,
         st.just(DirectKind.LARGE_REPLY),
-        st.integers(0, wire.MAX_SEQ),
+        st.integers(0, wire.values.MAX_SEQ),
         large_sizes.map(wire.pack_large),
     ),
     Piece: st.builds(
         Piece,
         st.booleans(),
-        st.integers(0, wire.MAX_SEQ),
+        st.integers(0, wire.values.MAX_SEQ),
         st.integers(0, 2_048),
         st.binary(min_size=1, max_size=300),
     ),
@@ -383,7 +392,7 @@ def test_index_is_rejected_after_a_table_reset():
 def test_full_origin_table_rejects_definitions_until_reset():
     decoder = wire.LinkDecoder()
     entry = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big") + b"\x01\x00\x00"
-    left = wire.MAX_ORIGINS_PER_LINK
+    left = wire.origins.MAX_ORIGINS_PER_LINK
     while left:
         batch = min(left, 2_048)
         decoder.decode(Lane.IHAVE, b"\x21" + entry * batch)
@@ -393,13 +402,13 @@ def test_full_origin_table_rejects_definitions_until_reset():
     decoder.decode(Lane.IHAVE, b"\x21\x01" + entry)
 
 
-@pytest.mark.parametrize("seq", [1, 63, 16_383, (1 << 30) - 1, wire.MAX_SEQ])
+@pytest.mark.parametrize("seq", [1, 63, 16_383, (1 << 30) - 1, wire.values.MAX_SEQ])
 def test_single_announcement_costs_at_most_20_bytes(seq):
     # Worst case: the table is full, and this origin has the highest index.
     encoder = wire.LinkEncoder()
     many = tuple(
         Announcement(index.to_bytes(16, "big"), EPOCH, 1, 1, 1)
-        for index in range(wire.MAX_ORIGINS_PER_LINK - 1)
+        for index in range(wire.origins.MAX_ORIGINS_PER_LINK - 1)
     )
     encoder.encode(IHave((*many, Announcement(KEY_A, EPOCH, 1, 1, 1))))
     (body,) = encoder.encode(IHave((Announcement(KEY_A, EPOCH, seq, seq, 255),)))
@@ -435,13 +444,13 @@ def test_full_bundle_of_empty_messages_round_trips():
 def test_largest_message_with_the_longest_topic_fits_a_frame(level):
     bundle = wire.build_bundle(
         origin=KEY_A,
-        epoch=wire.MAX_EPOCH,
-        first=wire.MAX_SEQ,
+        epoch=wire.values.MAX_EPOCH,
+        first=wire.values.MAX_SEQ,
         messages=[("t" * wire.MAX_TOPIC_BYTES, bytes(wire.MAX_PAYLOAD_BYTES))],
         zstd_level=level,
         algorithm=SignatureAlgorithm.RSA_PSS_SHA256,
         key_id=b"k" * 16,
-        signed_at=wire.MAX_MILLISECONDS,
+        signed_at=wire.values.MAX_MILLISECONDS,
         sign=lambda header, body: b"s" * wire.MAX_SIGNATURE_BYTES,
     )
     (frame,) = frames((Gossip(255, bundle),))
@@ -455,7 +464,7 @@ def test_largest_configurable_bundle_fits_with_16_long_topics():
     messages = [(topics[n % 16], bytes(52)) for n in range(1_024)]
     bundle = wire.build_bundle(
         origin=KEY_A,
-        epoch=wire.MAX_EPOCH,
+        epoch=wire.values.MAX_EPOCH,
         first=1,
         messages=messages,
         sign=lambda header, body: b"s" * wire.MAX_SIGNATURE_BYTES,
@@ -466,16 +475,16 @@ def test_largest_configurable_bundle_fits_with_16_long_topics():
 
 
 def test_two_maximum_size_records_fit_a_hello():
-    filler = wire.MAX_RECORD_BYTES - len(BARE_RECORD.raw) - 160
+    filler = wire.signed.MAX_RECORD_BYTES - len(BARE_RECORD.raw) - 160
     record = wire.build_record(
         node_id=NodeId.parse("spiffe://d.test/" + "n" * 112),
-        epoch=wire.MAX_EPOCH,
-        incarnation=wire.MAX_INCARNATION,
+        epoch=wire.values.MAX_EPOCH,
+        incarnation=wire.values.MAX_INCARNATION,
         addresses=(),
-        valid_until=wire.MAX_MILLISECONDS,
+        valid_until=wire.values.MAX_MILLISECONDS,
         chain=(bytes(4_000), bytes(filler - 4_000)),
     )
-    assert wire.MAX_RECORD_BYTES - 160 < len(record.raw) <= wire.MAX_RECORD_BYTES
+    assert wire.signed.MAX_RECORD_BYTES - 160 < len(record.raw) <= wire.signed.MAX_RECORD_BYTES
     hello = Hello(1, 0, (1 << 62) - 1, "c" * 64, record, 65_527, b"L" * 16, True, b"R" * 16, record)
     (frame,) = frames((hello,))
     assert len(frame) <= wire.MAX_HELLO_BYTES

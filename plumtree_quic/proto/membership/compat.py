@@ -1,7 +1,7 @@
 """Tracks which members can see each other in a cluster that still has 0.1.0 (legacy) nodes.
 
-Legacy nodes can only parse records for which `Record.is_legacy_compatible` holds. They never link
-to other members or learn that they exist.
+A record is a member's signed description of itself. Legacy nodes can parse it only if
+`Record.is_legacy_compatible`. They never link to an incompatible member or learn that it exists.
 """
 
 from collections.abc import Callable
@@ -20,12 +20,11 @@ class LegacyVisibility:
     """The legacy members, and the members that are invisible to them.
 
     Args:
-        local_record: this node's record.
-        is_monitor: whether one member is close enough on the rings to suspect another.
+        is_monitor: whether the first member normally monitors the second for failure.
 
     Attributes:
-        unaware: live legacy members that cannot see this node.
-        incompatible: live members that legacy nodes cannot see, possibly including this node.
+        unaware_peers: live legacy members that cannot see this node.
+        incompatible_ids: live members that legacy nodes cannot see, possibly including this node.
     """
 
     _local_record: Record
@@ -58,14 +57,13 @@ class LegacyVisibility:
         self._legacy.discard(node_id)
         self.incompatible.discard(node_id)
 
-    def may_suspect(self, watcher: NodeId, watched: NodeId) -> bool:
-        """Whether a SUSPECT vote by `watcher` against `watched` counts.
+    def may_suspect(self, voter: NodeId, suspect: NodeId) -> bool:
+        """Whether a SUSPECT vote by `voter` against `suspect` counts.
 
         Normally only monitors may vote. Most monitors of a legacy member may be unable to link to
         it, so in a mixed cluster every compatible member may vote.
         """
-        if self._is_monitor(watcher, watched):
+        if self._is_monitor(voter, suspect):
             return True
-        return (
-            bool(self.incompatible) and watched in self._legacy and watcher not in self.incompatible
-        )
+        is_mixed = bool(self.incompatible)
+        return is_mixed and suspect in self._legacy and voter not in self.incompatible

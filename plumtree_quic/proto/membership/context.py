@@ -8,14 +8,16 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.membership.local_health import LocalHealth
 from plumtree_quic.proto.membership.members import MemberTable
 
-RECHECKS_PER_S = 10
+MAX_RECHECKS_PER_S = 10
 
 
 @attrs.define
 class SwimCounters:
     """Cumulative counters, whose names appear in `stats()`.
 
-    `accusations_made` counts SUSPECT votes, `facts_*` state updates, and `late_ms` local stalls.
+    `accusations_made` counts this node's SUSPECT votes, and `facts_*` count state updates.
+    `late_ms` is the time lost to event loop stalls, and `slept_ms` the time lost to system
+    suspends.
     """
 
     pings_sent: int = 0
@@ -56,10 +58,10 @@ class Timer:
         return when
 
     def needs_recheck(self, now: float) -> bool:
-        """Whether to recompute `wake_at`. This is expensive, so it is rate-limited."""
+        """Whether to recompute `wake_at` now. Recomputing is expensive, so it is rate-limited."""
         if now < self.recheck_at or self.wake_at is None or self.wake_at <= now:
             return False
-        self.recheck_at = now + 1 / RECHECKS_PER_S
+        self.recheck_at = now + 1 / MAX_RECHECKS_PER_S
         return True
 
 

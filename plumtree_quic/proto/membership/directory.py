@@ -1,4 +1,7 @@
-"""Bucket and ring hashes, and a read-only member list shared by simulated nodes.
+"""Hashes of member keys, and a read-only member list shared by simulated nodes.
+
+Bucket hashes summarize the member table for push-pull (anti-entropy). Ring positions place each
+member on the hash rings from which neighbors are chosen.
 
 A node that starts with a `Directory` already knows all of its members and stores only later changes
 itself, so that a simulation can run thousands of nodes. Real nodes have no directory.
@@ -17,7 +20,7 @@ _HASH_KEY = b"plumtree-quic/1 member rows"
 
 
 def new_bucket_hasher() -> "hashlib.blake2b":
-    """Return a new bucket hasher. Entries must be added in key order."""
+    """Return a new bucket hasher. Entries must be added in order of member key."""
     return hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
 
 
@@ -32,27 +35,24 @@ def key_positions(key: MemberKey, rings: int) -> tuple[int, ...]:
 
     Positions depend only on the key, so a joining node can find its neighbors without records.
     """
-    return tuple(
-        int.from_bytes(
-            hashlib.blake2b(key, digest_size=8, salt=ring.to_bytes(2, "big")).digest(), "big"
-        )
-        for ring in range(rings)
-    )
+    salts = (ring.to_bytes(2, "big") for ring in range(rings))
+    digests = (hashlib.blake2b(key, digest_size=8, salt=salt).digest() for salt in salts)
+    return tuple(int.from_bytes(digest, "big") for digest in digests)
 
 
 @lru_cache(maxsize=65536)
-def ring_positions(node_id: NodeId, rings: int) -> tuple[int, ...]:
+def ring_positions(node_id: NodeId, ring_count: int) -> tuple[int, ...]:
     """Return the position of `node_id` on each ring."""
-    return key_positions(member_key(node_id), rings)
+    return key_positions(member_key(node_id), ring_count)
 
 
-def is_zoned(ring: int, rings: int) -> bool:
+def is_zoned(ring: int, ring_count: int) -> bool:
     """Whether this ring is split by zone.
 
     Half of the rings are zoned, with a minimum of two. Ring 0 is always global, which keeps the
     cluster connected.
     """
-    return 1 <= ring <= max(2, rings // 2) and ring < rings
+    return 1 <= ring <= max(2, ring_count // 2) and ring < ring_count
 
 
 RingMembers = dict[str, list[tuple[int, NodeId]]]
@@ -70,18 +70,11 @@ class Directory:
     """
 
     def __init__(self, records: Iterable[Record]) -> None:
-        self.records: dict[MemberKey, Record] = {
-            member_key(record.node_id): record for record in records
-        }
-        self.addresses: dict[NodeId, tuple[str, ...]] = {
-            record.node_id: record.addresses for record in self.records.values()
-        }
-        self.zones: dict[NodeId, str] = {
-            record.node_id: record.zone for record in self.records.values() if record.zone
-        }
-        self.instances = tuple(
-            record for record in self.records.values() if record.node_id.instance
-        )
+        self.records = {member_key(record.node_id): record for record in records}
+        records = self.records.values()
+        self.addresses = {record.node_id: record.addresses for record in records}
+        self.zones = {record.node_id: record.zone for record in records if record.zone}
+        self.instances = tuple(record for record in records if record.node_id.instance)
         self.address_counts: dict[str, int] = {}
         for addresses in self.addresses.values():
             for address in addresses:
@@ -100,15 +93,17 @@ class Directory:
             digest.update(entry_bytes(key, record.epoch, record.incarnation, MemberState.ALIVE))
         return digest.digest()
 
-    def ring_members(self, rings: int) -> tuple[RingMembers, ...]:
+    def ring_members(self, ring_count: int) -> tuple[RingMembers, ...]:
         """Return the members of each ring. The lists are shared: copy one before changing it."""
-        result = self._ring_members.get(rings)
+        result = self._ring_members.get(ring_count)
         if result is None:
-            result = self._ring_members[rings] = tuple({} for _ in range(rings))
+            result = self._ring_members[ring_count] = tuple({} for _ in range(ring_count))
             for node_id in self.addresses:
                 zone = self.zones.get(node_id, "")
-                for ring, position in enumerate(ring_positions(node_id, rings)):
-                    members = result[ring].setdefault(zone if is_zoned(ring, rings) else "", [])
+                for ring, position in enumerate(ring_positions(node_id, ring_count)):
+                    members = result[ring].setdefault(
+                        zone if is_zoned(ring, ring_count) else "", []
+                    )
                     members.append((position, node_id))
             for by_zone in result:
                 for members in by_zone.values():

@@ -1,10 +1,11 @@
-"""Dissemination of state updates, by flooding and by piggybacking on probes.
+"""Dissemination of SWIM state updates, by flooding and by piggybacking on probes.
 
-Each update is sent once on the control lane to every peer it was not received from. It is also
-piggybacked on a bounded number of probes (SWIM, section 4.1), which bypass a congested lane.
+Each update is sent once to every peer it was not received from, on the link's control stream. It is
+also piggybacked on a bounded number of probes (SWIM, section 4.1), which bypass congested streams.
 
-An update spreads faster than the matching record. A node that has fetched a changed record
-therefore offers it to its neighbors, with a Records frame that contains only the update.
+An update spreads faster than the matching record (the member's signed addresses and metadata). A
+node that has fetched a changed record therefore sends its neighbors an "offer": a Records frame
+that contains only the update.
 """
 
 import math
@@ -22,7 +23,7 @@ from plumtree_quic.proto.membership.context import SwimContext
 # If half of 1,000 members fail, each survivor relays 2,000 SUSPECT votes within a second or two.
 # The value is a heuristic: even summed over all hops, it is small compared to a suspicion timeout.
 FLUSH_INTERVAL_S = 0.05
-# Update bytes per frame, within the control lane's frame size limit.
+# Update bytes per frame, within the control stream's frame size limit.
 MAX_BATCH_BYTES = 30_000
 
 # What remains of a 1,100-byte probe after the type, nonce and array header.
@@ -64,7 +65,7 @@ class Disseminator:
     ) -> None:
         """Queue `update` for every peer except `source`, and for piggybacking.
 
-        An `urgent` update, such as a refutation, flushes the queue at the end of this driver turn.
+        An `urgent` update, such as a refutation, is sent without waiting for the flush interval.
         """
         self._is_urgent = self._is_urgent or urgent
         _, sources = self._pending.setdefault(_update_id(update), (update, {}))
@@ -74,15 +75,15 @@ class Disseminator:
         self._timer.set(now if urgent else max(now, self._next_flush_at))
 
     def offer(self, update: StateUpdate, now: float) -> None:
-        """Advertise to the neighbors that this node has a changed record for the subject."""
+        """Tell the neighbors that this node has a changed record for the update's target."""
         self._offers[update.subject] = update
         self._timer.set(max(now, self._next_flush_at))
 
     def send(self, peers: Callable[[], Iterable[NodeId]], now: float) -> list[Effect]:
         """Send the queued updates to `peers` if they are due, in as few frames as possible."""
-        if not (self._pending or self._offers) or not (
-            self._is_urgent or self._next_flush_at <= now
-        ):
+        if not (self._pending or self._offers):
+            return []
+        if not self._is_urgent and now < self._next_flush_at:
             return []
         self._is_urgent = False
         self._next_flush_at = now + FLUSH_INTERVAL_S
@@ -129,12 +130,9 @@ def _paginate(updates: Iterable[StateUpdate]) -> list[tuple[StateUpdate, ...]]:
     return [tuple(page) for page in pages]
 
 
-# --- piggybacking ---------------------------------------------------------------------------------
-
-
-def retransmit_limit(members: int) -> int:
-    """Return how often to piggyback an update in a cluster of n: 3 * ceil(log2(n + 1))."""
-    return RETRANSMIT_MULT * math.ceil(math.log2(members + 1))
+def retransmit_limit(member_count: int) -> int:
+    """Return how many times to piggyback an update: 3 * ceil(log2(member_count + 1))."""
+    return RETRANSMIT_MULT * math.ceil(math.log2(member_count + 1))
 
 
 @attrs.define
@@ -144,11 +142,11 @@ class _PiggybackEntry:
 
 
 class Piggyback:
-    """The piggyback buffer, which holds the latest update per (subject, signer)."""
+    """The piggyback buffer, which holds the latest update per (target, signer)."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[MemberKey, MemberKey], _PiggybackEntry] = {}
-        # Signers indexed by subject, so that `add` need not scan the buffer. A mass join produces
+        # Signers indexed by target, so that `add` need not scan the buffer. A mass join produces
         # thousands of updates.
         self._signers: dict[MemberKey, dict[MemberKey, None]] = {}
 
@@ -157,34 +155,34 @@ class Piggyback:
 
     def add(self, update: StateUpdate) -> None:
         """Add `update`, evicting the oldest one if the buffer is full."""
-        subject, signer = update.subject, update.signer
-        if signer == subject:
-            # The subject's own update supersedes earlier votes against it.
-            for other in self._signers.pop(subject, ()):
-                del self._entries[subject, other]
+        target, signer = update.subject, update.signer
+        if signer == target:
+            # A member's own update supersedes earlier SUSPECT votes against it.
+            for other in self._signers.pop(target, ()):
+                del self._entries[target, other]
         else:
-            self._entries.pop((subject, signer), None)
-        self._entries[subject, signer] = _PiggybackEntry(update)
-        self._signers.setdefault(subject, {})[signer] = None
+            self._entries.pop((target, signer), None)
+        self._entries[target, signer] = _PiggybackEntry(update)
+        self._signers.setdefault(target, {})[signer] = None
         while len(self._entries) > MAX_PIGGYBACK_ENTRIES:
             self._drop(*next(iter(self._entries)))
 
-    def _drop(self, subject: MemberKey, signer: MemberKey) -> None:
-        del self._entries[subject, signer]
-        signers = self._signers[subject]
+    def _drop(self, target: MemberKey, signer: MemberKey) -> None:
+        del self._entries[target, signer]
+        signers = self._signers[target]
         del signers[signer]
         if not signers:
-            del self._signers[subject]
+            del self._signers[target]
 
-    def select(self, members: int, receiver: MemberKey) -> tuple[StateUpdate, ...]:
-        """Select the updates for one probe to `receiver`, in a cluster of size `members`.
+    def select(self, member_count: int, receiver: MemberKey) -> tuple[StateUpdate, ...]:
+        """Select the updates for one probe to `receiver`.
 
         Updates about the receiver come first, because only it can refute them. The rest are ordered
         by fewest transmissions, then newest first.
         """
         if not self._entries:
             return ()
-        limit = retransmit_limit(members)
+        limit = retransmit_limit(member_count)
         order = sorted(
             enumerate(self._entries.values()),
             key=lambda item: (item[1].update.subject != receiver, item[1].transmits, -item[0]),

@@ -1,7 +1,8 @@
 """Limits the number of instances per identity in the member table.
 
-Anyone with an identity's key can create any number of instances. Each node keeps the live ones that
-started first, so that all nodes agree, and the tombstones of those that departed last.
+An identity is the URI in a certificate, and its instances are the processes that share it. Anyone
+with the private key can create any number of instances. Each node keeps the live instances that
+started first, so that all nodes agree, and the tombstones of the instances that departed last.
 """
 
 from bisect import bisect_left, insort
@@ -13,7 +14,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 
 @attrs.define(eq=False)
 class _Identity:
-    """One identity's instances: `live` sorted by (epoch, key), `departed` in departure order."""
+    """One identity's instances: `live` sorted by (start time, key), `departed` oldest first."""
 
     name: NodeId
     live: list[tuple[int, MemberKey]] = attrs.field(factory=list)
@@ -30,7 +31,7 @@ class InstanceLimiter:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._identities: dict[NodeId, _Identity] = {}
-        # Each instance's identity, and the epoch it is sorted under.
+        # Each instance's identity, and the epoch (start time) that it is sorted under.
         self._tracked: dict[MemberKey, tuple[_Identity, int]] = {}
 
     def update(self, node_id: NodeId, key: MemberKey, epoch: int, *, is_live: bool) -> None:
@@ -67,14 +68,14 @@ class InstanceLimiter:
         return is_counted or (epoch, key) < identity.live[-1]
 
     def excess_live(self, node_id: NodeId) -> MemberKey | None:
-        """Return the newest live instance of this member's identity if it exceeds the limit."""
+        """Return the identity's newest live instance, if the identity is over the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
         if identity is None or len(identity.live) <= self._limit:
             return None
         return identity.live[-1][1]
 
     def excess_departed(self, node_id: NodeId) -> MemberKey | None:
-        """Return the earliest departed instance of this identity if it exceeds the limit."""
+        """Return the identity's oldest tombstone, if the identity is over the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
         if identity is None or len(identity.departed) <= self._limit:
             return None

@@ -4,10 +4,10 @@ Most false suspicions come from nodes that are themselves slow (Dadgar et al. 20
 score from 0 (healthy) to 8 multiplies probe intervals, probe timeouts and unconfirmed suspicion
 timeouts by 1 to 9.
 
-The score rises on a local stall (event loop lag, garbage collection, system suspend), a clock jump,
-a refutation by this node, and a failed probe while all other links were silent too. The last
-replaces Lifeguard's missed nacks: if other peers respond, the fault is not local. Traffic on any
-link lowers the score.
+The score rises on a local stall (event loop lag, garbage collection, system suspend), on a clock
+jump, when this node has to refute a suspicion, and when a probe fails while all other links are
+silent too. That last rule replaces Lifeguard's missed nacks: if other peers respond, the fault is
+not local. Traffic on any link lowers the score.
 """
 
 MAX_SCORE = 8

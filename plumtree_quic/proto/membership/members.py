@@ -1,7 +1,8 @@
 """The member table: each member's latest record, state and rank.
 
-A member's rank is (epoch, incarnation) and never decreases. Within a rank, the state moves from
-alive to suspect to dead; left is final for the epoch. "Live" means alive or suspect.
+A record is a member's signed description of itself. A member's rank is (epoch, incarnation), where
+the epoch is its start time; the rank never decreases. Within a rank, the state moves from ALIVE to
+SUSPECT to DEAD, and LEFT is final for the epoch. "Live" means ALIVE or SUSPECT.
 
 Dead and departed members remain as tombstones until their latest record expires. After that, no
 record from the same epoch is accepted, so the tombstone can safely be removed.
@@ -21,11 +22,11 @@ from plumtree_quic.proto.membership.instances import InstanceLimiter
 MAX_MEMBERS = 10_000
 # Records with an epoch further in the future than this are rejected.
 EPOCH_SKEW_MAX_MS = 24 * 3600 * 1000
-# An honest member increments its incarnation by one, or jumps past one that a peer reports.
+# An honest member raises its incarnation by one, or to just above the value that a peer reports.
 MAX_INCARNATION_STEP = 1 << 16
 # Rejection reasons that can indicate a misbehaving peer.
-KEY_COLLISION = "two identities with one key"
-INCARNATION_JUMP = "incarnation raised too far"
+KEY_COLLISION = "member key collision"
+INCARNATION_JUMP = "incarnation jump too large"
 _EMPTY_HASH = new_bucket_hasher().digest()
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
@@ -38,10 +39,10 @@ class MemberInfo:
 
     Attributes:
         record: the latest record. A state update can raise the member's rank above the record's.
-        reported: the state last reported to the application, or None if there was none.
+        reported_state: the state last reported to the application, or None if there was none.
         self_update: the latest update signed by the member itself (ALIVE or LEFT).
-        relayed: the rank of the latest `self_update` that this node relayed.
-        needs_offer: the record has changed and has not been offered to the neighbors yet.
+        relayed_rank: the rank of the latest `self_update` that this node relayed.
+        needs_offer: the record has changed, and the neighbors have not been notified yet.
         votes: SUSPECT votes at the current rank, by signer, in arrival order.
     """
 
@@ -76,10 +77,10 @@ class MemberTable:
     """All members known to a node, including itself.
 
     Args:
-        local_record: this node's record.
         wall_ms: the wall clock in Unix milliseconds, used only for validity checks.
-        directory: members known to be alive from the start. `get` copies them in on first access.
-        instances_max: see `InstanceLimiter`.
+        directory: in simulations, members that are alive from the start. All nodes share it, and
+            `get` copies a member into the table on first access.
+        max_instances: how many processes may share one identity (certificate URI).
     """
 
     def __init__(
@@ -102,36 +103,25 @@ class MemberTable:
             self._shared_buckets = directory.buckets
             self._hashes = list(directory.hashes)
             for record in directory.instances:
-                self._instances.update(
-                    record.node_id, member_key(record.node_id), record.epoch, is_live=True
-                )
+                key = member_key(record.node_id)
+                self._instances.update(record.node_id, key, record.epoch, is_live=True)
         self._all_hashes: bytes | None = None
         # Directory members that have been removed from this table.
         self._dropped: dict[MemberKey, None] = {}
         self._buckets: dict[int, dict[MemberKey, MemberInfo]] = {}
         self._count = self._alive = len(self._shared) - (self.me in self._shared)
         self._tombstones: dict[MemberKey, None] = {}
-        self._local = MemberInfo(
-            self.me,
-            local_record,
-            local_record.epoch,
-            local_record.incarnation,
-            _ALIVE,
-            reported=_ALIVE,
+        self.local_member = MemberInfo(
+            self.me, local_record, *local_record.rank, _ALIVE, reported=_ALIVE
         )
-        self._insert(self._local)
+        self._insert(self.local_member)
 
     # --- queries --------------------------------------------------------------------------------
 
     @property
     def local_record(self) -> Record:
         """This node's latest record."""
-        return self._local.record
-
-    @property
-    def local_member(self) -> MemberInfo:
-        """This node's own entry."""
-        return self._local
+        return self.local_member.record
 
     def get(self, key: MemberKey) -> MemberInfo | None:
         """Return the member with this key, or None."""
@@ -210,7 +200,7 @@ class MemberTable:
 
     def local_record_ttl_s(self) -> float:
         """Return the seconds until this node's record expires."""
-        return (self._local.record.valid_until - self._wall_ms()) / 1000.0
+        return (self.local_record.valid_until - self._wall_ms()) / 1000.0
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -278,15 +268,11 @@ class MemberTable:
         self._count -= 1
         self._invalidate_hash(key)
 
-    def expire(self) -> int:
-        """Remove the tombstones whose record has expired, and return their number."""
-        now_ms = self._wall_ms()
-        expired = [
-            key for key in self._tombstones if self._members[key].record.valid_until <= now_ms
-        ]
-        for key in expired:
-            self.remove(key)
-        return len(expired)
+    def expire(self) -> None:
+        """Remove the tombstones whose record has expired."""
+        for key in list(self._tombstones):
+            if self.is_expired(self._members[key].record):
+                self.remove(key)
 
     def _insert(self, member: MemberInfo) -> None:
         self._members[member.key] = member
@@ -298,7 +284,7 @@ class MemberTable:
 
     def _count_instance(self, member: MemberInfo) -> None:
         # Epoch 0 sorts first, so a node never evicts itself.
-        epoch = 0 if member is self._local else member.epoch
+        epoch = 0 if member is self.local_member else member.epoch
         self._instances.update(member.node_id, member.key, epoch, is_live=member.is_live)
         excess = self._instances.excess_departed(member.node_id)
         if excess is not None:
@@ -307,29 +293,24 @@ class MemberTable:
     def _invalidate_hash(self, key: MemberKey) -> None:
         self._hashes[key[0]] = self._all_hashes = None
 
-    # --- push-pull --------------------------------------------------------------------------------
+    # --- hashes and entries for push-pull (anti-entropy) ------------------------------------------
 
     def bucket_hashes(self) -> bytes:
-        """Return the 256 concatenated 8-byte hashes of the live members in each bucket.
+        """Return one 8-byte hash per bucket (first key byte) of its live members, concatenated.
 
         Tombstones are excluded because new nodes never learn about them.
         """
         if self._all_hashes is None:
             self._all_hashes = b"".join(
-                [
-                    self._hash_of(bucket) if cached is None else cached
-                    for bucket, cached in enumerate(self._hashes)
-                ]
+                [cached or self._hash_of(bucket) for bucket, cached in enumerate(self._hashes)]
             )
         return self._all_hashes
 
     def _hash_of(self, bucket: int) -> bytes:
         digest = new_bucket_hasher()
         for member in self._bucket(bucket):
-            if member.state in (_ALIVE, _SUSPECT):
-                digest.update(
-                    entry_bytes(member.key, member.epoch, member.incarnation, member.state)
-                )
+            if member.is_live:
+                digest.update(entry_bytes(member.key, *member.rank, member.state))
         self._hashes[bucket] = result = digest.digest()
         return result
 

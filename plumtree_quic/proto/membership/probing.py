@@ -1,12 +1,12 @@
 """The SWIM failure detector: probes idle links and reports unresponsive members.
 
-Any frame, new QUIC acknowledgment or matching Ack is a liveness signal, so a busy link is never
-probed. A probe fails only if the link is completely silent: a late Ack is harmless as long as QUIC
-acknowledgments keep arriving. state.py turns failed probes into suspicions.
+A link is the QUIC connection to a neighbor. Any frame, new QUIC acknowledgment or matching Ack on
+it is a liveness signal, so a busy link is never probed. A probe fails only if the link is
+completely silent. state.py turns failed probes into suspicions.
 
 If no link has shown activity since a probe started, the node probes its other neighbors before it
-fails the probe. This replaces Lifeguard's nack. If they are all silent, the node redials them
-first, because its own address may have changed.
+fails the probe. This replaces Lifeguard's nack. If those are silent too, the node's own address may
+have changed, so it redials them all before it suspects anyone.
 
 A member that should have a link but has had none for three probe intervals is also unresponsive.
 """
@@ -24,14 +24,14 @@ from plumtree_quic.rates import TokenBucket
 
 # An idle link is probed after a random delay in this range, measured in probe intervals.
 IDLE_INTERVALS = (1.0, 2.0)
-# The two sides take turns: the one that was probed last uses the shorter delay. This avoids waking
-# up for a link that the peer has just probed.
+# The two sides take turns: the side that last received a probe waits the shorter delay, and the
+# other side the longer one. This avoids waking up for a link that the peer has just probed.
 IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
 MAX_NONCES = 8
-# Per-link rate limit on incoming pings. An honest peer sends at most PINGS_PER_TIMEOUT per probe
-# interval, and this is ten times the rate of the most aggressive preset.
+# Per-link rate limit on incoming pings: ten times what an honest peer sends with the most
+# aggressive preset (PINGS_PER_TIMEOUT per probe interval).
 PINGS_ACKED_PER_S = 100.0
 PINGS_ACKED_BURST = 200.0
 # Probe intervals that a member may go without an expected link.
@@ -46,7 +46,7 @@ class ProbeState:
 
     Attributes:
         active_at: the time of the last liveness signal.
-        due: when to check the link next.
+        check_at: when to check the link next.
         idle_s: the idle time after which the link is probed.
         silent_after_s: how long a QUIC acknowledgment may be outstanding.
         waiting_since: the start of the current probe, or None.
@@ -79,13 +79,8 @@ class ProbeState:
 class Prober:
     """Monitors a node's links, and the members whose expected link is missing.
 
-    Args:
-        context: shared SWIM state.
-        backoff: tracks members that recently refuted a vote by this node.
-        disseminator: provides the updates to piggyback.
-
     Attributes:
-        grace_until: after a local stall, probe failures are deferred until this time.
+        grace_until: after an event loop stall, probe failures are deferred until this time.
     """
 
     def __init__(
@@ -127,20 +122,18 @@ class Prober:
                 self.mark_active(link, now)
 
     def mark_active(self, link: ProbeState, now: float) -> None:
-        """Complete any probe in progress. On an idle link, `due` is postponed lazily."""
+        """Complete any probe in progress. If there is none, `check_at` is postponed lazily."""
         link.active_at = now
         self._health.on_activity(now)
         if link.waiting_since is not None:
             link.waiting_since = None
             link.nonces.clear()
             # After a failed probe the peer may be considered dead, and must find out soon.
-            had_failed = link.has_failed
-            link.idle_s = self._random_idle_s(
-                IDLE_INTERVALS_SHORT if had_failed else IDLE_INTERVALS_LONG
-            )
+            intervals = IDLE_INTERVALS_SHORT if link.has_failed else IDLE_INTERVALS_LONG
+            link.idle_s = self._random_idle_s(intervals)
             link.has_failed = False
             link.due = self._timer.set(now + link.idle_s)
-            # Drop the wakeup for the next ping of this probe.
+            # Let the timer discard the wakeup for this probe's next ping.
             self._timer.recheck_at = now
 
     def is_active_since(self, peer: NodeId, since: float) -> bool:
@@ -199,9 +192,9 @@ class Prober:
     def probe_now(self, peer: NodeId, now: float) -> list[Effect]:
         """Probe `peer` immediately if it has a link and no probe is in progress."""
         link = self.links.get(peer)
-        return (
-            [] if link is None or link.waiting_since is not None else [self._start_probe(link, now)]
-        )
+        if link is None or link.waiting_since is not None:
+            return []
+        return [self._start_probe(link, now)]
 
     def check(self, link: ProbeState, now: float) -> tuple[list[Effect], bool]:
         """Advance the probe of a due link. Return the effects and whether the probe has failed."""
@@ -233,7 +226,7 @@ class Prober:
         return effects, True
 
     def check_dead(self, link: ProbeState, now: float) -> bool:
-        """Whether a member that is considered dead has been active since the last check."""
+        """Whether a member that is considered dead has sent anything since the last call."""
         link.due = now + self._interval_s
         is_dead = self._table.state_of(link.key) is MemberState.DEAD
         if link.waiting_since is not None or not is_dead:
@@ -248,25 +241,21 @@ class Prober:
         the other links immediately. If they all stay silent, it redials them and waits as long as
         it would for a missing link.
         """
-        others = [
-            other
-            for other in self.links.values()
-            if other is not link and self._table.is_live(other.key)
-        ]
+        others = [other for other in self.links.values() if other is not link]
+        others = [other for other in others if self._table.is_live(other.key)]
         if not others:
             return None
-        newest = max(other.active_at for other in others)
-        if newest >= since:
+        others_active_at = max(other.active_at for other in others)
+        if others_active_at >= since:
             return None
         if not link.has_probed_others:
             link.has_probed_others = True
-            return [
-                self._start_probe(other, now) for other in others if other.waiting_since is None
-            ]
+            idle_links = [other for other in others if other.waiting_since is None]
+            return [self._start_probe(other, now) for other in idle_links]
         if not link.is_isolated:
             link.is_isolated = True
             self._health.on_isolated(now)
-        last_active_at = max(newest, link.active_at)
+        last_active_at = max(others_active_at, link.active_at)
         if now < last_active_at + ISOLATED_INTERVALS * self._interval_s:
             return []
         effects: list[Effect] = []
@@ -333,8 +322,8 @@ class Prober:
     def start_grace_period(self, now: float) -> None:
         """Defer probe failures for one probe timeout, since acks may be in the socket buffer.
 
-        This is granted at most once per two timeouts, so that a node that stalls constantly still
-        detects failures.
+        A grace period starts at most once per two timeouts, so that a node that stalls constantly
+        still detects failures.
         """
         if now >= self.grace_until + self._timeout_s:
             self.grace_until = now + self._timeout_s

@@ -1,8 +1,9 @@
 """Push-pull: anti-entropy for the member table.
 
-One node sends 256 bucket hashes, then both exchange the entries of the buckets that differ. An
-entry holds only a member's rank and state. Each side then requests the signed records and state
-updates that are newer on the other side.
+Members are grouped into 256 buckets by key. One node sends a hash per bucket, then both exchange
+the entries of the buckets that differ. An entry is unsigned and holds only a member's state and
+rank, which is (epoch, incarnation). Each side then requests the signed records and state updates
+that are newer on the other side.
 """
 
 import attrs
@@ -22,10 +23,10 @@ from plumtree_quic.rates import TokenBucket
 
 # If the expected initiator has not started a push-pull within this time, the other side does.
 INITIATOR_TIMEOUT_S = 1.0
-# A new link to a known member skips its push-pull if another one started this recently.
+# A new link to a known member skips its push-pull if another push-pull started this recently.
 COOLDOWN_S = 0.5
 # Hashes that arrive on a link more often than this are ignored.
-REPLY_INTERVAL_MIN_S = 0.1
+MIN_REPLY_INTERVAL_S = 0.1
 MAX_ENTRIES_PER_FRAME = 1_500
 # Per-link rate limit, chosen heuristically: a full table at once, then a tenth of it per second.
 RECORDS_SERVED_PER_S = 1_000.0
@@ -57,14 +58,7 @@ class _Exchange:
 
 
 class PushPull:
-    """Runs push-pull exchanges and serves record requests.
-
-    Args:
-        context: shared SWIM state.
-        fetcher: requests missing records.
-        states: provides the votes against suspect and dead members.
-        local: handles entries about this node.
-    """
+    """Runs push-pull exchanges and serves record requests."""
 
     def __init__(
         self, context: SwimContext, fetcher: RecordFetcher, states: StateMachine, local: LocalMember
@@ -90,8 +84,6 @@ class PushPull:
         config = self._config
         return config.maintenance_interval + self._rng.uniform(0, config.maintenance_jitter)
 
-    # --- links ----------------------------------------------------------------------------------
-
     def link_up(
         self, peer: NodeId, now: float, *, initiate: bool | None, is_known: bool
     ) -> list[Effect]:
@@ -106,8 +98,11 @@ class PushPull:
         needs_reply = is_joining or bool(initiate)
         if initiate is None:
             is_recent = now < self._last_started_at + COOLDOWN_S
-            initiate = not is_recent if is_joining else not (is_known and is_recent)
-            initiate = initiate and (is_joining or self._table.local_record.node_id < peer)
+            if is_joining:
+                initiate = not is_recent
+            else:
+                has_smaller_id = self._table.local_record.node_id < peer
+                initiate = has_smaller_id and not (is_known and is_recent)
         if initiate and not self._local.has_left:
             return [self._initiate(peer, link, now, needs_reply=needs_reply)]
         if is_joining or not is_known:
@@ -121,7 +116,7 @@ class PushPull:
             self._last_started_at = float("-inf")
 
     def catch_up(self, peer: NodeId, now: float) -> None:
-        """Schedule a push-pull on a former join link, which carried no updates until now."""
+        """Schedule a push-pull on a link that was used only for joining, and so got no updates."""
         link = self._links[peer]
         if not link.is_done and link.start_at is None:
             self._initiate_later(link, now)
@@ -148,8 +143,6 @@ class PushPull:
             hashes = bytes(HASH_BYTES) + hashes[HASH_BYTES:]
         return Send(peer, BucketHashes(hashes))
 
-    # --- deadlines ------------------------------------------------------------------------------
-
     def advance(self, now: float) -> list[Effect]:
         """Start the exchanges that are due."""
         effects = [
@@ -172,12 +165,10 @@ class PushPull:
         start_times = [link.start_at for link in self._links.values()]
         return [when for when in (self._next_at, *start_times) if when is not None]
 
-    # --- incoming frames --------------------------------------------------------------------------
-
     def on_hashes(self, peer: NodeId, hashes: bytes, now: float) -> list[Effect]:
         """Reply to a peer's hashes with the entries of the buckets that differ."""
         link = self._links[peer]
-        if now - link.replied_at < REPLY_INTERVAL_MIN_S:
+        if now - link.replied_at < MIN_REPLY_INTERVAL_S:
             return []
         link.replied_at = now
         link.start_at = None
@@ -189,22 +180,22 @@ class PushPull:
     def _send_entries(
         self, peer: NodeId, buckets: tuple[int, ...], *, answer: bool
     ) -> list[Effect]:
-        effects: list[Effect] = []
+        frames: list[MemberEntries] = []
         page: list[int] = []
         entries: list[MemberEntry] = []
         for bucket in buckets:
             bucket_entries = self._table.entries(bucket)[:MAX_ENTRIES_PER_FRAME]
             if page and len(entries) + len(bucket_entries) > MAX_ENTRIES_PER_FRAME:
-                effects.append(Send(peer, MemberEntries(tuple(page), tuple(entries), answer)))
+                frames.append(MemberEntries(tuple(page), tuple(entries), answer))
                 page, entries = [], []
             page.append(bucket)
             entries += bucket_entries
         if page:
-            effects.append(Send(peer, MemberEntries(tuple(page), tuple(entries), answer)))
-        return effects
+            frames.append(MemberEntries(tuple(page), tuple(entries), answer))
+        return [Send(peer, frame) for frame in frames]
 
     def on_entries(self, peer: NodeId, frame: MemberEntries, now: float) -> list[Effect]:
-        """Fetch newer records, send votes the peer lacks, and reply with entries if requested."""
+        """Fetch newer records, send any SUSPECT votes the peer is missing, and reply if asked."""
         link = self._links[peer]
         link.is_done, link.start_at = True, None
         votes: list[StateUpdate] = []
@@ -232,7 +223,7 @@ class PushPull:
     def _on_entry(
         self, peer: NodeId, member: MemberInfo, entry: MemberEntry, now: float
     ) -> list[StateUpdate]:
-        """Compare the peer's entry with the local one, and return the votes the peer lacks."""
+        """Compare the peer's entry with the local one, and return the votes the peer is missing."""
         peer_rank = (entry.epoch, entry.incarnation)
         if member.state is _LEFT and entry.epoch <= member.epoch:
             return []
@@ -266,9 +257,8 @@ class PushPull:
             if member.state in (_SUSPECT, _DEAD):
                 member_updates += self._states.evidence(member)
             added = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
-            if records and (
-                size + added > MAX_RECORDS_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
-            ):
+            is_full = size + added > MAX_RECORDS_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
+            if records and is_full:
                 effects.append(Send(peer, Records(tuple(records), tuple(updates))))
                 records, updates, size = [], [], 0
             records.append(member.record)

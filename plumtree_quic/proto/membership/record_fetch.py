@@ -1,8 +1,9 @@
 """Fetches missing member records, requesting each from one peer at a time.
 
-An unknown member is one that peers mention but whose record is missing here. A joining node
-requests only its likely neighbors from the seed, then spreads the remaining requests over those
-neighbors. This way a seed does not send its whole table to every new node.
+A record is a member's signed description of itself, and its rank is (epoch, incarnation). An
+unknown member is one that peers mention but whose record is missing here. A joining node requests
+only its likely neighbors from the seed, then spreads the remaining requests over those neighbors.
+This way a seed does not send its whole table to every new node.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +23,7 @@ REQUEST_TIMEOUT_S = 2.0
 MAX_QUEUED = 10_000
 # A joining node requests this many unknown members per neighbor at a time, to spread the load.
 UNKNOWN_PER_LINK = 8
-# A shorter timeout for those requests, since a neighbor that just joined may not have the record.
+# Those requests are speculative and time out sooner: a neighbor may not have the record yet.
 SPECULATIVE_TIMEOUT_S = 0.5
 # With no neighbor after this long, fall back to the peer that mentioned the member.
 NEIGHBOR_WAIT_S = 2.0
@@ -44,7 +45,7 @@ class _Source:
     """The requests to one peer.
 
     Attributes:
-        is_join_link: neither side wants the link for its overlay.
+        is_join_link: the link is used only for joining, and the peer is not a neighbor.
         queue: the keys to request, each with the rank needed.
         outstanding: the requested keys, each with its deadline.
     """
@@ -59,18 +60,18 @@ class RecordFetcher:
     """Queues, sends and retries record requests.
 
     Args:
-        choose: selects the likely neighbors of this node from a list of unknown members.
+        pick_neighbors: selects the likely neighbors of this node from a list of unknown members.
 
     Attributes:
         is_joining: the node has no member list yet and requests only its likely neighbors.
     """
 
     def __init__(
-        self, context: SwimContext, choose: Callable[[Sequence[MemberKey]], list[MemberKey]]
+        self, context: SwimContext, pick_neighbors: Callable[[Sequence[MemberKey]], list[MemberKey]]
     ) -> None:
         self._table = context.table
         self._timer = context.timer
-        self._choose = choose
+        self._choose = pick_neighbors
         self._sources: dict[NodeId, _Source] = {}
         # The deadline of the outstanding request for each key.
         self._in_flight: dict[MemberKey, float] = {}
@@ -119,11 +120,8 @@ class RecordFetcher:
 
     def dissemination_peers(self, *, include_join_links: bool) -> list[NodeId]:
         """Return the peers to send state updates to, optionally including join links."""
-        return [
-            source.peer
-            for source in self._sources.values()
-            if include_join_links or not source.is_join_link
-        ]
+        sources = self._sources.values()
+        return [source.peer for source in sources if include_join_links or not source.is_join_link]
 
     # --- joining ----------------------------------------------------------------------------------
 
@@ -140,8 +138,8 @@ class RecordFetcher:
 
     def unknown_count(self) -> int:
         """Return the number of members that have been mentioned but have no record here."""
-        # A member may be in several queues, or known by now. Counting it twice would make a
-        # 16-member cluster look too large to become a full mesh.
+        # A member may be in several queues, or its record may have arrived. Counting it twice would
+        # make a 16-member cluster look too large to become a full mesh.
         keys = dict.fromkeys(self._unknown)
         for source in self._sources.values():
             keys |= dict.fromkeys((*source.queue, *source.outstanding))
@@ -153,7 +151,7 @@ class RecordFetcher:
         return self.is_joining or is_seed
 
     def on_unknown_member(self, peer: NodeId, key: MemberKey, now: float, *, offload: bool) -> None:
-        """Handle an entry from `peer` for an unknown member. See `should_offload`."""
+        """Handle a member that `peer` listed. If `offload`, request it later from another peer."""
         if not offload and key not in self._unknown:
             self.request(peer, key, now)
         elif len(self._unknown) < MAX_QUEUED and key not in self._in_flight:
@@ -172,7 +170,7 @@ class RecordFetcher:
     def request(
         self, peer: NodeId, key: MemberKey, now: float, rank: _Rank = _ALWAYS_REQUEST
     ) -> bool:
-        """Queue a request to `peer` for a record and its updates, sent at the end of this turn.
+        """Queue a request to `peer` for a record and its updates, to be sent by `flush`.
 
         The request is dropped if a record with at least `rank` arrives first. Return False if the
         link is gone or its queue is full.
@@ -238,13 +236,13 @@ class RecordFetcher:
         for key in list(self._stale)[:MAX_STALE_BATCH]:
             member = self._table.get(key)
             if (
-                member is None
-                or member.record.rank == member.rank
-                or member.state is MemberState.LEFT
+                member
+                and member.record.rank != member.rank
+                and member.state is not MemberState.LEFT
             ):
-                del self._stale[key]
-            else:
                 self.request(peer, key, now)
+            else:
+                del self._stale[key]
 
     # --- deadlines ------------------------------------------------------------------------------
 
@@ -253,15 +251,12 @@ class RecordFetcher:
         effects: list[Effect] = []
         if self._unknown and not self.is_joining:
             effects += self._distribute_unknown(now)
-        waiting = [
-            source for source in self._sources.values() if source.outstanding or source.queue
-        ]
-        if not waiting:
-            return effects
-        for source in waiting:
-            for key, deadline in [item for item in source.outstanding.items() if item[1] <= now]:
-                del source.outstanding[key]
-                self._fail_over(key, deadline, now)
+        for source in self._sources.values():
+            if source.outstanding:
+                for key, deadline in list(source.outstanding.items()):
+                    if deadline <= now:
+                        del source.outstanding[key]
+                        self._fail_over(key, deadline, now)
         for source in self._sources.values():
             if source.queue:
                 effects += self._flush_source(source, now)
@@ -269,11 +264,8 @@ class RecordFetcher:
 
     def deadlines(self) -> list[float]:
         """Return the times at which `flush` has work to do."""
-        times = [
-            min(source.outstanding.values())
-            for source in self._sources.values()
-            if source.outstanding
-        ]
+        sources = self._sources.values()
+        times = [min(source.outstanding.values()) for source in sources if source.outstanding]
         if self._unknown and not self.is_joining:
             times.append(self._neighbor_deadline)
         return times
@@ -298,7 +290,7 @@ class RecordFetcher:
     def _fail_over(self, key: MemberKey, deadline: float, now: float) -> None:
         """Fail over after the request with this `deadline` timed out or lost its link."""
         if self._in_flight.get(key, deadline) == deadline:
-            # A different deadline would mean that it has already been retried.
+            # A different deadline would mean that the request has already been retried.
             self._try_fallbacks(key, now)
 
     def _try_fallbacks(self, key: MemberKey, now: float) -> None:

@@ -1,4 +1,8 @@
-"""Refutation of suspicions, and this node's other announcements about itself (alive, left)."""
+"""Refutation of suspicions, and this node's other announcements about itself (ALIVE, LEFT).
+
+The node signs state updates and its record, which lists its addresses and metadata. Both carry its
+epoch (start time) and SWIM incarnation.
+"""
 
 from collections.abc import Callable
 
@@ -12,7 +16,7 @@ from plumtree_quic.proto.membership.members import MAX_INCARNATION_STEP
 from plumtree_quic.rates import TokenBucket
 
 UpdateFactory = Callable[[MemberKey, int, int, MemberState], StateUpdate]
-"""Builds and signs a state update from (subject, epoch, incarnation, state)."""
+"""Builds and signs a state update from (target, epoch, incarnation, state)."""
 
 # Rate limit on incarnation increases caused by unverified claims. It keeps the increase over a
 # record's lifetime within MAX_INCARNATION_STEP, so that a peer that was offline that long still
@@ -25,10 +29,7 @@ class LocalMember:
     """Maintains this node's own record, incarnation and state updates.
 
     Args:
-        context: shared SWIM state.
-        disseminator: spreads this node's updates.
         make_record: builds and signs this node's record for a given incarnation.
-        make_update: builds and signs a state update.
 
     Attributes:
         has_left: the node has announced that it is leaving, and makes no further announcements.
@@ -80,8 +81,6 @@ class LocalMember:
         """Return the times at which `advance` has work to do."""
         return [when for when in (self._renew_at, self._refute_at) if when is not None]
 
-    # --- claims about this node -------------------------------------------------------------------
-
     def on_record(self, record: Record | None, now: float) -> list[Effect]:
         """Check a peer's copy of this node's record. A later epoch supersedes this process."""
         local = self._table.local_member
@@ -98,32 +97,27 @@ class LocalMember:
         local = self._table.local_member
         if update.state is not MemberState.SUSPECT or update.epoch > local.epoch:
             return None
-        if (
-            update.epoch == local.epoch
-            and update.incarnation >= local.incarnation
-            and not self.has_left
-        ):
-            self.refute(update.incarnation, now)
-            return None
-        return local.self_update
+        if self.has_left or (update.epoch, update.incarnation) < local.rank:
+            return local.self_update
+        self.refute(update.incarnation, now)
+        return None
 
     def on_left(self, update: StateUpdate) -> list[Effect]:
         """Detect a LEFT update signed by another process with this node's ID.
 
-        The cause is a stolen key or a misconfigured instance. All members accept the update until
-        this node restarts. Updates from earlier epochs are ignored.
+        The cause is a stolen key or a misconfigured instance. All members then consider this node
+        gone until it restarts. Updates from earlier epochs are ignored.
         """
-        is_irrelevant = (
-            update.state is not MemberState.LEFT or update.epoch < self._table.local_member.epoch
-        )
-        if is_irrelevant or self.has_left or self._table.is_future_epoch(update.epoch):
+        if update.state is not MemberState.LEFT or update.epoch < self._table.local_member.epoch:
+            return []
+        if self.has_left or self._table.is_future_epoch(update.epoch):
             return []
         return [Superseded(update.epoch, has_left=True)]
 
     def on_entry(self, entry: MemberEntry, now: float) -> bool:
-        """Refute a push-pull entry that lists this node as suspect or dead.
+        """Refute a peer's unsigned member table entry that lists this node as SUSPECT or DEAD.
 
-        Return True if it lists this node as left. The caller must then fetch the signed update.
+        Return True if the entry says LEFT. The caller must then fetch the signed update.
         """
         local = self._table.local_member
         is_suspected = entry.state in (MemberState.SUSPECT, MemberState.DEAD)
@@ -134,7 +128,7 @@ class LocalMember:
     def refute(self, incarnation: int, now: float, *, verified: bool = False) -> None:
         """Announce ALIVE with an incarnation higher than `incarnation`.
 
-        Set `verified` if this node signed that incarnation itself. This bypasses the rate limit.
+        `verified` means that this node itself signed `incarnation`, and bypasses the rate limit.
         """
         lag = incarnation - self._table.local_member.incarnation
         if self.has_left or lag > MAX_INCARNATION_STEP:
@@ -152,19 +146,17 @@ class LocalMember:
 
         A peer can cheaply repeat a suspicion or invent an incarnation. Without a limit, members
         that missed the intermediate steps would reject this node's updates. A suspicion of the
-        current incarnation is always refuted, possibly after a delay shorter than its timeout.
+        current incarnation is always refuted, at worst after a delay shorter than the suspicion
+        timeout.
         """
         if self._incarnation_budget.take(now, step):
             return True
         if step == 1 and self._refute_at is None:
+            budget = self._incarnation_budget
+            available_at = now + (1.0 - budget.level) / budget.rate
             # Add a millisecond so that rounding does not cause a second wait.
-            available_at = (
-                now + (1.0 - self._incarnation_budget.level) / self._incarnation_budget.rate
-            )
             self._refute_at = self._timer.set(available_at + 0.001)
         return False
-
-    # --- announcements ----------------------------------------------------------------------------
 
     def _announce_alive(self, step: int, now: float, *, urgent: bool) -> None:
         local = self._table.local_member

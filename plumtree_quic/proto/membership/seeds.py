@@ -1,7 +1,8 @@
 """Dials seeds and dead members with exponential backoff until they respond.
 
-This is how partitions heal: a node keeps redialing dead members for as long as it remembers them,
-along with members known from its previous run (`Seeds.add_known_peers`).
+Seeds are the configured addresses through which a node joins. Redialing is also how partitions
+heal: a node keeps dialing dead members for as long as it remembers them, along with members known
+from its previous run (`Seeds.add_known_peers`).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -26,23 +27,24 @@ SEED_BACKOFF_JOINED_MAX_S = 300.0
 DIAL_TIMEOUT_S = 30.0
 DEAD_BACKOFF_MIN_S = 5.0
 DEAD_BACKOFF_MAX_S = 300.0
-# Nodes that would not be neighbors of a dead member also dial it, because its would-be neighbors
-# may have joined later and not know it. There can be a thousand such nodes, so they dial rarely.
+# A dead member is dialed mainly by the nodes that would be its neighbors. Those may have joined
+# later and not know it, so the other nodes dial it too, but rarely: there can be a thousand.
 DEAD_BACKOFF_NON_NEIGHBOR_S = 3_600.0
 # The minimum time between redials, across all seeds and dead members.
 DIAL_INTERVAL_S = 1.0
-# The lifetime of a record, after which every node has removed the member.
+# The lifetime of a member's signed record, after which every node has removed the member.
 DEAD_TTL_S = 24 * 3600.0
 # Same as the capacity of the member table, so that no member is evicted early.
 MAX_DEAD = 10_000
-# Dead instances to keep per identity. Most never return, and one is enough to heal a partition.
-# Eviction is random, so the cluster as a whole keeps more. The limit is a heuristic.
+# Dead instances (processes that share a certificate identity) to keep per identity. Most never
+# return, and one is enough to heal a partition. Eviction is random, so the cluster as a whole keeps
+# more. The limit is a heuristic.
 MAX_DEAD_INSTANCES = 8
-# Heuristic backoff and address limit for following an overloaded seed's redirects.
+# Backoff while following an overloaded seed's redirects. The values are heuristics.
 REDIRECT_BACKOFF_S = (0.1, 0.4)
 REDIRECT_BACKOFF_MAX_S = 5.0
 REDIRECT_BACKOFF_FACTOR = 1.3
-MAX_REDIRECTS = 64
+MAX_REDIRECTS = 64  # addresses to remember
 # This many members from the previous run are dialed immediately, like seeds.
 KNOWN_PEERS_BURST = 3
 
@@ -79,7 +81,7 @@ class _DeadMember:
 class _Redirects:
     """The addresses that a joining node tries after being redirected by an overloaded seed.
 
-    It alternates between addresses it already knew and ones that seeds suggested, so that a
+    The node alternates between addresses it already knew and ones that seeds suggested, so that a
     malicious seed cannot displace the known ones.
     """
 
@@ -111,9 +113,8 @@ class _Redirects:
         self.due = None
 
     def _schedule(self, now: float) -> None:
-        wait_s = self._rng.uniform(*REDIRECT_BACKOFF_S) * REDIRECT_BACKOFF_FACTOR ** min(
-            self._tries, 16
-        )
+        growth = REDIRECT_BACKOFF_FACTOR ** min(self._tries, 16)
+        wait_s = self._rng.uniform(*REDIRECT_BACKOFF_S) * growth
         self._tries += 1
         self.due = self._timer.set(now + min(wait_s, REDIRECT_BACKOFF_MAX_S))
 
@@ -135,8 +136,7 @@ class Seeds:
 
     Args:
         local_addresses: this node's addresses, which are never dialed.
-        rng: the source of jitter.
-        directory: members known from the start.
+        directory: in simulations, the members known from the start.
         is_neighbor: whether a dead member would be this node's neighbor if it were alive. If so,
             this node is responsible for redialing it.
     """
@@ -181,7 +181,7 @@ class Seeds:
             seed.had_member = seed.had_member or address in self._address_counts
             effects += self._dial(address, seed, now)
             if seed.rejected and address in self._address_counts:
-                # The cause may have been fixed.
+                # The cause of the rejection may have been fixed.
                 effects.append(DialSeed(address))
         return effects
 
@@ -199,7 +199,7 @@ class Seeds:
         seed.attempts = 0
         seed.due = None
         if address not in self._address_counts:
-            # It may be a DNS name, whose other or future addresses can be across a partition.
+            # The seed may be a DNS name, which can also resolve to nodes across a partition.
             seed.due = self._timer.set(now + SEED_BACKOFF_JOINED_MAX_S * self._rng.uniform(0.5, 1))
 
     def on_failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
@@ -334,16 +334,15 @@ class Seeds:
         return effects
 
     def _dial_due(self, now: float) -> list[DialSeed]:
-        for node_id in [n for n, d in self._dead.items() if now - d.since > DEAD_TTL_S]:
-            self._remove_dead(node_id)
+        for node_id, dead in list(self._dead.items()):
+            if now - dead.since > DEAD_TTL_S:
+                self._remove_dead(node_id)
         due: list[tuple[float, str, bool]] = [
             (seed.due, address, False)
             for address, seed in self._seeds.items()
             if seed.due is not None and seed.due <= now
         ]
-        due += [
-            (dead.due, dead_id, True) for dead_id, dead in self._dead.items() if dead.due <= now
-        ]
+        due += [(dead.due, peer, True) for peer, dead in self._dead.items() if dead.due <= now]
         for _, key, is_dead in sorted(due):
             if is_dead:
                 effects = self._on_dead_due(NodeId(key), now)
@@ -371,10 +370,8 @@ class Seeds:
                 self._remove_dead(self._rng.choice(siblings))
             siblings.append(node_id)
         non_neighbor_due = now + self._rng.uniform(0.0, DEAD_BACKOFF_NON_NEIGHBOR_S)
-        dead = self._dead[node_id] = _DeadMember(
-            addresses, now, self._timer.set(due), non_neighbor_due
-        )
-        return dead
+        self._dead[node_id] = _DeadMember(addresses, now, self._timer.set(due), non_neighbor_due)
+        return self._dead[node_id]
 
     def _remove_dead(self, node_id: NodeId) -> None:
         if self._dead.pop(node_id, None) is not None and node_id.instance:

@@ -1,12 +1,14 @@
 """The SWIM state machine: applies signed records and state updates to the member table.
 
+A record is a member's description of itself, and a state update is a claim about a target member.
+Both are ordered by rank, which is (epoch, incarnation); the epoch is the member's start time.
+
 - Each node declares a member dead on its own, when its suspicion times out. DEAD is never gossiped.
-- A SUSPECT update is one vote. It counts only if the signer is a monitor (a nearby member on the
-  rings) of the suspect, and at most two count per identity other than the suspect's own.
+- A SUSPECT update is one vote. It counts only if the signer is one of the suspect's monitors, the
+  members near it in the overlay. Votes from members that share a certificate identity are capped.
 - Every node with a link to the suspect probes it immediately. This replaces SWIM's ping-req.
 - A node whose vote was refuted blames its own link for the next failure, and redials.
-
-Each new update is applied and relayed once.
+- Each new update is applied and relayed once.
 """
 
 from collections.abc import Callable, Iterable
@@ -51,7 +53,7 @@ MAX_VOTES_RELAYED = VOTES_EXPECTED + 1
 # A suspicion is extended by the length of a local stall, but to at most this many probe intervals
 # from now. That is enough to read buffered refutations or receive piggybacked ones.
 STALL_GRACE_INTERVALS = 1
-# Limit on updates that are buffered until their subject's record arrives.
+# Limit on updates that are buffered until their target's record arrives.
 MAX_BUFFERED_UPDATES = 4_096
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
@@ -59,13 +61,7 @@ _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
 
 
 class StateMachine:
-    """Tracks the state of every other member.
-
-    Args:
-        backoff: tracks members that recently refuted a vote by this node.
-        make_update: builds and signs this node's votes.
-        is_monitor: whether one member is close enough on the rings to suspect another.
-    """
+    """Tracks the state of every other member."""
 
     def __init__(
         self,
@@ -101,7 +97,7 @@ class StateMachine:
     def on_updates(self, peer: NodeId, updates: Iterable[StateUpdate], now: float) -> list[Effect]:
         """Apply updates from `peer`, and reply to stale ones with the current state."""
         effects: list[Effect] = []
-        newer: dict[MemberKey, StateUpdate] = {}
+        corrections: dict[MemberKey, StateUpdate] = {}
         for update in updates:
             if self._disseminator.absorb_duplicate(update, peer):
                 continue
@@ -111,11 +107,11 @@ class StateMachine:
                 effects += self._local.on_left(update)
                 refutation = self._local.on_update(update, now)
                 if refutation is not None:
-                    newer[update.subject] = refutation
+                    corrections[update.subject] = refutation
             else:
-                effects += self._on_update(peer, update, newer, now)
-        if newer:
-            effects.append(Send(peer, StateUpdates(tuple(newer.values()))))
+                effects += self._on_update(peer, update, corrections, now)
+        if corrections:
+            effects.append(Send(peer, StateUpdates(tuple(corrections.values()))))
         return effects
 
     def _reject(self, peer: NodeId) -> Strike:
@@ -123,7 +119,11 @@ class StateMachine:
         return Strike(peer, "unauthorized state update")
 
     def _on_update(
-        self, peer: NodeId, update: StateUpdate, newer: dict[MemberKey, StateUpdate], now: float
+        self,
+        peer: NodeId,
+        update: StateUpdate,
+        corrections: dict[MemberKey, StateUpdate],
+        now: float,
     ) -> list[Effect]:
         member = self._table.get(update.subject)
         if member is None or update.epoch > member.epoch:
@@ -133,9 +133,9 @@ class StateMachine:
         is_stale = _rank(update) < member.rank and update.state is not _LEFT
         if update.epoch < member.epoch or member.state is _LEFT or is_stale:
             if member.self_update is not None and member.self_update.epoch == member.epoch:
-                newer[member.key] = member.self_update
+                corrections[member.key] = member.self_update
             return []
-        return self._apply(peer, member, update, now) + self.report(member)
+        return self._apply(peer, member, update, now, pulled=False) + self.report(member)
 
     def _on_update_without_record(
         self, peer: NodeId, member: MemberInfo | None, update: StateUpdate, now: float
@@ -155,13 +155,7 @@ class StateMachine:
         return []
 
     def _apply(
-        self,
-        peer: NodeId,
-        member: MemberInfo,
-        update: StateUpdate,
-        now: float,
-        *,
-        pulled: bool = False,
+        self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float, *, pulled: bool
     ) -> list[Effect]:
         """Apply an update that is not stale. `pulled` is set if this node requested it."""
         if update.state is _SUSPECT:
@@ -176,7 +170,7 @@ class StateMachine:
         self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float
     ) -> list[Effect]:
         if update.incarnation > member.incarnation:
-            # Only the subject raises its incarnation. Its newer update is still in transit.
+            # Only a member raises its own incarnation, and that update is still in transit.
             return []
         if update.signer in member.votes:
             # A duplicate from another neighbor.
@@ -205,13 +199,7 @@ class StateMachine:
         self._set_state(member, _LEFT)
 
     def _on_alive(
-        self,
-        peer: NodeId,
-        member: MemberInfo,
-        update: StateUpdate,
-        now: float,
-        *,
-        pulled: bool = False,
+        self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float, *, pulled: bool
     ) -> None:
         """Apply an ALIVE update. A `pulled` one is relayed only if it raises the rank."""
         rank = _rank(update)
@@ -236,7 +224,7 @@ class StateMachine:
         self._offer(member, now)
 
     def _offer(self, member: MemberInfo, now: float) -> None:
-        """Offer a changed record to the neighbors, once both it and its update have arrived."""
+        """Advertise a changed record to the neighbors, once its update has arrived too."""
         update = member.self_update
         if member.needs_offer and update is not None and _rank(update) >= member.record.rank:
             member.needs_offer = False
@@ -249,7 +237,7 @@ class StateMachine:
     ) -> list[Effect]:
         """Apply verified records and the updates that accompany them."""
         effects: list[Effect] = []
-        by_subject: dict[MemberKey, list[StateUpdate]] = {}
+        by_target: dict[MemberKey, list[StateUpdate]] = {}
         for update in updates:
             if not is_authorized(update):
                 effects.append(self._reject(peer))
@@ -257,20 +245,20 @@ class StateMachine:
                 effects += self._local.on_left(update)
                 self._local.on_update(update, now)
             else:
-                by_subject.setdefault(update.subject, []).append(update)
+                by_target.setdefault(update.subject, []).append(update)
         for record in records:
             key = member_key(record.node_id)
             self._fetcher.on_reply(peer, key, now)
-            effects += self.apply_record(peer, record, now, by_subject.pop(key, ()))
-        for key, subject_updates in by_subject.items():
+            effects += self.apply_record(peer, record, now, by_target.pop(key, ()))
+        for key, target_updates in by_target.items():
             member = self._table.get(key)
             if member is not None:
-                effects += self._apply_pulled(peer, member, subject_updates, now)
+                effects += self._apply_pulled(peer, member, target_updates, now)
                 effects += self.report(member)
-                # An update without its record is an offer: see dissemination.py.
-                offered = max(map(_rank, subject_updates))
-                if member.is_live and offered > member.record.rank:
-                    self._fetcher.request(peer, key, now, offered)
+                # An update without its record advertises that the peer has the record.
+                offered_rank = max(map(_rank, target_updates))
+                if member.is_live and offered_rank > member.record.rank:
+                    self._fetcher.request(peer, key, now, offered_rank)
         return effects
 
     def apply_record(
@@ -285,7 +273,7 @@ class StateMachine:
         if reason is not None:
             self._counters.records_refused += 1
             # No honest peer relays a key collision. An incarnation jump depends on what this node
-            # knew before, so it is only held against the subject itself. The other reasons come
+            # knew before, so it is held only against the record's owner. The other reasons come
             # from clock skew or capacity limits.
             is_violation = reason == KEY_COLLISION or (
                 reason == INCARNATION_JUMP and peer == record.node_id
@@ -295,11 +283,12 @@ class StateMachine:
         renewed = False
         if member is None:
             member = self._table.add(record)
-            # A member that has just joined may have sent an earlier record to other nodes.
+            # A member that has just joined may have sent other nodes an earlier record, without its
+            # current metadata.
             is_recent = peer == record.node_id or key in self._buffered
             member.needs_offer = is_recent and record.incarnation > 0 and any(_app_fields(record))
         elif record.rank > member.record.rank:
-            renewed = _has_visible_change(record, member.record)
+            renewed = _reported_fields(record) != _reported_fields(member.record)
             member.needs_offer |= _app_fields(record) != _app_fields(member.record)
             self._renew(member, record, now)
         if member.record.rank == member.rank:
@@ -309,7 +298,7 @@ class StateMachine:
         if buffered is not None and buffered[0].epoch == member.epoch and member.state is not _LEFT:
             update, source = buffered
             if update.incarnation >= member.incarnation:
-                self._on_alive(source, member, update, now)
+                self._on_alive(source, member, update, now, pulled=False)
         self._offer(member, now)
         return effects + self.report(member, renewed=renewed)
 
@@ -355,7 +344,7 @@ class StateMachine:
     def evidence(self, member: MemberInfo) -> list[StateUpdate]:
         """Return the votes that justify a member's suspect or dead state.
 
-        For a dead member this node adds its own vote, because the receiver may consider the other
+        For a dead member, this node adds its own vote, because the receiver may consider the other
         signers dead as well.
         """
         if member.state is _DEAD and self._table.me not in member.votes:
@@ -434,7 +423,7 @@ class StateMachine:
         return self.report(member)
 
     def _has_expired(self, suspicion: Suspicion, member: MemberInfo, now: float) -> bool:
-        """Whether a suspicion that reached its deadline has also expired given local health.
+        """Whether a suspicion that reached its deadline has expired, allowing for local health.
 
         An unhealthy node applies its multiplier and counts only other members' votes.
         """
@@ -474,9 +463,7 @@ class StateMachine:
                 if not was_live:
                     return [MemberJoined(member.record)]
                 return [MemberUpdated(member.record)] if renewed or reported is _SUSPECT else []
-            case MemberState.SUSPECT if reported is _ALIVE and not self._is_report_delayed(
-                member.key
-            ):
+            case MemberState.SUSPECT if reported is _ALIVE and not self._is_report_delayed(member):
                 member.reported = _SUSPECT
                 return [MemberSuspected(member.node_id)]
             case MemberState.DEAD if was_live:
@@ -489,18 +476,18 @@ class StateMachine:
             case _:
                 return []
 
-    def _is_report_delayed(self, key: MemberKey) -> bool:
-        """Whether the report of a suspicion is still being delayed."""
-        suspicion = self._suspicions.get(key)
+    def _is_report_delayed(self, member: MemberInfo) -> bool:
+        suspicion = self._suspicions.get(member.key)
         return suspicion is not None and suspicion.report_at is not None
 
     def _mark_suspect(self, member: MemberInfo, now: float) -> list[Effect]:
         deadline = self._timer.set(now + suspicion_timeout_s(*self._timeout_args(member)))
         report_at = None
-        if self._prober.has_other_links(member.node_id) or member.key in self._report_delay:
-            # Another peer may relay the refutation.
+        has_other_links = self._prober.has_other_links(member.node_id)
+        if has_other_links or self._report_delay.has_recently_refuted(member.key):
+            # Wait for a refutation, which another peer may relay.
             report_at = self._timer.set(now + self._report_delay.delay_s(member.key, now))
-        self._suspicions[member.key] = Suspicion(member.key, now, deadline, report_at)
+        self._suspicions[member.key] = Suspicion(member.key, now, deadline, now, report_at)
         self._table.set_state(member, _SUSPECT)
         return self._prober.probe_now(member.node_id, now)
 
@@ -533,7 +520,7 @@ class StateMachine:
             suspicion.extend(min(seconds, max(0.0, target - suspicion.deadline)))
 
     def on_suspend(self, now: float) -> None:
-        """After a possible system suspend, allow each suspect at least the missing-link timeout."""
+        """After a possible system suspend, give each suspect enough time to reconnect."""
         target = now + UNLINKED_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
             suspicion.extend(max(0.0, target - suspicion.deadline))
@@ -570,10 +557,6 @@ def _app_fields(record: Record) -> tuple[object, ...]:
     return record.meta, record.handlers
 
 
-def _has_visible_change(new: Record, old: Record) -> bool:
-    return (new.epoch, new.addresses, new.zone, new.meta) != (
-        old.epoch,
-        old.addresses,
-        old.zone,
-        old.meta,
-    )
+def _reported_fields(record: Record) -> tuple[object, ...]:
+    """Return the fields whose change is reported to the application."""
+    return record.epoch, record.addresses, record.zone, record.meta

@@ -2,8 +2,8 @@
 
 As in Lifeguard (Dadgar et al. 2018, section IV-B), the timeout starts high and falls
 logarithmically with independent confirmations. Here the first SUSPECT update and each confirmation
-count as one vote. The local health multiplier extends the timeout unless three other members have
-voted. Votes are validated in state.py.
+count as one vote. If this node is unhealthy, Lifeguard's local health multiplier extends the
+timeout unless three other members have voted. Votes are validated in state.py.
 """
 
 import math
@@ -19,14 +19,14 @@ VOTES_EXPECTED = 3
 MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
 MAX_VOTES_PER_IDENTITY = 2
-"""Votes counted per identity, other than the suspect's own identity.
+"""Votes counted per identity (certificate URI), other than the suspect's own identity.
 
-This limits Sybil attacks: anyone with an identity's key can create any number of members.
+This limits Sybil attacks: anyone with an identity's private key can create any number of members.
 """
-# Bounds on the report delay, as fractions of the probe timeout and the suspicion timeout. Both are
-# heuristics: a refutation takes four hops in a full mesh and a few more on the rings.
-REPORT_DELAY_INITIAL_FRACTION = 0.5
-REPORT_DELAY_MAX_FRACTION = 0.5
+# Bounds on `ReportDelay`. Both are heuristics: a refutation takes four hops in a full mesh and a
+# few more in a larger cluster.
+INITIAL_REPORT_DELAY_FRACTION = 0.5  # of the probe timeout
+MAX_REPORT_DELAY_FRACTION = 0.5  # of the minimum suspicion timeout
 REPORT_DELAY_TTL_S = 60.0
 # Each refutation lengthens the wait before this node suspects the same member again.
 BACKOFF_FACTOR = 2.0
@@ -43,8 +43,8 @@ def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
     )
 
 
-def suspicion_timeout_s(min_s: float, votes: int, members: int, multiplier: int = 1) -> float:
-    """Return the suspicion timeout for `votes` votes in a cluster of `members` live members.
+def suspicion_timeout_s(min_s: float, votes: int, member_count: int, multiplier: int = 1) -> float:
+    """Return the suspicion timeout, given the number of votes and of live members.
 
     The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. With
     three members or fewer, one vote is enough for the minimum.
@@ -52,13 +52,13 @@ def suspicion_timeout_s(min_s: float, votes: int, members: int, multiplier: int 
     `multiplier` is the local health multiplier. An unhealthy node does not count its own vote, so
     `votes` may be 0.
     """
-    expected = min(VOTES_EXPECTED, members - 1)
-    if members <= 3:
+    expected_votes = min(VOTES_EXPECTED, member_count - 1)
+    if member_count <= 3:
         return min_s if votes else min_s * multiplier
-    if votes >= expected:
+    if votes >= expected_votes:
         return min_s
     max_s = MAX_TIMEOUT_MULT * min_s * multiplier
-    fraction = math.log(max(votes, 1)) / math.log(expected)
+    fraction = math.log(max(votes, 1)) / math.log(expected_votes)
     return max_s - (max_s - min_s) * fraction
 
 
@@ -69,27 +69,23 @@ class Suspicion:
     Attributes:
         started_at: when this node saw the first vote.
         report_at: when to report the suspicion to the application, or None once it is reported.
-        counted_from: `started_at`, shifted by local stalls.
+        counted_from: the start of the timeout, which is `started_at` shifted by local stalls.
     """
 
     key: MemberKey
     started_at: float
     deadline: float
+    counted_from: float
     report_at: float | None = None
-    counted_from: float = attrs.field()
-
-    @counted_from.default
-    def _default_counted_from(self) -> float:
-        return self.started_at
 
     @property
     def next_deadline(self) -> float:
         """When this suspicion next needs attention."""
         return self.deadline if self.report_at is None else min(self.deadline, self.report_at)
 
-    def confirm(self, min_s: float, votes: int, members: int) -> None:
+    def confirm(self, min_s: float, votes: int, member_count: int) -> None:
         """Apply a confirmation, which can only bring the deadline forward."""
-        deadline = self.counted_from + suspicion_timeout_s(min_s, votes, members)
+        deadline = self.counted_from + suspicion_timeout_s(min_s, votes, member_count)
         self.deadline = min(self.deadline, deadline)
 
     def extend(self, seconds: float) -> None:
@@ -104,19 +100,15 @@ class ReportDelay:
     A quick refutation means that the member was alive and only some paths to it failed. Each
     refutation within a minute of the last doubles the delay, which dampens flapping. The suspicion
     timeout itself is unaffected.
-
-    Args:
-        probe_timeout_s: the initial delay is half of this.
-        suspicion_s: the minimum suspicion timeout. The delay is capped at half of this.
     """
 
     def __init__(self, probe_timeout_s: float, suspicion_s: float) -> None:
-        self._initial_s = REPORT_DELAY_INITIAL_FRACTION * probe_timeout_s
-        self._max_s = REPORT_DELAY_MAX_FRACTION * suspicion_s
+        self._initial_s = INITIAL_REPORT_DELAY_FRACTION * probe_timeout_s
+        self._max_s = MAX_REPORT_DELAY_FRACTION * suspicion_s
         # Each member's next delay, and when that entry expires.
         self._delays: dict[MemberKey, tuple[float, float]] = {}
 
-    def __contains__(self, key: MemberKey) -> bool:
+    def has_recently_refuted(self, key: MemberKey) -> bool:
         """Whether this member has recently refuted a suspicion."""
         return key in self._delays
 
@@ -188,8 +180,6 @@ class SuspicionBackoff:
 
     def expire(self, now: float) -> None:
         """Drop entries that are too old to affect the next backoff."""
-        expired = [
-            key for key, backoff in self._backoffs.items() if backoff.until + BACKOFF_MAX_S < now
-        ]
-        for key in expired:
-            del self._backoffs[key]
+        for key, backoff in list(self._backoffs.items()):
+            if backoff.until + BACKOFF_MAX_S < now:
+                del self._backoffs[key]

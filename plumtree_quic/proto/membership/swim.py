@@ -9,10 +9,11 @@ This is SWIM (Das et al. 2002) with Lifeguard (Dadgar et al. 2018), adapted to p
 - push_pull.py synchronizes the member table with neighbors.
 - record_fetch.py requests missing records.
 
-Neighbor selection is in `proto.overlay`.
+A record is a member's signed description of itself. Neighbor selection is in `proto.overlay`.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
@@ -50,38 +51,32 @@ class Swim:
     """The membership protocol of one node.
 
     Args:
-        members: the member table, which only this class and its components modify.
-        config: provides the probe, suspicion and maintenance settings.
-        rng: the source of nonces, jitter and push-pull partners.
+        table: the member table, which only this class and its components modify.
         make_record: builds and signs this node's record for a given incarnation.
-        make_update: builds and signs a state update ``(subject, epoch, incarnation, state)``.
-        is_monitor: whether one member is close enough on the rings to suspect another.
-        choose: selects the likely neighbors of this node from a list of unknown members.
-
-    Attributes:
-        on_activity: see `Prober.on_activity`.
+        is_monitor: whether a SUSPECT vote by the first member against the second counts.
+        pick_neighbors: selects the likely neighbors of this node from a list of unknown members.
     """
 
     def __init__(
         self,
-        members: MemberTable,
+        table: MemberTable,
         config: PlumtreeConfig,
         rng: Random,
         make_record: Callable[[int], Record],
         make_update: UpdateFactory,
         is_monitor: Callable[[NodeId, NodeId], bool],
-        choose: Callable[[Sequence[MemberKey]], list[MemberKey]],
+        pick_neighbors: Callable[[Sequence[MemberKey]], list[MemberKey]],
     ) -> None:
-        self._table = members
+        self._table = table
         self.health = LocalHealth(config.probe_interval, config.probe_timeout)
-        context = SwimContext(members, config, rng, self.health)
+        context = SwimContext(table, config, rng, self.health)
         self.counters = context.counters
         self._timer = context.timer
         self._backoff = SuspicionBackoff(config.probe_interval)
         self._disseminator = Disseminator(context)
         self._prober = Prober(context, self._backoff, self._disseminator)
         self.on_activity = self._prober.on_activity
-        self.fetcher = RecordFetcher(context, choose)
+        self.fetcher = RecordFetcher(context, pick_neighbors)
         self._local = LocalMember(context, self._disseminator, make_record, make_update)
         self._states = StateMachine(
             context,
@@ -120,7 +115,7 @@ class Swim:
     ) -> list[Effect]:
         """Handle a new link: apply the peer's record, announce this node, start a push-pull.
 
-        See `PushPull.link_up` for `initiate`, and `set_joining` for `joining`.
+        See `PushPull.link_up` for `initiate`. `joining` marks a join link; see `set_joining`.
         """
         key = member_key(peer)
         is_known = self._table.is_live(key)
@@ -137,7 +132,7 @@ class Swim:
         return effects + self._push_pull.link_up(peer, now, initiate=initiate, is_known=is_known)
 
     def link_down(self, peer: NodeId, now: float, *, wanted: bool = True) -> None:
-        """Handle the loss of the last link to `peer`. If `wanted`, expect it to come back."""
+        """Handle the loss of the last link to `peer`. If `expect_reconnect`, start a timeout."""
         if self._prober.links.pop(peer, None) is None:
             return
         self.fetcher.link_down(peer, now)
@@ -155,7 +150,7 @@ class Swim:
         self._prober.unwatch(member_key(peer))
 
     def set_joining(self, peer: NodeId, joining: bool, now: float) -> None:
-        """Mark or unmark a join link, which neither side wants for its overlay.
+        """Mark or unmark a join link: one used only for joining, not as a link between neighbors.
 
         Join links do not relay state updates. A joining node gets those from its own neighbors.
         """
@@ -307,10 +302,9 @@ class Swim:
         self._states.expire(now)
 
     def _flush(self, now: float) -> list[Effect]:
-        """Send the updates and record requests queued during this driver turn."""
+        """Send the queued updates and record requests."""
         # Join links normally get updates by push-pull, which a leaving node no longer initiates.
-        has_left = self._local.has_left
-        effects = self._disseminator.send(
-            lambda: self.fetcher.dissemination_peers(include_join_links=has_left), now
+        get_peers = partial(
+            self.fetcher.dissemination_peers, include_join_links=self._local.has_left
         )
-        return effects + self.fetcher.flush(now)
+        return self._disseminator.send(get_peers, now) + self.fetcher.flush(now)

@@ -1,8 +1,9 @@
 """Eclipse attack defense: adds random peers when one identity dominates a node's neighbors.
 
-Ring positions derive from node IDs, and anyone with an identity's key can create any number of IDs.
-About twenty chosen IDs are enough to occupy every position next to a victim. Links to random
-members keep the victim connected to the rest of the cluster.
+Neighbors are the members adjacent to a node on several hash rings, and ring positions derive from
+node IDs. Anyone with the private key of an identity (a certificate URI) can create any number of
+IDs, and about twenty chosen IDs are enough to occupy every position next to a victim. Links to
+random members keep the victim connected to the rest of the cluster.
 """
 
 from collections import Counter
@@ -16,12 +17,12 @@ RANDOM_PEERS = 2
 """The number of extra links to members of other identities, chosen heuristically."""
 
 
-def dominant_identity(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
-    """Return the identity, other than that of `me`, that holds a majority of `neighbors`.
+def dominant_identity(node_id: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
+    """Return the identity, other than that of `node_id`, that has a majority of `neighbors`.
 
     Return None if there is no such identity, or if it accounts for only one neighbor.
     """
-    local_identity = me.identity
+    local_identity = node_id.identity
     for identity, count in Counter(peer.identity for peer in neighbors).most_common(1):
         if identity != local_identity and count > 1 and 2 * count > len(neighbors):
             return identity
@@ -29,10 +30,10 @@ def dominant_identity(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | Non
 
 
 def pick_link_to_shed(links: Sequence[NodeId]) -> NodeId:
-    """Return the last link of the identity that has the most links."""
+    """Return the peer to disconnect: the last one of the identity that has the most links."""
     by_identity = Counter(peer.identity for peer in links)
-    highest = max(by_identity.values())
-    return next(peer for peer in reversed(links) if by_identity[peer.identity] == highest)
+    max_links = max(by_identity.values())
+    return next(peer for peer in reversed(links) if by_identity[peer.identity] == max_links)
 
 
 class RandomPeers:
@@ -41,8 +42,8 @@ class RandomPeers:
     They are kept until they leave or become unreachable, or until no identity dominates.
     """
 
-    def __init__(self, me: NodeId, rng: Random, rings: Rings) -> None:
-        self._me = me
+    def __init__(self, local_id: NodeId, rng: Random, rings: Rings) -> None:
+        self._local_id = local_id
         self._rng = rng
         self._rings = rings
         self._dominant: NodeId | None = None
@@ -66,7 +67,7 @@ class RandomPeers:
     def choose(self, neighbors: Collection[NodeId], members: Collection[NodeId]) -> list[NodeId]:
         """Return the members to link to in addition to `neighbors`."""
         self._has_new_candidate = False
-        dominant = self._dominant = dominant_identity(self._me, neighbors)
+        dominant = self._dominant = dominant_identity(self._local_id, neighbors)
         if dominant is None:
             self._chosen.clear()
             return []
@@ -78,14 +79,11 @@ class RandomPeers:
             and self._is_eligible(peer, members)
         ]
         if len(chosen) < RANDOM_PEERS:
-            excluded = {self._me, *neighbors, *chosen}
-            candidates = [
-                peer
-                for peer in members
-                if peer.identity != dominant
-                and peer not in excluded
-                and self._rings.is_available(peer)
-            ]
+            excluded = {self._local_id, *neighbors, *chosen}
+            others = (
+                peer for peer in members if peer.identity != dominant and peer not in excluded
+            )
+            candidates = [peer for peer in others if self._rings.is_available(peer)]
             chosen += self._rng.sample(candidates, min(RANDOM_PEERS - len(chosen), len(candidates)))
         self._chosen = dict.fromkeys(chosen)
         return chosen

@@ -1,7 +1,8 @@
 """Neighbor selection: a full mesh in a small cluster, otherwise adjacent members on K rings.
 
-The rings are in rings.py. Neighbors on the first ring are the "ring neighbors" that settings can
-protect. If one identity dominates the neighbors, anti_eclipse.py adds random peers.
+The hash rings are in rings.py. A substitute is the next member on a ring, linked in place of a
+neighbor that is suspect or unreachable. If one certificate identity dominates the neighbors,
+anti_eclipse.py adds random peers.
 """
 
 from collections.abc import Sequence
@@ -17,7 +18,7 @@ from plumtree_quic.proto.overlay.rings import Rings
 MAX_MESH_MEMBERS = 16
 """The largest cluster that forms a full mesh, unless `max_peers` overrides it."""
 HELLO_TIMEOUT_S = 1.0
-"""If a neighbor's Hello takes longer than this, the next member on the ring is dialed too."""
+"""If a neighbor's handshake (Hello) takes longer than this, a substitute is dialed too."""
 DROP_INTERVAL_S = 1.0
 """Surplus links are dropped one at a time, so that the broadcast trees can adapt."""
 LINK_LIMIT_FACTOR = 3
@@ -31,54 +32,53 @@ class Overlay:
     """Decides which links a node wants.
 
     Args:
-        me: this node's ID.
         config: `eager_fanout + lazy_fanout` determines the number of rings. `max_peers` limits the
-            mesh size and the desired links, and `max_lazy_peers` the links beyond `eager_fanout`.
-        rng: used to pick random peers.
-        directory: members known from the start.
+            mesh size and the desired links. `max_lazy_peers` limits the links beyond
+            `eager_fanout`.
+        directory: in simulations, the members known from the start.
 
     Attributes:
-        links_max: above this many links, those that only the peer wants are shed.
+        max_links: above this many links, those that only the peer wants are closed.
     """
 
     def __init__(
         self,
-        me: NodeId,
+        local_id: NodeId,
         config: PlumtreeConfig,
         rng: Random,
         directory: Directory | None = None,
     ) -> None:
-        self.me = me
+        self.me = local_id
         self._config = config
-        count = -(-(config.eager_fanout + config.lazy_fanout) // 2)
-        self.rings = Rings(me, config.zone, count, directory)
-        self._random_peers = RandomPeers(me, rng, self.rings)
+        ring_count = -(-(config.eager_fanout + config.lazy_fanout) // 2)
+        self.rings = Rings(local_id, config.zone, ring_count, directory)
+        self._random_peers = RandomPeers(local_id, rng, self.rings)
         # The addresses of all members, including this node.
-        self._addresses: dict[NodeId, tuple[str, ...]] = {me: ()}
+        self._addresses: dict[NodeId, tuple[str, ...]] = {local_id: ()}
         self._shares_addresses = directory is not None
         if directory is not None:
             self._addresses = directory.addresses
         self._mesh = True
         self._mesh_max = config.max_peers or MAX_MESH_MEMBERS
-        self.links_max = max(LINK_LIMIT_FACTOR * (2 * count + 2), 2 * self._mesh_max)
-        self._neighbors_max = min(2 * count + 2, config.max_peers or 2 * count + 2)
+        # Two neighbors per ring, and four on the first.
+        degree = 2 * ring_count + 2
+        self.links_max = max(LINK_LIMIT_FACTOR * degree, 2 * self._mesh_max)
+        self._neighbors_max = min(degree, config.max_peers or degree)
         self._mesh_links_max: int | None = None
         if config.max_lazy_peers is not None:
             self._mesh_links_max = config.eager_fanout + config.max_lazy_peers
             self._neighbors_max = min(self._neighbors_max, self._mesh_links_max)
         # The limit including random peers.
-        with_random_peers = 2 * count + 2 + RANDOM_PEERS
-        self._desired_max = min(
-            config.max_peers or with_random_peers, self._mesh_links_max or with_random_peers
-        )
+        degree += RANDOM_PEERS
+        self._desired_max = min(config.max_peers or degree, self._mesh_links_max or degree)
         self._linked: dict[NodeId, None] = {}
-        # `_desired` is the target set of neighbors. `_wanted` also includes `_surplus`: former
+        # `_desired` is the target set of neighbors. `_retained` also includes `_surplus`: former
         # neighbors that are kept until their replacements are connected.
         self._desired: dict[NodeId, None] = {}
         self._wanted: dict[NodeId, None] = {}
         self._surplus: dict[NodeId, None] = {}
         self._drop_at: float | None = None
-        # Wanted members that have no link yet, each with its Hello deadline.
+        # Dialed members that have no link yet, each with its Hello deadline.
         self._hello_deadlines: dict[NodeId, float] = {}
         self._is_paused = False
         # The estimated cluster size while most records are still missing.
@@ -94,18 +94,18 @@ class Overlay:
         """Request no links until `resume`, while this node learns who its neighbors are."""
         self._is_paused = True
 
-    def resume(self, expected: int, now: float) -> list[Effect]:
-        """Start requesting links again. See `set_size_estimate` for `expected`."""
+    def resume(self, size_estimate: int, now: float) -> list[Effect]:
+        """Start requesting links again. See `set_size_estimate` for `size_estimate`."""
         self._is_paused = False
-        return self.set_size_estimate(expected, now)
+        return self.set_size_estimate(size_estimate, now)
 
-    def set_size_estimate(self, members: int, now: float) -> list[Effect]:
-        """Assume a cluster of `members` while records are missing. Pass 0 once all are known.
+    def set_size_estimate(self, size_estimate: int, now: float) -> list[Effect]:
+        """Assume this cluster size until all members are known. Pass 0 once they are.
 
         This keeps a node that is joining a large cluster from starting a full mesh.
         """
-        self._size_estimate = members
-        self.rings.set_partial(members > 0)
+        self._size_estimate = size_estimate
+        self.rings.set_partial(size_estimate > 0)
         return self._reconcile(now)
 
     def member_alive(
@@ -246,22 +246,22 @@ class Overlay:
             return list(keys)
         return self.rings.choose(keys)
 
-    def is_monitor(self, watcher: NodeId, watched: NodeId) -> bool:
-        """Whether `watcher` is close enough to `watched` for its SUSPECT votes to count.
+    def is_monitor(self, voter: NodeId, suspect: NodeId) -> bool:
+        """Whether `voter` is close enough to `suspect` for its SUSPECT votes to count.
 
-        If another identity has eclipsed a member, its neighbors could conceal its failure, so every
-        member may vote.
+        If one identity has eclipsed the suspect, those neighbors could conceal its failure, so
+        every member may vote.
         """
-        if self._mesh or self.rings.is_near(watcher, watched):
+        if self._mesh or self.rings.is_near(voter, suspect):
             return True
-        return dominant_identity(watched, self.rings.adjacent_to(watched)) is not None
+        return dominant_identity(suspect, self.rings.adjacent_to(suspect)) is not None
 
     def would_be_neighbor(self, node_id: NodeId) -> bool:
         """Whether a non-member would be a neighbor if it joined."""
         return self._mesh or self.rings.would_be_neighbor(node_id)
 
     def protected(self) -> tuple[NodeId, ...]:
-        """Return the ring neighbors that peer limits must not evict."""
+        """Return the neighbors on the first ring, if the settings protect them from eviction."""
         config = self._config
         if not (config.use_hash_ring and config.protect_ring_neighbors):
             return ()

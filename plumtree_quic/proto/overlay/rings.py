@@ -4,8 +4,11 @@ As in Rapid (Suresh et al., ATC 2018, section 4.1), independent hashes place eve
 Linking each node to its successor and predecessor on every ring gives a well-connected graph of
 constant degree. All nodes compute the same rings from the member list, so no negotiation is needed.
 
-Half of the rings are split by zone, which gives every node neighbors in its own zone. The global
-rings contain all members and connect the zones. With a single zone, both kinds are the same.
+Half of the rings are split by zone (such as a data center), which gives every node neighbors in its
+own zone. The other, global rings contain all members and connect the zones.
+
+A node has a fixed number of neighbor slots on each ring, and fills them by walking outward from its
+position. A member that is suspect or unreachable is skipped in favor of the next, its substitute.
 """
 
 import heapq
@@ -43,10 +46,11 @@ class _Ring:
         is_zoned: the ring is split by zone, and this node is on the part for `zone`.
         slots_per_side: the number of slots in each direction.
         position: this node's position.
-        walked, lowest, highest: the members and the arc that the last walk covered.
+        visited: the members that the last walk visited.
+        arc_start, arc_end: the positions between which the last walk ran.
         is_full_circle: the last walk covered the entire ring.
         is_dirty: the ring must be walked again.
-        shared: zones whose member list belongs to a `Directory` and is copied on write.
+        shared_zones: zones whose member list belongs to a `Directory` and is copied on write.
     """
 
     is_zoned: bool
@@ -108,40 +112,33 @@ class _Ring:
 
 
 class Rings:
-    """One node's view of the rings.
-
-    Args:
-        me: this node's ID.
-        zone: this node's zone.
-        count: the number of rings.
-        directory: members known from the start.
+    """One node's view of the rings. In simulations, `directory` holds the initial members.
 
     Attributes:
-        suspects, failed: members that cannot fill a slot because they are suspect or unreachable.
-        is_partial: most records are still missing. Zoned rings are skipped because they need each
-            member's zone, while global rings need only keys.
+        suspects, unreachable: members that cannot fill a slot.
+        is_partial: most members are known only by key so far. Zoned rings are skipped because they
+            need each member's zone.
     """
 
     def __init__(
-        self, me: NodeId, zone: str, count: int, directory: Directory | None = None
+        self, local_id: NodeId, zone: str, ring_count: int, directory: Directory | None = None
     ) -> None:
-        self.me = me
+        self.me = local_id
         self.suspects: dict[NodeId, None] = {}
         self.failed: dict[NodeId, None] = {}
         self.is_partial = False
         self._rings: list[_Ring] = []
-        for number, position in enumerate(ring_positions(me, count)):
-            zoned = is_zoned(number, count)
-            name = zone if zoned else ""
-            self._rings.append(
-                _Ring(zoned, name, _slots_per_side(number), position, {name: [(position, me)]})
-            )
+        for number, position in enumerate(ring_positions(local_id, ring_count)):
+            zoned = is_zoned(number, ring_count)
+            ring_zone = zone if zoned else ""
+            by_zone = {ring_zone: [(position, local_id)]}
+            self._rings.append(_Ring(zoned, ring_zone, _slots_per_side(number), position, by_zone))
         # The zone of each member that has one.
-        self._zones: dict[NodeId, str] = {me: zone} if zone else {}
+        self._zones: dict[NodeId, str] = {local_id: zone} if zone else {}
         self._shares_zones = directory is not None
         if directory is not None:
             self._zones = directory.zones
-            for ring, shared in zip(self._rings, directory.ring_members(count), strict=True):
+            for ring, shared in zip(self._rings, directory.ring_members(ring_count), strict=True):
                 ring.by_zone, ring.shared = shared.copy(), dict.fromkeys(shared)
 
     def __len__(self) -> int:
@@ -180,13 +177,13 @@ class Rings:
                 ring.insert(zone, position, node_id)
 
     def mark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
-        """Add a member to `suspects` or `failed`."""
+        """Add a member to `suspects` or `unreachable`."""
         if node_id not in marks:
             marks[node_id] = None
             self._invalidate(node_id)
 
     def unmark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
-        """Remove a member from `suspects` or `failed`."""
+        """Remove a member from `suspects` or `unreachable`."""
         if node_id in marks:
             del marks[node_id]
             self._invalidate(node_id)
@@ -228,11 +225,10 @@ class Rings:
         for ring in self._rings:
             ring.is_dirty = True
 
-    def walk(self, wanted: dict[NodeId, None]) -> bool:
+    def walk(self, current_peers: dict[NodeId, None]) -> bool:
         """Recompute the slots of the dirty rings, and return whether there were any.
 
-        `wanted` holds the members that this node is linked to or dialing. Suspects remain
-        candidates only if they are in it.
+        `current_peers` are linked or being dialed. Only those remain candidates while suspect.
         """
         if not self.is_partial:
             self._rebalance_slots()
@@ -243,24 +239,24 @@ class Rings:
                 ring.clear_slots()
                 continue
             ring.walked = {}
-            ring.successors, ring.highest, after_steps = self._walk_side(ring, 1, wanted)
-            ring.predecessors, ring.lowest, before_steps = self._walk_side(ring, -1, wanted)
+            ring.successors, ring.highest, after_steps = self._walk_side(ring, 1, current_peers)
+            ring.predecessors, ring.lowest, before_steps = self._walk_side(ring, -1, current_peers)
             ring.is_full_circle = after_steps + before_steps >= len(ring.members) - 1
         return bool(dirty)
 
     def _rebalance_slots(self) -> None:
         """Use more slots on the global rings if this node's zone is too small to fill its own."""
-        zoned = sum(ring.is_zoned for ring in self._rings)
+        zoned_count = sum(ring.is_zoned for ring in self._rings)
         zone_size = self.zone_size()
-        is_small = zone_size <= 2 * zoned and zone_size < len(self)
-        extra = -(-zoned // (len(self._rings) - zoned)) if is_small else 0
+        is_small = zone_size <= 2 * zoned_count and zone_size < len(self)
+        extra = -(-zoned_count // (len(self._rings) - zoned_count)) if is_small else 0
         for number, ring in enumerate(self._rings):
-            needed = _slots_per_side(number) + (0 if ring.is_zoned else extra)
-            if needed != ring.slots_per_side:
-                ring.slots_per_side, ring.is_dirty = needed, True
+            slot_count = _slots_per_side(number) + (0 if ring.is_zoned else extra)
+            if slot_count != ring.slots_per_side:
+                ring.slots_per_side, ring.is_dirty = slot_count, True
 
     def _walk_side(
-        self, ring: _Ring, direction: int, wanted: dict[NodeId, None]
+        self, ring: _Ring, direction: int, current_peers: dict[NodeId, None]
     ) -> tuple[tuple[_Slot, ...], int, int]:
         """Walk in one direction from this node until enough available members are found.
 
@@ -277,7 +273,7 @@ class Rings:
             position, member = members[(local_index + direction * steps) % len(members)]
             ring.walked[member] = None
             if member in self.suspects:
-                if member in wanted:
+                if member in current_peers:
                     skipped.append(member)
             elif member in self.failed:
                 if spare < MAX_SPARE_DIALS:
@@ -309,26 +305,22 @@ class Rings:
         )
         return list(neighbors)
 
-    def is_near(self, watcher: NodeId, watched: NodeId) -> bool:
+    def is_near(self, first: NodeId, second: NodeId) -> bool:
         """Whether two members are within 2K steps of each other on any ring.
 
         Ring neighbors monitor each other. The margin allows for differing views and for substitutes
         of failed members. Members of different zones share only the global rings.
         """
         distance_max = 2 * len(self._rings)
-        zone = self.zone_of(watched)
-        same_zone = zone == self.zone_of(watcher)
-        positions = ring_positions(watcher, len(self._rings))
-        for (ring, watched_position), watcher_position in zip(
-            self._positions(watched), positions, strict=True
-        ):
+        zone = self.zone_of(second)
+        same_zone = zone == self.zone_of(first)
+        first_positions = ring_positions(first, len(self._rings))
+        for number, (ring, position) in enumerate(self._positions(second)):
             if ring.is_zoned and not same_zone:
                 continue
             members = ring.members_of(zone)
-            distance = abs(
-                bisect_left(members, (watcher_position, watcher))
-                - bisect_left(members, (watched_position, watched))
-            )
+            first_index = bisect_left(members, (first_positions[number], first))
+            distance = abs(first_index - bisect_left(members, (position, second)))
             if min(distance, len(members) - distance) <= distance_max:
                 return True
         return False
@@ -353,7 +345,7 @@ class Rings:
             members = ring.members
             index = bisect_left(members, (position, node_id))
             local_index = bisect_left(members, (ring.position, self.me))
-            # Inserting it would shift the member at that index up by one.
+            # Count the members between this node and the insertion point, in each direction.
             after = (local_index - index) % len(members)
             before = (index - 1 - local_index) % len(members)
             if min(after, before) < ring.slots_per_side:
@@ -361,11 +353,10 @@ class Rings:
         return False
 
     def choose(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Return the likely neighbors among these unknown members, based on their keys.
+        """Return the likely neighbors among these members, of which only the keys are known.
 
-        These are the nearest in each direction on each ring, plus one spare, unless known members
-        are nearer. Keys do not reveal zones, so all are assumed to be in this node's zone, which is
-        exact in a single-zone cluster.
+        The result holds the nearest in each direction on each ring, plus one spare, unless known
+        members are nearer. Keys do not reveal zones, so all are assumed to be in this node's zone.
         """
         count = len(self._rings)
         chosen: dict[MemberKey, None] = {}
@@ -378,11 +369,9 @@ class Rings:
             local_index = bisect_left(members, (ring.position, self.me))
             steps = range(1, min(ring.slots_per_side + 1, len(members) - 1) + 1)
             for direction, nearest in ((1, heapq.nsmallest), (-1, heapq.nlargest)):
-                positions = (
-                    members[(local_index + direction * step) % len(members)][0] for step in steps
-                )
+                indexes = ((local_index + direction * step) % len(members) for step in steps)
                 known_offsets = [
-                    ((position - ring.position) % _RING_SIZE, _NO_KEY) for position in positions
+                    ((members[i][0] - ring.position) % _RING_SIZE, _NO_KEY) for i in indexes
                 ]
                 for _, key in nearest(ring.slots_per_side + 1, unknown_offsets + known_offsets):
                     if key != _NO_KEY:

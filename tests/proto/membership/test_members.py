@@ -75,7 +75,7 @@ def test_incarnation_step_is_bounded(table):
     entry = add_member(table, "a", incarnation=5)
     assert table.rejection_reason(record("a", incarnation=5 + MAX_INCARNATION_STEP)) is None
     too_far = record("a", incarnation=6 + MAX_INCARNATION_STEP)
-    assert table.rejection_reason(too_far) == "incarnation raised too far"
+    assert table.rejection_reason(too_far) == "incarnation jump too large"
     table.raise_rank(entry, 1, 5 + MAX_INCARNATION_STEP)
     assert table.rejection_reason(too_far) is None
 
@@ -107,10 +107,10 @@ def test_full_table_evicts_the_oldest_tombstone(table, monkeypatch):
 def test_tombstone_stays_until_its_record_expires(table, wall):
     table.set_state(add_member(table, "a"), MemberState.LEFT)
     wall.ms += DAY_MS - 1
-    assert table.expire() == 0
+    table.expire()
     assert table.state_of(key("a")) is MemberState.LEFT
     wall.ms += 1
-    assert table.expire() == 1
+    table.expire()
     assert table.state_of(key("a")) is None
     assert table.rejection_reason(record("a")) == "record expired"
 
@@ -118,7 +118,7 @@ def test_tombstone_stays_until_its_record_expires(table, wall):
 def test_live_members_never_expire(table, wall):
     add_member(table, "a")
     wall.ms += 10 * DAY_MS
-    assert table.expire() == 0
+    table.expire()
     assert table.alive_count() == 2
 
 

@@ -56,7 +56,7 @@ def test_records_are_served_with_their_updates_in_bounded_frames():
     request = RecordsRequest(tuple(key(f"n{i}") for i in range(300)))
     frames = sent(rig.receive("a", request), Records)
     assert len(frames) > 1
-    assert all(len(wire.encode(frame)) <= wire.MAX_RECORDS_FRAME_BYTES for frame in frames)
+    assert all(len(wire.encode(frame)) <= wire.frames.MAX_RECORDS_FRAME_BYTES for frame in frames)
     assert sum(len(frame.records) for frame in frames) == 256
     assert sum(len(frame.updates) for frame in frames) == 256
 

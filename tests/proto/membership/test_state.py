@@ -239,7 +239,7 @@ def test_extended_report_delay_expires():
     rig.updates("a", state_update("x", SUSPECT, signer="b"))
     rig.updates("a", state_update("x", ALIVE, incarnation=1))
     rig.run(130.0, alive=("a", "b"))
-    assert key("x") not in rig.swim._states._report_delay
+    assert not rig.swim._states._report_delay.has_recently_refuted(key("x"))
     rig.updates("a", state_update("x", SUSPECT, incarnation=1, signer="b"))
     assert of(rig.run(REPORT_DELAY_S, alive=("a", "b")), MemberSuspected)
 
