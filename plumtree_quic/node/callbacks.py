@@ -84,11 +84,11 @@ class Callbacks:
         return all(self.accepts(message) for message in messages)
 
     def handle_request(
-        self, sender: NodeId, payload: bytes, bytes_max: int
+        self, sender: NodeId, payload: bytes, max_bytes: int
     ) -> tuple[DirectKind, bytes]:
         """Call `Delegate.on_request`, and return a REPLY or a FAILURE with its payload."""
         try:
-            reply = check_reply(self._run("on_request", sender, payload), bytes_max)
+            reply = check_reply(self._run("on_request", sender, payload), max_bytes)
         except _CALLBACK_ERRORS as error:
             self._record_error("on_request", ())
             return DirectKind.FAILURE, encode_failure(error)
@@ -105,20 +105,18 @@ class Callbacks:
         self.errors += 1
         extra = {"event": "delegate.error"}
         if args and isinstance(args[0], Message) and args[0].trace:
-            extra["trace_id"] = args[0].trace[3:35]
+            extra["trace_id"] = args[0].trace[3:35]  # the trace ID within a W3C traceparent
         logger.exception("Delegate.%s failed; continuing", name, extra=extra)
 
 
-def check_reply(reply: object, bytes_max: int) -> bytes:
+def check_reply(reply: object, max_bytes: int) -> bytes:
     """Validate a reply. Raises TypeError or MessageTooLarge, which is reported to the caller."""
     try:
         checked = check_bytes("reply", reply)
     except ConfigError as error:
         raise TypeError(str(error))
-    if len(checked) > bytes_max:
-        raise MessageTooLarge(
-            f"the reply has {len(checked)} bytes, and a direct message at most {bytes_max}"
-        )
+    if len(checked) > max_bytes:
+        raise MessageTooLarge(f"reply of {len(checked)} bytes exceeds the limit of {max_bytes}")
     return checked
 
 
@@ -126,9 +124,6 @@ def _overrides(delegate: Delegate | None, name: str) -> bool:
     if delegate is None:
         return False
     return getattr(getattr(delegate, name), "__func__", None) is not getattr(Delegate, name)
-
-
-# --- delegate validation --------------------------------------------------------------------------
 
 
 def _check_delegate(delegate: object) -> None:
@@ -146,20 +141,18 @@ def _check_delegate(delegate: object) -> None:
             )
         if getattr(override, "__func__", None) is not method:
             _check_method(f"delegate: {class_name}.{name}", name, override)
-    functions = _own_functions(delegate)
-    # Allow hooks that the delegate calls itself, such as an on_order called by on_deliver.
-    hooks = {
+    functions = _defined_functions(delegate)
+    # An `on_...` helper is allowed if another method calls it, as on_deliver might call on_order.
+    called_helpers = {
         called
         for name, function in functions
         for called in _names_in(function.__code__)
         if called != name
     }
-    for name in dict.fromkeys(name for name, _ in functions):
-        if (
-            name not in _METHODS
-            and name not in hooks
-            and (suggestion := _suggest_callback(name)) is not None
-        ):
+    for name, _ in functions:
+        if name in _METHODS or name in called_helpers:
+            continue
+        if (suggestion := _suggest_callback(name)) is not None:
             hint = f"did you mean {suggestion}? " if suggestion else ""
             raise ConfigError(
                 f"delegate: {class_name}.{name} is not a Delegate method and would never be "
@@ -197,19 +190,19 @@ def _is_async(method: object) -> bool:
     )
 
 
-def _own_functions(delegate: object) -> list[tuple[str, FunctionType]]:
+def _defined_functions(delegate: object) -> list[tuple[str, FunctionType]]:
     """Return the (name, function) pairs defined on the delegate and its Delegate classes.
 
     Other mixins are skipped, because they may have `on_...` methods for another framework.
     """
     classes = [cls for cls in type(delegate).__mro__ if issubclass(cls, Delegate)]
     namespaces = [getattr(delegate, "__dict__", {}), *(vars(cls) for cls in classes)]
-    members = [
-        (name, getattr(attr, "__func__", attr))
+    return [
+        (name, function)
         for namespace in namespaces
         for name, attr in namespace.items()
+        if isinstance(function := getattr(attr, "__func__", attr), FunctionType)
     ]
-    return [(name, function) for name, function in members if isinstance(function, FunctionType)]
 
 
 def _names_in(code: CodeType) -> set[str]:
@@ -245,5 +238,5 @@ def encode_failure(error: BaseException) -> bytes:
     try:
         text = str(error)
     except Exception:
-        text = "its text cannot be made"
+        text = "<exception str() failed>"
     return pack_failure(type(error).__name__, text)

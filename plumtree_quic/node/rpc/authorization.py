@@ -21,17 +21,11 @@ DELEGATE = ""
 
 @attrs.frozen
 class Authorization:
-    """A node's RPC authorization checks.
-
-    Args:
-        reloader: provides the current policy.
-        transport: provides this node's ID and its peers' features.
-        report: emits a security event.
-    """
+    """A node's RPC authorization checks, under the policy that `reloader` currently holds."""
 
     _reloader: Reloader
     _transport: RpcTransport
-    _report: Callable[[str, dict[str, object]], None]
+    _report: Callable[[str, dict[str, object]], None]  # emits a security event
 
     def may_serve(self, member: NodeId, handler: str) -> bool:
         """Return whether this node may send requests for `handler` to `member`."""
@@ -41,11 +35,9 @@ class Authorization:
         """Raise NotAllowed unless `may_serve`."""
         policy = self._reloader.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
-            subject = (
-                f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
-            )
+            what = f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
             raise NotAllowed(
-                f"{policy.name} does not allow {member} to serve {subject}; nothing was sent"
+                f"{policy.name} does not allow {member} to serve {what}; nothing was sent"
             )
 
     def no_handler_hint(self, handler: str) -> str:
@@ -65,6 +57,6 @@ class Authorization:
         else:
             return None
         self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})
-        # Older nodes treat an unknown reason as "draining" and retry.
+        # Older nodes do not know NOT_ALLOWED. They would treat it as "draining" and retry.
         is_supported = self._transport.has_feature(caller, Feature.AUTHORIZATION)
         return RejectReason.NOT_ALLOWED if is_supported else RejectReason.NO_HANDLER

@@ -27,41 +27,31 @@ class NoRequestCallback(NoHandler, TimeoutError):
     """The member has no `Delegate.on_request`. Also a TimeoutError, as in version 0.1."""
 
 
-def check_size(payload: bytes, bytes_max: int) -> None:
+def check_size(payload: bytes, max_bytes: int) -> None:
     """Raise MessageTooLarge if `payload` does not fit in a direct message."""
-    if len(payload) > bytes_max:
-        is_frame = bytes_max == wire.MAX_PAYLOAD_BYTES
-        limit = "the frame size limit" if is_frame else "max_message_size"
+    if len(payload) > max_bytes:
+        is_frame_limit = max_bytes == wire.MAX_PAYLOAD_BYTES
+        limit = "the frame size limit" if is_frame_limit else "max_message_size"
         raise MessageTooLarge(
-            f"payload of {len(payload)} bytes exceeds {limit} ({bytes_max}); "
+            f"payload of {len(payload)} bytes exceeds {limit} ({max_bytes}); "
             "split it, because direct messages are not fragmented"
         )
 
 
 @attrs.define(eq=False)
 class DirectMessages:
-    """Sends and receives a node's delegate-level messages and requests.
+    """Sends and receives delegate-level messages and requests, each of which fits in one frame."""
 
-    Args:
-        message_bytes_max: at most one frame, because these messages are not split into pieces.
-    """
-
-    _message_bytes_max: int
+    _max_bytes: int
     _callbacks: Callbacks
     _transport: RpcTransport
     _authorization: Authorization
     _pending: PendingReplies
 
-    # --- outgoing ---------------------------------------------------------------------------------
-
     async def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
-        """Send `payload` once the link is writable, and return its sequence number.
-
-        Raises:
-            LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NotAllowed: see `Node.send`.
-        """
+        """Send `payload` when the link is writable; return its sequence number. See `Node.send`."""
         self._transport.check_running()
-        check_size(payload, self._message_bytes_max)
+        check_size(payload, self._max_bytes)
         if target == self._transport.me:
             raise LocalProtocolError("a node cannot send a direct message to itself")
         self._authorization.check_server(target, DELEGATE)
@@ -91,8 +81,6 @@ class DirectMessages:
             )
         raise NoRequestCallback(f"{target} does not accept requests: it has no Delegate.on_request")
 
-    # --- incoming ---------------------------------------------------------------------------------
-
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a MESSAGE or REQUEST that `peer` sent to this node."""
         if message.kind is DirectKind.MESSAGE:
@@ -104,9 +92,7 @@ class DirectMessages:
     def _on_request(self, peer: NodeId, request: Direct) -> None:
         reason = self._authorization.reject_reason(peer, DELEGATE)
         if reason is None and self._callbacks.has_on_request:
-            kind, payload = self._callbacks.handle_request(
-                peer, request.payload, self._message_bytes_max
-            )
+            kind, payload = self._callbacks.handle_request(peer, request.payload, self._max_bytes)
         else:
             kind, payload = DirectKind.REFUSAL, wire.pack_refusal(reason or RejectReason.NO_HANDLER)
         if self._transport.supports(peer, kind):

@@ -20,11 +20,11 @@ KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 
 @attrs.define(eq=False)
 class GoAway:
-    """Both sides of the exchange. State is per link, so it does not outlive a peer's restart."""
+    """Both sides of the exchange. Entries name a link, so they do not outlive a peer's restart."""
 
     _state: NodeState
     _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
-    _confirmed: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
+    _acknowledged: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
     _draining: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
 
     def announce(self) -> None:
@@ -39,7 +39,7 @@ class GoAway:
         """Return whether a call or reply may be in flight between this node and a live peer."""
         driver = self._state.driver()
         return any(
-            self._confirmed.get(link.peer) is not self._sent.get(link.peer)
+            self._acknowledged.get(link.peer) is not self._sent.get(link.peer)
             or link.acknowledged(Lane.DIRECT) < link.written(Lane.DIRECT)
             for link in driver.endpoint.links()
             if driver.core.table.state_of(member_key(link.peer)) is not MemberState.DEAD
@@ -51,7 +51,7 @@ class GoAway:
             self.mark_draining(peer)
             self._state.driver().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
         elif peer in self._sent:
-            self._confirmed[peer] = self._sent[peer]
+            self._acknowledged[peer] = self._sent[peer]
 
     def mark_draining(self, peer: NodeId) -> None:
         """Mark `peer` as draining, so that no more calls are sent to it."""
@@ -65,5 +65,5 @@ class GoAway:
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state for `peer`."""
-        for links in (self._sent, self._confirmed, self._draining):
+        for links in (self._sent, self._acknowledged, self._draining):
             links.pop(peer, None)

@@ -2,7 +2,7 @@
 
 A request whose handler ran gets exactly one response, unless the caller stops waiting first. In
 that case an async handler is cancelled. A thread cannot be cancelled, so a `def` handler occupies
-its concurrency slot until it returns.
+its concurrency slot until it returns. Payloads too large for one frame are transferred in pieces.
 """
 
 import asyncio
@@ -53,12 +53,7 @@ MAX_WAITING = 1_000
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
 
-KINDS = (
-    DirectKind.CALL,
-    DirectKind.CANCEL,
-    DirectKind.LARGE_CALL,
-    DirectKind.REPLY_REFUSED,
-)
+KINDS = (DirectKind.CALL, DirectKind.CANCEL, DirectKind.LARGE_CALL, DirectKind.REPLY_REFUSED)
 """The direct message kinds that `Handlers.receive` handles."""
 
 HandlerFunction = Callable[["Request"], bytes] | Callable[["Request"], Awaitable[bytes]]
@@ -100,7 +95,7 @@ class Request:
     handler: str = ""
     headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
-    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)
+    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)  # the caller's state
 
     @property
     def time_left(self) -> float:
@@ -187,7 +182,7 @@ class _Job:
 
     Attributes:
         timer: expires the request at its deadline, and then reports an overdue handler.
-        future: the running handler, then the response while it waits for the link. None if queued.
+        future: the running handler, and later the task that sends its response. None if queued.
         call: the user call, once it has started.
         transfer: a large request's memory reservation, held until the handler starts.
     """
@@ -216,7 +211,7 @@ class Handlers:
     """A node's RPC handlers.
 
     Args:
-        bytes_max: larger requests are rejected, and larger replies fail.
+        max_bytes: larger requests are rejected, and larger replies fail.
         advertise: publishes the handler names when they change. Raises ConfigError if they do not
             fit in the node's record.
 
@@ -224,7 +219,7 @@ class Handlers:
         context: each call runs in a copy of this context.
     """
 
-    _bytes_max: int
+    _max_bytes: int
     _transport: "RpcTransport"
     _authorization: "Authorization"
     _advertise: Callable[[tuple[str, ...]], None]
@@ -247,9 +242,8 @@ class Handlers:
         concurrency = check_count("concurrency", concurrency, 1, "concurrent request")
         is_async = check_function(f"handler {name!r}", function, "request")
         if name in self._handlers:
-            raise ConfigError(
-                f"handler {name!r} is already registered: {self._handlers[name].label}"
-            )
+            label = self._handlers[name].label
+            raise ConfigError(f"handler {name!r} is already registered: {label}")
         if len(" ".join((*self._handlers, name))) > wire.MAX_HANDLERS_BYTES:
             raise ConfigError(
                 f"handler {name!r}: a node's handler names are limited to "
@@ -260,9 +254,8 @@ class Handlers:
             self._advertise((*self._handlers, name))
         threads = None if is_async else DaemonThreadPool(concurrency, f"handler {name}")
         label = f"{name!r} ({name_of(function)})"
-        self._handlers[name] = _Handler(
-            label, function, concurrency, threads, CallbackMonitor(f"handler {label}")
-        )
+        health = CallbackMonitor(f"handler {label}")
+        self._handlers[name] = _Handler(label, function, concurrency, threads, health)
 
     def stats(self) -> dict[str, int]:
         """Return counters since startup, and the number of running and queued requests."""
@@ -275,11 +268,8 @@ class Handlers:
 
     def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the handlers' health issues, for `Node.health`. Thread-safe."""
-        return [
-            issue
-            for handler in list(self._handlers.values())
-            if (issue := handler.health_issue(now))
-        ]
+        issues = (handler.health_issue(now) for handler in list(self._handlers.values()))
+        return list(filter(None, issues))
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -295,9 +285,9 @@ class Handlers:
             return
         if job is not None:
             return  # Duplicate: a handler never runs twice for one request.
-        size, packed = 0, message.payload
+        large_size, packed = 0, message.payload
         if kind is DirectKind.LARGE_CALL:
-            size, packed = wire.read_large(packed)
+            large_size, packed = wire.read_large(packed)
         call = wire.read_call(packed)
         handler = self._handlers.get(call.name)
         if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
@@ -306,12 +296,12 @@ class Handlers:
             self._send_rejection(peer, message.seq, RejectReason.LEAVING)
         elif handler is None:
             self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
-        elif max(size, len(call.payload)) > self._bytes_max:
+        elif max(large_size, len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
-        elif (handler.is_full or size) and handler.is_queue_full:
+        elif (handler.is_full or large_size) and handler.is_queue_full:
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         else:
-            self._accept(handler, peer, message.seq, call, size)
+            self._accept(handler, peer, message.seq, call, large_size)
 
     def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
@@ -327,15 +317,15 @@ class Handlers:
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
     def _accept(
-        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, size: int
+        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, large_size: int
     ) -> None:
         caller, headers = _Caller(), wire.read_headers(call.headers)
         deadline = time.monotonic() + call.timeout_s
         request = Request(call.payload, peer, call.name, headers, deadline, caller)
         timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
         job = self._jobs[peer, seq] = _Job(handler, seq, request, caller, timer)
-        if size:
-            self._receive_pieces(job, size)
+        if large_size:
+            self._receive_pieces(job, large_size)
         else:
             self._start_or_queue(job)
 
@@ -348,9 +338,8 @@ class Handlers:
             self._start(job)
 
     def _receive_pieces(self, job: _Job, size: int) -> None:
-        job.transfer = transfer = self._transport.receive_large(
-            job.request.origin, False, job.seq, size
-        )
+        caller = job.request.origin
+        job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `receive` has already ruled out a duplicate.
         job.handler.arriving.add(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
@@ -411,10 +400,9 @@ class Handlers:
         try:
             if error is not None:
                 raise error
-            payload = check_reply(result, self._bytes_max)
-            is_large = len(payload) > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(
-                job, len(payload)
-            )
+            payload = check_reply(result, self._max_bytes)
+            size = len(payload)
+            is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(job, size)
             job.handler.health.record_success()
         except BaseException as failure:
             # Includes SystemExit: a remote caller must not be able to stop the node.
@@ -432,12 +420,11 @@ class Handlers:
             job.future.add_done_callback(lambda _: self._release_slot(job))
 
     async def _respond_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
+        caller = job.request.origin
         with contextlib.suppress(PlumtreeError):
-            await self._transport.wait_writable(job.request.origin)
+            await self._transport.wait_writable(caller)
             if is_large:
-                await self._transport.send_large_reply(
-                    job.request.origin, job.seq, response.payload
-                )
+                await self._transport.send_large_reply(caller, job.seq, response.payload)
                 self._record_response(job)
             else:
                 self._respond(job, response)
@@ -447,8 +434,8 @@ class Handlers:
         caller = job.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
-                f"the reply has {size} bytes, and {caller} runs an older version, which takes at "
-                f"most {wire.MAX_PAYLOAD_BYTES}"
+                f"reply of {size} bytes is too large: {caller} runs an older version, which "
+                f"accepts at most {wire.MAX_PAYLOAD_BYTES}"
             )
         return caller != self._transport.me
 
@@ -463,11 +450,9 @@ class Handlers:
     def _record_error(self, job: _Job, error: BaseException) -> None:
         self._counters.handler_errors += 1
         job.handler.health.record_error(error, time.monotonic())
+        extra = {"event": "handler.error", "peer": job.request.origin}
         logger.error(
-            "handler %s failed; continuing",
-            job.handler.label,
-            exc_info=error,
-            extra={"event": "handler.error", "peer": job.request.origin},
+            "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
         )
 
     def _release_slot(self, job: _Job) -> None:
@@ -482,11 +467,8 @@ class Handlers:
     def _on_deadline(self, peer: NodeId, seq: int) -> None:
         job = self._jobs[peer, seq]
         if job not in job.handler.arriving:
-            logger.info(
-                "handler %s exceeded the caller's deadline",
-                job.handler.label,
-                extra={"event": "handler.late", "peer": peer},
-            )
+            extra = {"event": "handler.late", "peer": peer}
+            logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
         self._abandon(job)
 
     def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
@@ -523,7 +505,7 @@ class Handlers:
             extra={"event": "handler.overdue"},
         )
 
-    # --- shutdown (see shutdown.py for the order) -------------------------------------------------
+    # --- shutdown (see node/shutdown.py for the order) --------------------------------------------
 
     def withdraw(self) -> None:
         """Reject new requests, and stop advertising the handlers."""

@@ -60,20 +60,20 @@ class Balancer:
         # Assume that a member without samples is as fast as the other candidate. It wins ties, so
         # that it gets measured.
         default_s = max(latencies_s)
-        expected = [
-            (self._expected_s(member, handler, latency_s or default_s, now), latency_s > 0.0)
-            for member, latency_s in zip(candidates, latencies_s, strict=True)
+        scores = [
+            (self._predict_s(member, handler, sample_s or default_s, now), sample_s > 0.0)
+            for member, sample_s in zip(candidates, latencies_s, strict=True)
         ]
-        return candidates[expected.index(min(expected))]
+        return candidates[scores.index(min(scores))]
 
     def _latency_s(self, member: NodeId, handler: str, now: float) -> float:
         """Return the decayed latency estimate, or 0 if there are no samples."""
         stats = self._stats.get((member, handler))
-        return (
-            0.0 if stats is None else stats.latency_s * exp2((stats.updated_at - now) / HALF_LIFE_S)
-        )
+        if stats is None:
+            return 0.0
+        return stats.latency_s * exp2((stats.updated_at - now) / HALF_LIFE_S)
 
-    def _expected_s(self, member: NodeId, handler: str, latency_s: float, now: float) -> float:
+    def _predict_s(self, member: NodeId, handler: str, latency_s: float, now: float) -> float:
         stats = self._stats.get((member, handler))
         if stats is None:
             return max(latency_s, self._rtt_s(member))

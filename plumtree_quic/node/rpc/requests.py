@@ -1,4 +1,7 @@
-"""The RPC client: sends a request to one member's handler and waits for the response."""
+"""The RPC client: sends a request to one member's handler and waits for the response.
+
+A request or reply that is too large for one frame is transferred in pieces.
+"""
 
 import asyncio
 
@@ -30,7 +33,7 @@ from plumtree_quic.node.rpc.goaway import GoAway
 from plumtree_quic.node.rpc.pending import PendingReplies, fail
 from plumtree_quic.node.rpc.transport import RpcTransport
 
-_LEAVING = wire.pack_refusal(RejectReason.LEAVING)
+_LEAVING_REFUSAL = wire.pack_refusal(RejectReason.LEAVING)
 
 
 @attrs.frozen
@@ -45,14 +48,9 @@ class OutgoingRequest:
 
 @attrs.define(eq=False)
 class Requests:
-    """A node's outgoing requests to handlers.
+    """A node's outgoing requests to handlers. `max_bytes` limits both payloads and replies."""
 
-    Args:
-        payload_bytes_max: larger payloads and replies are rejected.
-        goaway: tracks which peers are draining.
-    """
-
-    _payload_bytes_max: int
+    _max_bytes: int
     _transport: RpcTransport
     _authorization: Authorization
     _goaway: GoAway
@@ -61,17 +59,13 @@ class Requests:
     def prepare(
         self, payload: object, handler: object, headers: object, timeout: object
     ) -> OutgoingRequest:
-        """Validate the arguments of a request.
-
-        Raises:
-            ConfigError, MessageTooLarge, NodeClosed: see `Node.request`.
-        """
-        expected = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
+        """Validate the arguments of a request. See `Node.request` for errors."""
+        valid_range = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
         timeout_s = check_timeout(timeout)
         if timeout_s is None or timeout_s > wire.MAX_CALL_SECONDS:
-            raise invalid_argument("timeout", timeout, expected)
+            raise invalid_argument("timeout", timeout, valid_range)
         if not timeout_s:
-            raise NegativeTimeout(f"timeout={timeout}: must be {expected}")
+            raise NegativeTimeout(f"timeout={timeout}: must be {valid_range}")
         request = OutgoingRequest(
             wire.check_handler_name(handler),
             check_bytes("payload", payload),
@@ -79,10 +73,10 @@ class Requests:
             timeout_s,
         )
         self._transport.check_running()
-        if len(request.payload) > self._payload_bytes_max:
+        if len(request.payload) > self._max_bytes:
             raise MessageTooLarge(
                 f"payload of {len(request.payload)} bytes exceeds max_message_size "
-                f"({self._payload_bytes_max}); split it, or raise the limit on every node"
+                f"({self._max_bytes}); split it, or raise the limit on every node"
             )
         return request
 
@@ -125,7 +119,7 @@ class Requests:
             seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))
             response = await self._wait_for_response(target, seq, deadline, timeout_error)
         size = len(response.payload)
-        if response.kind is DirectKind.REPLY and size <= self._payload_bytes_max:
+        if response.kind is DirectKind.REPLY and size <= self._max_bytes:
             return response.payload
         if response.kind is DirectKind.FAILURE:
             raise RemoteError(target, *wire.read_failure(response.payload), request.handler)
@@ -176,14 +170,12 @@ class Requests:
             self._transport.release_link(target)
             del self._pending[target, seq]
 
-    # --- responses --------------------------------------------------------------------------------
-
     def on_response(self, peer: NodeId, response: Direct) -> None:
         """Complete the pending request that `response` belongs to."""
         future = self._pending.get((peer, response.seq))
         if future is None:
             return
-        if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING:
+        if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING_REFUSAL:
             self._goaway.mark_draining(peer)  # Older releases send no GOAWAY.
         if future.done():
             return
@@ -196,7 +188,7 @@ class Requests:
         self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]"
     ) -> None:
         seq, (size, _) = response.seq, wire.read_large(response.payload)
-        if size > self._payload_bytes_max:
+        if size > self._max_bytes:
             self._transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
             future.set_result(response)
             return

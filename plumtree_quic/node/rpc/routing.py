@@ -27,7 +27,7 @@ from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
 
 # Exponential backoff between retry rounds when all members are busy or unreachable.
-BACKOFF_INITIAL_S = 0.02
+INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
 # A new handler propagates within a second, so poll for one this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
@@ -38,6 +38,9 @@ CONNECT_TIMEOUT_S = 2.0
 CACHE_TTL_S = 0.1
 # Errors for which retrying the same member is pointless.
 _NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
+
+# The members that the caller allows, or None for all. The `own` flag also allows this node.
+_Among = tuple[NodeId, ...] | None
 
 
 @attrs.define(eq=False)
@@ -58,13 +61,13 @@ class Router:
         self._balancer = Balancer(self._transport.rtt_s, self.rng)
 
     async def request_any(
-        self, request: OutgoingRequest, among: tuple[NodeId, ...] | None, *, own: bool
+        self, request: OutgoingRequest, among: _Among, *, own: bool
     ) -> tuple[NodeId, bytes]:
         """See `Node.request_any`. Return the member that replied, and its reply."""
         loop = asyncio.get_running_loop()
-        deadline, backoff_s = loop.time() + request.timeout_s, BACKOFF_INITIAL_S
+        deadline, backoff_s = loop.time() + request.timeout_s, INITIAL_BACKOFF_S
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
-        await self._wait_for_members(request, among, deadline, own=own)
+        await self._wait_for_servers(request.handler, among, deadline, own=own)
         give_up_at = inf
         while True:
             members = self._servers_of(request.handler, among, own=own)
@@ -83,12 +86,10 @@ class Router:
                     await asyncio.sleep(NO_HANDLER_POLL_S)
                     errors.clear()
                     continue
-                subject = "no live member" if among is None else "none of these members"
+                scope = "no live member" if among is None else "none of these members"
                 hint = self._authorization.no_handler_hint(request.handler)
-                raise NoHandler(f"{subject} has a handler {request.handler!r}{hint}")
-            retryable = [
-                error for error in errors.values() if not isinstance(error, _NOT_RETRYABLE)
-            ]
+                raise NoHandler(f"{scope} has a handler {request.handler!r}{hint}")
+            retryable = [e for e in errors.values() if not isinstance(e, _NOT_RETRYABLE)]
             if not retryable:
                 raise next(error for error in errors.values() if not isinstance(error, NoHandler))
             if loop.time() + backoff_s >= deadline:
@@ -98,18 +99,18 @@ class Router:
             errors.clear()
 
     async def request_all(
-        self, request: OutgoingRequest, among: tuple[NodeId, ...] | None, *, own: bool
+        self, request: OutgoingRequest, among: _Among, *, own: bool
     ) -> AsyncIterator[Reply]:
         """See `Node.request_all`."""
         deadline = asyncio.get_running_loop().time() + request.timeout_s
         targets = among
         if targets is None:
-            await self._wait(lambda: False, deadline)
+            await self._wait_for_join(lambda: False, deadline)  # until the join is complete
             # The cache may date from when only some members were known.
             self._cache.pop(request.handler, None)
             targets = tuple(self._servers_of(request.handler, None, own=own))
         else:
-            await self._wait_for_members(request, targets, deadline, own=own)
+            await self._wait_for_servers(request.handler, targets, deadline, own=own)
         tasks = [
             asyncio.create_task(self._call_for_reply(target, request, deadline))
             for target in targets
@@ -154,20 +155,18 @@ class Router:
         self._cache.clear()
         self._balancer.remove(member)
 
-    def _servers_of(
-        self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool
-    ) -> list[NodeId]:
+    def _servers_of(self, handler: str, among: _Among, *, own: bool) -> list[NodeId]:
         """Return the live members that have this handler and are authorized to serve it."""
         now = asyncio.get_running_loop().time()
         servers, expires_at = self._cache.get(handler, ((), 0.0))
         eligible = self._filter(servers, among, own=own) if now < expires_at else []
         if not eligible:
             # This node's newest handlers may not be in its record yet.
-            me = self._state.node_id
+            local_id, local_names = self._state.node_id, self._handlers.names
             servers = [
                 record.node_id
                 for record, state in self._state.driver().core.table.members()
-                if handler in (self._handlers.names if record.node_id == me else record.handlers)
+                if handler in (local_names if record.node_id == local_id else record.handlers)
                 and state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and self._authorization.may_serve(record.node_id, handler)
             ]
@@ -176,29 +175,22 @@ class Router:
                 self._cache[handler] = (servers, now + CACHE_TTL_S)
         return eligible
 
-    def _filter(
-        self, members: Iterable[NodeId], among: tuple[NodeId, ...] | None, *, own: bool
-    ) -> list[NodeId]:
+    def _filter(self, members: Iterable[NodeId], among: _Among, *, own: bool) -> list[NodeId]:
         return [
             member
             for member in members
             if (among is None or member in among) and (own or member != self._state.node_id)
         ]
 
-    async def _wait_for_members(
-        self,
-        request: OutgoingRequest,
-        among: tuple[NodeId, ...] | None,
-        deadline: float,
-        *,
-        own: bool,
+    async def _wait_for_servers(
+        self, handler: str, among: _Among, deadline: float, *, own: bool
     ) -> None:
-        if not self._servers_of(request.handler, among, own=own):
-            await self._wait(
-                lambda: bool(self._servers_of(request.handler, among, own=own)), deadline
+        if not self._servers_of(handler, among, own=own):
+            await self._wait_for_join(
+                lambda: bool(self._servers_of(handler, among, own=own)), deadline
             )
 
-    async def _wait(self, condition: Callable[[], bool], deadline: float) -> None:
+    async def _wait_for_join(self, condition: Callable[[], bool], deadline: float) -> None:
         """Wait for `condition` while the node is joining and its member list is incomplete."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):

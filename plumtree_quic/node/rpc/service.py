@@ -1,4 +1,4 @@
-"""The entry point of RPC: builds its components, and dispatches incoming frames to them."""
+"""The entry point for RPC: builds the RPC components, and dispatches incoming frames to them."""
 
 from collections.abc import Awaitable, Callable
 
@@ -23,7 +23,7 @@ class RpcService:
     """A node's RPC client and server.
 
     Args:
-        bytes_max: the `max_message_size` setting.
+        max_bytes: the `max_message_size` setting.
         metadata: advertises the handler names.
         report: emits a security event.
         wait_for_join: waits for a condition, but only while the node is joining.
@@ -32,7 +32,7 @@ class RpcService:
     def __init__(
         self,
         state: NodeState,
-        bytes_max: int,
+        max_bytes: int,
         callbacks: Callbacks,
         reloader: Reloader,
         metadata: Metadata,
@@ -45,12 +45,12 @@ class RpcService:
         self.pending = PendingReplies()
         self.goaway = goaway.GoAway(state)
         self.handlers = handlers.Handlers(
-            bytes_max, transport, auth, lambda names: metadata.update(handlers=names)
+            max_bytes, transport, auth, lambda names: metadata.update(handlers=names)
         )
-        self.requests = Requests(bytes_max, transport, auth, self.goaway, self.pending)
+        self.requests = Requests(max_bytes, transport, auth, self.goaway, self.pending)
         self.router = Router(state, self.handlers, self.requests, transport, auth)
-        frame_bytes_max = min(bytes_max, wire.MAX_PAYLOAD_BYTES)
-        self.direct = DirectMessages(frame_bytes_max, callbacks, transport, auth, self.pending)
+        max_frame_bytes = min(max_bytes, wire.MAX_PAYLOAD_BYTES)
+        self.direct = DirectMessages(max_frame_bytes, callbacks, transport, auth, self.pending)
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a direct message from `peer`, which may be this node."""

@@ -28,7 +28,7 @@ CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1
 # The estimated round-trip time to a member without a link, including the handshake.
 UNLINKED_RTT_S = 0.1
-_GONE = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
+_GONE_STATES = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
 
 
 @attrs.define(eq=False)
@@ -59,7 +59,7 @@ class RpcTransport:
         if target == self._state.node_id:
             return True
         driver = self._state.driver()
-        if driver.core.table.state_of(member_key(target)) in _GONE:
+        if driver.core.table.state_of(member_key(target)) in _GONE_STATES:
             return False
         link = driver.endpoint.link(target)
         return link is not None and link.send_capacity(Lane.DIRECT) > 0
@@ -79,13 +79,13 @@ class RpcTransport:
 
     def _check_not_gone(self, target: NodeId) -> None:
         state = self._state.driver().core.table.state_of(member_key(target))
-        if state in _GONE and target != self._state.node_id:
-            raise LinkError(f"{target} has {_GONE[state]}, so nothing was sent")
+        if state in _GONE_STATES and target != self._state.node_id:
+            raise LinkError(f"{target} has {_GONE_STATES[state]}, so nothing was sent")
 
     async def wait_writable(self, target: NodeId) -> None:
         """Wait while the link to `target` is full. Returns immediately if there is no link."""
         await self._state.driver().direct.wait_writable(target)
-        self._state.driver()
+        self._state.driver()  # raises if the node has stopped meanwhile
 
     async def _dial(self, driver: Driver, target: NodeId) -> None:
         await self.wait_for_join(lambda: driver.core.record_of(target) is not None)
@@ -141,13 +141,8 @@ class RpcTransport:
         return link is None or link.send_capacity(Lane.DIRECT) > 0
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
-        """Send a message with a new sequence number, and return that number.
-
-        Raises:
-            LinkError: the link went down.
-            NodeClosed: the node is not running.
-        """
-        self._state.driver()
+        """Send a message, and return its new sequence number. Raises LinkError or NodeClosed."""
+        self._state.driver()  # raises if the node is not running
         self._last_seq += 1
         if not self.try_send(target, Direct(kind, self._last_seq, payload)):
             raise LinkError(f"the link to {target} went down before the message was sent")
@@ -166,8 +161,6 @@ class RpcTransport:
         except PlumtreeError:
             return False
         return direct.send(target, message)
-
-    # --- large calls and replies ----------------------------------------------------------------
 
     def offer_call(self, target: NodeId, call: wire.CallPayload) -> OutgoingTransfer:
         """Offer a large call. `target` can then pull its payload, until `stop_sending` is called.
@@ -192,9 +185,8 @@ class RpcTransport:
         transfer = OutgoingTransfer(target, True, seq, payload, sent.set)
         self._state.driver().piece_sender.offer(transfer)
         try:
-            self.try_send(
-                target, Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload)))
-            )
+            offer = Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload)))
+            self.try_send(target, offer)
             await sent.wait()
         finally:
             self.stop_sending(transfer)

@@ -103,7 +103,7 @@ async def test_older_member_is_sent_no_large_request_or_reply(pki):
         with pytest.raises(MessageTooLarge, match="older version, which accepts at most 65536"):
             await a.request(b.id, bytes(MIB), handler="grow")
         assert b.stats()["requests_refused"] == b.stats()["handlers_running"] == 0
-        with pytest.raises(RemoteError, match="older version, which takes at most 65536"):
+        with pytest.raises(RemoteError, match="older version, which accepts at most 65536"):
             await a.request(b.id, bytes(65_536), handler="grow")
 
 
