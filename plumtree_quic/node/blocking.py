@@ -53,13 +53,12 @@ _Item_co = TypeVar("_Item_co", covariant=True)
 _END: Any = object()
 
 
-# --- method wrappers ------------------------------------------------------------------------------
-
-
-def _wrap(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], Any]") -> Any:
+def _wrap(
+    method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], Any]"
+) -> Callable[..., Any]:
     """Build a BlockingNode method with the name, signature and docstring of `method`.
 
-    The new method passes the BlockingNode and the bound Node call to `call`.
+    The new method runs `call(node, bound)`, where `bound` is `method` with its arguments applied.
     """
 
     @functools.wraps(method)
@@ -72,10 +71,7 @@ def _wrap(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], A
 def _wrap_async(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, _T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(
-        method, lambda node, bound: node._wait(bound())
-    )
-    return wrapper
+    return _wrap(method, lambda node, bound: node._wait(bound()))
 
 
 def _wrap_query(
@@ -87,21 +83,17 @@ def _wrap_query(
         try:
             return bound()
         except (KeyError, RuntimeError):
-            # The links or members changed during the read. Retry on the loop, where they cannot.
+            # The links or members changed mid-read. Retry on the loop, where that cannot happen.
             return node._wait(_call(bound))
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(method, read)
-    return wrapper
+    return _wrap(method, read)
 
 
 def _wrap_on_loop(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
     """Wrap a synchronous method that must run on the node's event loop."""
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(
-        method, lambda node, bound: node._wait(_call(bound))
-    )
-    return wrapper
+    return _wrap(method, lambda node, bound: node._wait(_call(bound)))
 
 
 def _wrap_decorator(
@@ -115,8 +107,7 @@ def _wrap_decorator(
             return result
         return lambda function: node._wait(_call(functools.partial(result, function)))
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(method, register)
-    return wrapper
+    return _wrap(method, register)
 
 
 def _wrap_iterator(
@@ -127,8 +118,7 @@ def _wrap_iterator(
         items = node._wait(_call(bound))
         return iter(lambda: node._wait(_next(items)), _END)
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], Iterator[_T]] = _wrap(method, iterate)
-    return wrapper
+    return _wrap(method, iterate)
 
 
 def _materialize(value: object) -> object:
@@ -145,31 +135,24 @@ def _wrap_broadcast(
         kwargs = {name: _materialize(value) for name, value in bound.keywords.items()}
         return BlockingReceipt(node._wait(bound.func(*args, **kwargs)), node._wait)
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _wrap(method, send)
-    return wrapper
+    return _wrap(method, send)
 
 
 def _wrap_subscribe(
     method: Callable[Concatenate[Node, _P], "_SubscriptionProtocol[_T]"],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]]":
 
-    def subscribe(
-        node: "BlockingNode", bound: "functools.partial[Any]"
-    ) -> "BlockingSubscription[_T]":
+    def subscribe(node: "BlockingNode", bound: "functools.partial[Any]") -> object:
         manual_ack, on_gap = bound.keywords.get("ack") == "manual", bound.keywords.get("on_gap")
         if on_gap is not None:
             if check_function("on_gap", on_gap):
                 raise ConfigError("on_gap is an `async def`: a blocking subscription needs a `def`")
             # Run on_gap in the reading thread rather than on the loop, so that it can use the node.
             bound.keywords["on_gap"] = raise_on_gap
-        return BlockingSubscription(
-            node._wait(_call(bound)), node._wait, manual_ack=manual_ack, on_gap=on_gap
-        )
+        subscription = node._wait(_call(bound))
+        return BlockingSubscription(subscription, node._wait, manual_ack=manual_ack, on_gap=on_gap)
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]] = _wrap(
-        method, subscribe
-    )
-    return wrapper
+    return _wrap(method, subscribe)
 
 
 def _signature_of(
@@ -184,9 +167,6 @@ async def _call(function: Callable[[], _T]) -> _T:
 
 async def _next(items: AsyncIterator[_T]) -> _T:
     return await anext(items, _END)
-
-
-# --- return types ---------------------------------------------------------------------------------
 
 
 class _Wait(Protocol):
@@ -224,7 +204,7 @@ class BlockingReceipt(NotPicklable):
     @property
     def id(self) -> MessageId:
         """The message ID, or for `broadcast_many` the ID of the first message."""
-        # Do not cache: a joining node may move its first messages to a later epoch.
+        # Do not cache: the ID changes if a joining node moves its first messages to a later epoch.
         return self._receipt.id
 
     def __repr__(self) -> str:
@@ -333,9 +313,6 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         raise TimedOut(f"no message arrived within {timeout_s:g} s")
 
 
-# --- the node -------------------------------------------------------------------------------------
-
-
 class BlockingNode(NotPicklable):
     """A synchronous `Node`: each method blocks the calling thread until it completes.
 
@@ -393,9 +370,8 @@ class BlockingNode(NotPicklable):
         tracer: "Tracer | None" = None,
     ) -> Self:
         """Create a node from the result of `Settings.read`. See `Node.from_settings`."""
-        return cls._from_node(
-            Node.from_settings(settings, join=join, delegate=delegate, tracer=tracer)
-        )
+        node = Node.from_settings(settings, join=join, delegate=delegate, tracer=tracer)
+        return cls._from_node(node)
 
     @classmethod
     def beside(cls, node: Node, loop: asyncio.AbstractEventLoop | None = None) -> Self:
@@ -426,9 +402,8 @@ class BlockingNode(NotPicklable):
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if is_disowned(self._node):
-            return
-        self._close(self._node.__aexit__(exc_type, exc, traceback))
+        if not is_disowned(self._node):
+            self._close(self._node.__aexit__(exc_type, exc, traceback))
 
     def start(self) -> None:
         """Start the node and its event loop. Raises the same errors as `Node.start`."""
@@ -454,7 +429,7 @@ class BlockingNode(NotPicklable):
     def _close(self, coro: Coroutine[Any, Any, None]) -> None:
         """Run the node's final coroutine, then stop the background thread, if any."""
         if self._thread is not None and running_loop() is self._thread.loop:
-            self._wait(coro)  # raises, leaving the node running
+            self._wait(coro)  # raises LocalProtocolError, leaving the node running
         try:
             self._wait(coro)
         except NodeClosed:

@@ -41,8 +41,8 @@ members_logger = logging.getLogger("plumtree_quic.members")
 # The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
 MAX_EVENTS = 1_024
 
-# The membership events that are also logged.
-_LOGGED = {
+# The membership events that are also logged: (log event name, level, message).
+_LOGGED_EVENTS = {
     "on_member_joined": ("member.joined", logging.INFO, "+ %s joined"),
     "on_member_left": ("member.left", logging.INFO, "- %s left"),
     "on_member_failed": ("member.failed", logging.WARNING, "- %s failed"),
@@ -83,23 +83,21 @@ class Events:
         self._is_closed = False
         self._error: PlumtreeError | None = None
 
-    # --- inputs ---------------------------------------------------------------------------------
-
     def emit(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
         """Emit an event about a member.
 
         `kind` is the name of a Delegate method. Pass the member's `record` if it is new or changed.
         """
         self._counts[kind] += 1
-        if kind in _LOGGED:
-            event, level, text = _LOGGED[kind]
+        if kind in _LOGGED_EVENTS:
+            event, level, text = _LOGGED_EVENTS[kind]
             members_logger.log(level, text, node_id, extra={"event": event, "peer": node_id})
         self._callbacks.call(kind, node_id)
         if self._queues:
             detail = {} if record is None else {"data": wire.read_data(record.meta)}
             self._publish(kind, node_id, detail)
 
-    def emit_effect(self, effect: Effect, name_of: Callable[[MemberKey], NodeId | None]) -> None:
+    def emit_effect(self, effect: Effect, node_id_of: Callable[[MemberKey], NodeId | None]) -> None:
         """Emit a membership or tree event from the protocol core."""
         match effect:
             case MemberJoined(record):
@@ -127,19 +125,15 @@ class Events:
             case PruneSent(peer):
                 self.emit("on_prune_sent", peer)
             case GraftFailed(origin):
-                self.emit("on_graft_failed", name_of(origin))
+                self.emit("on_graft_failed", node_id_of(origin))
             case _:
-                raise AssertionError(f"no event for the application: {effect}")
+                raise AssertionError(f"unexpected effect: {effect}")
 
     def emit_loss(self, loss: Loss) -> None:
         """Report lost or delayed messages."""
-        logger.log(
-            logging.WARNING if loss.is_final else logging.INFO,
-            "%s (%d)",
-            loss.what,
-            loss.count,
-            extra={"event": "loss", "reason": loss.reason, "count": loss.count},
-        )
+        level = logging.WARNING if loss.is_final else logging.INFO
+        extra = {"event": "loss", "reason": loss.reason, "count": loss.count}
+        logger.log(level, "%s (%d)", loss.what, loss.count, extra=extra)
         self._callbacks.call("on_loss", loss)
         self._publish("on_loss", None, attrs.asdict(loss))
 
@@ -154,13 +148,8 @@ class Events:
         extra = {f"security_{name}": value for name, value in fields.items()}
         if entry.suppressed:
             extra["suppressed"] = entry.suppressed
-        logger.log(
-            logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING,
-            "security event: %s (%s)",
-            kind,
-            details,
-            extra={"event": kind, **extra},
-        )
+        level = logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING
+        logger.log(level, "security event: %s (%s)", kind, details, extra={"event": kind, **extra})
         self._callbacks.call("on_security_event", kind, fields)
         self._publish("on_security_event", None, dict(fields, kind=kind))
 
@@ -175,10 +164,8 @@ class Events:
         self._is_closed, self._error = True, error
         self._waiters.wake()
 
-    # --- outputs --------------------------------------------------------------------------------
-
     async def read(self) -> AsyncGenerator[ClusterEvent, None]:
-        """Yield future events. See `Node.events`."""
+        """Yield the events that occur from now on. See `Node.events`."""
         queue: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
         self._queues.append(queue)
         try:

@@ -1,4 +1,7 @@
-"""Allocates a port and a state directory to each of several instances that share settings."""
+"""Allocates a port and a state directory to each instance.
+
+An instance is one of several processes that share a certificate and settings, such as web workers.
+"""
 
 import errno
 import os
@@ -7,12 +10,7 @@ import socket
 import attrs
 
 from plumtree_quic.concurrency.fork import OpenResource
-from plumtree_quic.config.addresses import (
-    Address,
-    advertised_address,
-    join_address,
-    parse_address,
-)
+from plumtree_quic.config.addresses import Address, advertised_address, join_address, parse_address
 from plumtree_quic.errors import LinkError
 from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.udp import UdpSocket, open_socket
@@ -24,12 +22,7 @@ MAX_PORTS = 16
 
 @attrs.define
 class InstanceSlot:
-    """The port and state directory reserved for one process.
-
-    Attributes:
-        advertise: the address that peers dial, or None for the bound address.
-        state_dir: this instance's state directory, if any.
-    """
+    """One process's port and state directory. If `advertise` is None, the bound address is used."""
 
     advertise: str | None
     state_dir: StateDir | None
@@ -46,22 +39,22 @@ class InstanceSlot:
             LinkError: all these ports are in use, or the address is not local.
             ConfigError: the directory is unusable.
         """
-        bound, advertise = bind_first_free(listen, advertise)
+        sock, advertise = bind_first_free(listen, advertise)
         if state_dir is None:
-            return cls(advertise, None, bound)
+            return cls(advertise, None, sock)
         try:
-            instance_dir, lock = state_dir.acquire(listen[1], bound.getsockname()[1])
+            instance_dir, lock = state_dir.acquire(listen[1], sock.getsockname()[1])
         except BaseException:
-            bound.close()
+            sock.close()
             raise
-        return cls(advertise, instance_dir, bound, lock)
+        return cls(advertise, instance_dir, sock, lock)
 
     def open_socket(self, host: str, port: int, on_datagrams: DatagramCallback) -> UdpSocket:
         """Hand over the reserved socket, or bind one if there is none. The caller closes it."""
-        bound, self._socket = self._socket, None
-        if bound is None:
+        sock, self._socket = self._socket, None
+        if sock is None:
             return UdpSocket.bind(host, port, on_datagrams)
-        return UdpSocket(bound, on_datagrams)
+        return UdpSocket(sock, on_datagrams)
 
     def release(self) -> None:
         """Release the port and the directory lock."""
@@ -96,11 +89,9 @@ def is_address_in_use(error: LinkError) -> bool:
 def bind_first_free(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
     """Bind the first free port, and return the socket and the address to advertise.
 
-    If `advertise` has the same port as `listen`, it is stripped, and the driver appends the bound
-    one. A different port implies forwarding to the `listen` port, so no other is tried.
-
-    Raises:
-        LinkError: see `InstanceSlot.acquire`.
+    If `advertise` has the same port as `listen`, that port is dropped, and the driver later appends
+    the one that was bound. A different port implies port forwarding to `listen`, so only the
+    `listen` port is tried. Raises LinkError.
     """
     host, port = listen
     ports = next_ports(port)

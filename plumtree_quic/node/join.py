@@ -1,9 +1,12 @@
-"""Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`."""
+"""Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`.
+
+A node may be in its own seed list. The dialer collects such addresses in `own_seeds`.
+"""
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 
 import attrs
@@ -23,7 +26,7 @@ RETRY_S = 1.0
 # together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
 # a second for a response to the last one.
 SEED_TIMEOUT_S = 3.5
-# A node that is itself a seed may be the first, so `join` waits only this long for the others.
+# A node that is itself a seed may be the cluster's first, so `join` waits only this long.
 FIRST_NODE_WAIT_S = 5.0
 # No event signals that a seed's name has resolved or that the member list is complete, so poll.
 POLL_INTERVAL_S = 0.25
@@ -39,9 +42,8 @@ class Joiner:
     """Joins a running node to its cluster.
 
     Args:
-        status: updated with the progress of the join.
         seeds: the configured seeds, as "host:port".
-        is_automatic: whether the node joins them on startup, or the application calls `join`.
+        is_automatic: True to join them on startup, False if the application calls `join`.
     """
 
     _state: NodeState
@@ -53,15 +55,15 @@ class Joiner:
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:
         """See `Node.join`."""
-        others = self._dial(seeds)
-        if not others:
+        other_seeds = self._dial(seeds)
+        if not other_seeds:
             return 0
         self._status.is_joining = True
         started_at = time.monotonic()
         give_up_at = started_at + FIRST_NODE_WAIT_S
         try:
             async with asyncio.timeout(timeout_s):
-                while not self._has_response(others):
+                while not self._has_response(other_seeds):
                     # Dialing may reveal that a seed's name resolves to this node.
                     may_be_first = not self._state.driver().dialer.own_seeds.isdisjoint(seeds)
                     if may_be_first and time.monotonic() >= give_up_at:
@@ -73,8 +75,8 @@ class Joiner:
             if error:
                 hint = f" (last error: {error})"
             raise JoinError(
-                f"could not join through {', '.join(others[:5])} within {timeout_s:g} s "
-                f"({len(others)} seeds tried){hint}; retrying in the background"
+                f"could not join through {', '.join(other_seeds[:5])} within {timeout_s:g} s "
+                f"({len(other_seeds)} seeds tried){hint}; retrying in the background"
             )
         finally:
             self._status.has_joined = True
@@ -84,49 +86,44 @@ class Joiner:
         # The node must be ready when this returns, so also wait for the member list.
         while (now := time.monotonic()) < deadline and (
             self._state.driver().member_sync.is_pending
-            or (now < retry_until and self._is_retrying(others))
+            or (now < retry_until and self._is_retrying(other_seeds))
         ):
             await self._state.peer_waiters.wait(OTHER_SEEDS_WAIT_S)
-        return self._state.driver().core.seeds.count_accepted(others)
+        return self._state.driver().core.seeds.count_accepted(other_seeds)
 
-    def _is_retrying(self, others: Sequence[str]) -> bool:
+    def _is_retrying(self, other_seeds: Sequence[str]) -> bool:
         """Return whether a live member is being redialed after a rejected handshake."""
         driver = self._state.driver()
         seeds = driver.core.seeds
-        dialing = [seed for seed in others if driver.dialer.is_dialing(seed)]
+        dialing = [seed for seed in other_seeds if driver.dialer.is_dialing(seed)]
         return seeds.count_reached(dialing) > seeds.count_accepted(dialing)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's own address."""
         driver = self._state.driver()
-        others = [address for address in dict.fromkeys(seeds) if address != driver.signer.address]
-        driver.dialer.own_seeds.update(set(seeds).difference(others))
-        if others:
-            driver.dialer.dial_seeds(others)
+        other_seeds = [seed for seed in dict.fromkeys(seeds) if seed != driver.signer.address]
+        driver.dialer.own_seeds.update(set(seeds).difference(other_seeds))
+        if other_seeds:
+            driver.dialer.dial_seeds(other_seeds)
         # An application may keep calling `join` with new addresses, so evict the oldest.
         configured = set(self._seeds)
-        joined = [address for address in driver.dialer.seeds if address not in configured]
-        for seed in joined[:-MAX_SEEDS]:
+        extra_seeds = [address for address in driver.dialer.seeds if address not in configured]
+        for seed in extra_seeds[:-MAX_SEEDS]:
             driver.dialer.drop_seed(seed)
-        return others
+        return other_seeds
 
-    def _has_response(self, others: Sequence[str]) -> bool:
+    def _has_response(self, other_seeds: Sequence[str]) -> bool:
         """Return whether a seed or a former neighbor responded, or this node is the only seed."""
         driver = self._state.driver()
         dialer = driver.dialer
         return (
-            driver.core.seeds.count_reached(others) > 0
-            or dialer.own_seeds.issuperset(others)
+            driver.core.seeds.count_reached(other_seeds) > 0
+            or dialer.own_seeds.issuperset(other_seeds)
             or dialer.has_rejoined
         )
 
-    # --- automatic join ---------------------------------------------------------------------------
-
     def start(self) -> bool:
-        """Dial the configured seeds if the join is automatic.
-
-        Returns whether the caller needs to await `wait_for_seeds`.
-        """
+        """Start the automatic join, if any. If this returns True, await `wait_for_seeds`."""
         if not self.is_automatic or not self._dial(self._seeds):
             return False
         self._status.is_joining = True
@@ -137,12 +134,12 @@ class Joiner:
 
         The timeout starts once all seed names are resolved. Dialing continues afterward.
         """
-        others = self._other_seeds()
+        other_seeds = self._without_own(self._seeds)
         deadline = time.monotonic() + SEED_TIMEOUT_S
         try:
-            while not (self._has_response(others) and self._can_send(others)):
+            while not (self._has_response(other_seeds) and self._can_send(other_seeds)):
                 dialer, now = self._state.driver().dialer, time.monotonic()
-                if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(others):
+                if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(other_seeds):
                     deadline = now + SEED_TIMEOUT_S
                 if now >= deadline:
                     return
@@ -167,24 +164,21 @@ class Joiner:
     def never_connected(self) -> bool:
         """Whether this node has dialed other seeds but has never had a link."""
         driver = self._state.driver()
-        own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
-        return not driver.counters.links_up and not own_addresses.issuperset(driver.dialer.seeds)
+        return not driver.counters.links_up and bool(self._without_own(driver.dialer.seeds))
 
-    def _other_seeds(self) -> list[str]:
+    def _without_own(self, seeds: Iterable[str]) -> list[str]:
         driver = self._state.driver()
         own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
-        return [seed for seed in dict.fromkeys(self._seeds) if seed not in own_addresses]
+        return [seed for seed in dict.fromkeys(seeds) if seed not in own_addresses]
 
-    def _can_send(self, others: Sequence[str]) -> bool:
+    def _can_send(self, other_seeds: Sequence[str]) -> bool:
         """Return whether the node has a link, or is the only seed.
 
-        A response is not enough: after a restart with the clock set back, the first link closes
-        immediately.
+        A seed's response is not enough: if this node restarted with its clock set back, its first
+        link closes immediately.
         """
         driver = self._state.driver()
-        return bool(driver.core.peers()) or driver.dialer.own_seeds.issuperset(others)
-
-    # --- logging ----------------------------------------------------------------------------------
+        return bool(driver.core.peers()) or driver.dialer.own_seeds.issuperset(other_seeds)
 
     def tick(self) -> None:
         """Log unresponsive seeds, SILENT_WARNING_S after startup. Called once a second."""
@@ -197,27 +191,25 @@ class Joiner:
             return
         self._has_warned = True
         driver = self._state.driver()
-        others = self._other_seeds()
+        other_seeds = self._without_own(self._seeds)
         if self.is_automatic:
-            silent = [seed for seed in others if not driver.core.seeds.count_reached([seed])]
+            silent = [seed for seed in other_seeds if not driver.core.seeds.count_reached([seed])]
             if silent:
-                errors = driver.dialer.seed_errors
-                details = [
-                    _with_reason(seed, errors.get(seed)) for seed in silent[:MAX_SILENT_LOGGED]
-                ]
+                shown, errors = silent[:MAX_SILENT_LOGGED], driver.dialer.seed_errors
+                details = [_with_reason(seed, errors.get(seed)) for seed in shown]
                 logger.warning(
                     "no response from %d of %d seeds: %s",
                     len(silent),
-                    len(others),
+                    len(other_seeds),
                     "; ".join(details),
                     extra={"event": "seeds.silent", "seeds": len(silent)},
                 )
-        elif others and not driver.dialer.seeds and not self._status.peer_count():
+        elif other_seeds and not driver.dialer.seeds and not self._status.peer_count():
             logger.warning(
                 "this node has %d seeds configured but has not joined any: pass join=True to "
                 "from_env, or call join",
-                len(others),
-                extra={"event": "seeds.unused", "seeds": len(others)},
+                len(other_seeds),
+                extra={"event": "seeds.unused", "seeds": len(other_seeds)},
             )
 
 

@@ -1,6 +1,7 @@
 """The node lifecycle: builds and starts the components, and dispatches driver events to them.
 
-`Node` validates arguments and delegates to these components. shutdown.py stops them.
+`Node` validates arguments and delegates to these components, and shutdown.py stops them. The driver
+connects the sans-I/O protocol core to the network. An epoch is the start time of one run of a node.
 """
 
 import asyncio
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 Registration = tuple[object, Callable[["Lifecycle"], None]]
+"""A handler, subscriber or metadata update: its key, and a function that adds it to a lifecycle."""
 
 AUTO = "auto"
 # Hints for an identity conflict, keyed by the `instance` setting.
@@ -108,7 +110,7 @@ class Lifecycle:
         state: the state that the components share.
         instance: the instance name, "auto" to use the advertised address, or None.
         seeds: the configured seeds, as "host:port".
-        auto_join: whether the node joins the seeds on startup, or the application calls `join`.
+        auto_join: True to join the seeds on startup, False if the application calls `join`.
         parts: None until the node has started.
         can_restart: whether the node was started by `lifespan`, which can restart it.
         context: the context captured by `start`. Each call into user code runs in a copy.
@@ -128,36 +130,32 @@ class Lifecycle:
     instance: str | None = None
     seeds: Sequence[str] = ()
     auto_join: bool = False
-    parts: Parts | None = None
-    before_request: Callable[[], Awaitable[None]] | None = None
-    can_restart: bool = False
-    context: Context = attrs.field(factory=Context)
-    _reading_crls: asyncio.Future[None] | None = None
-    # Registrations made before startup and after shutdown. `successor` replays them.
-    _registered: list[Registration] = attrs.field(factory=list)
-    _registered_next: list[Registration] = attrs.field(factory=list)
 
     def __attrs_post_init__(self) -> None:
+        self.parts: Parts | None = None
+        self.before_request: Callable[[], Awaitable[None]] | None = None
+        self.can_restart = False
+        self.context = Context()
+        self._reading_crls: asyncio.Future[None] | None = None
+        # Registrations made before startup, and after shutdown. `successor` replays both lists.
+        self._registered: list[Registration] = []
+        self._registered_next: list[Registration] = []
         slot = InstanceSlot(self._advertise, self._state_dir)
         state = self.state = NodeState(self._quic.node_id, slot, self._store)
-        bytes_max = self._config.max_message_size
-        self.broadcaster = Broadcaster(state, bytes_max, self._spans)
+        max_bytes = self._config.max_message_size
+        self.broadcaster = Broadcaster(state, max_bytes, self._spans)
         self.metadata = Metadata(state)
         self.rpc = RpcService(
             state,
-            bytes_max,
+            max_bytes,
             self._callbacks,
             self._reloader,
             self.metadata,
             self.on_security_event,
             self._wait_for_join,
         )
-        self.subscribers = Subscribers(
-            self.subscribe,
-            self._callbacks,
-            self._signal_gap,
-            AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2)),
-        )
+        absence = AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2))
+        self.subscribers = Subscribers(self.subscribe, self._callbacks, self._signal_gap, absence)
         watch(self, self._after_fork)
 
     def set_instance(self, instance: str | None) -> None:
@@ -169,20 +167,7 @@ class Lifecycle:
     def successor(self) -> "Lifecycle":
         """Return a new lifecycle for a restart, with the registrations made while not running."""
         self.events.reset()
-        lifecycle = Lifecycle(
-            self._quic,
-            self._config,
-            self._listen,
-            self._advertise,
-            self._callbacks,
-            self.events,
-            self._reloader,
-            self._state_dir,
-            self._spans,
-            self._store,
-            seeds=self.seeds,
-            auto_join=self.auto_join,
-        )
+        lifecycle = attrs.evolve(self)  # same arguments, fresh state
         lifecycle.set_instance(self.instance)
         # The application's own lifespan may register the same functions before each start.
         replaced = [key for key, _ in self._registered_next]
@@ -196,72 +181,68 @@ class Lifecycle:
 
         Raises NodeClosed or IdentityConflict if the node is closed and cannot restart.
         """
-        self.state.check_loop()
-        if self.can_restart and self.state.closed.is_set():
+        state = self.state
+        state.check_loop()
+        if self.can_restart and state.closed.is_set():
             self._registered_next.append((key, add))
             return
-        if self.state.phase == "closed" or self.state.conflict is not None:
-            self.running()
+        if state.phase == "closed" or state.conflict is not None:
+            self.running()  # raises NodeClosed or IdentityConflict
         add(self)
-        if self.state.phase == "new":
+        if state.phase == "new":
             self._registered.append((key, add))
 
     def _wait_for_join(self, condition: Callable[[], bool]) -> Awaitable[None]:
-        return (
-            self.running().joiner.wait_for_members(condition)
-            if self.before_request is None
-            else self.before_request()
-        )
+        if self.before_request is not None:
+            return self.before_request()
+        return self.running().joiner.wait_for_members(condition)
 
     # --- startup ----------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """See `Node.start`."""
-        if self.state.phase != "new":
+        state = self.state
+        if state.phase != "new":
             raise LocalProtocolError(
-                f"this node is {self.state.phase}; "
-                "to restart, create a new Node or use node.lifespan"
+                f"this node is {state.phase}; to restart, create a new Node or use node.lifespan"
             )
         self_test()
-        self.state.phase, self.state.loop = "starting", asyncio.get_running_loop()
+        state.phase, state.loop = "starting", asyncio.get_running_loop()
         self.context = self._callbacks.context = self.rpc.handlers.context = copy_context()
         self.context.run(current_call.set, None)
         try:
             if self.instance is not None:
-                self.state.slot = InstanceSlot.acquire(
-                    self._listen, self._advertise, self._state_dir
-                )
+                state.slot = InstanceSlot.acquire(self._listen, self._advertise, self._state_dir)
             recovered = await self._open_store()
             try:
                 self._bind_and_start(recovered)
             except BaseException:
                 if self.parts is not None:
                     await self.shutdown()
-                elif self.state.store is not None:
-                    await close_store(self.state.store, self._config.shutdown_timeout)
+                elif state.store is not None:
+                    await close_store(state.store, self._config.shutdown_timeout)
                 raise
         except BaseException:
-            self.state.slot.release()
+            state.slot.release()
             # A retry may get a different slot, and therefore a different store file.
-            self.state.store = self._store
+            state.store = self._store
             raise
         finally:
-            if self.state.phase == "starting":
-                self.state.phase, self.state.loop = "new", None
-            elif self.state.phase == "closed":
+            if state.phase == "starting":
+                state.phase, state.loop = "new", None
+            elif state.phase == "closed":
                 # `shutdown` was called during startup and is waiting for `closed`.
-                self.state.loop = None
-                self.state.closed.set()
+                state.loop = None
+                state.closed.set()
 
     async def _open_store(self) -> Recovered:
-        if self.state.store is None and self._config.storage.enabled:
-            state_dir = self.state.slot.state_dir
-            directory = state_dir.path if state_dir is not None else None
-            self.state.store = make_store(self._config.storage, directory)
-        if self.state.store is None:
+        state, storage = self.state, self._config.storage
+        if state.store is None and storage.enabled:
+            state_dir = state.slot.state_dir
+            state.store = make_store(storage, state_dir.path if state_dir is not None else None)
+        if state.store is None:
             return Recovered()
-        now_ms = time.time_ns() // 1_000_000
-        return await open_store(self.state.store, wire.parse_bundle, now_ms)
+        return await open_store(state.store, wire.parse_bundle, time.time_ns() // 1_000_000)
 
     def _bind_and_start(self, recovered: Recovered) -> None:
         if self.state.phase == "closed":
@@ -280,17 +261,17 @@ class Lifecycle:
         if self.instance is not None:
             name = self.instance
             driver.keys.set_instance(name if name != AUTO else instance_of(driver.signer.address))
-        me = self.state.node_id = driver.keys.node_id
+        node_id = self.state.node_id = driver.keys.node_id
         if self._spans is not None:
-            self._spans.me = me
+            self._spans.me = node_id
         driver.signer.epoch = self._new_epoch(recovered)
         driver.signer.app_data = self.metadata.current
         driver.signer.policy_digest = self._reloader.digest
-        return me
+        return node_id
 
     def _start(self, driver: Driver, recovered: Recovered) -> None:
-        me = self._assign_identity(driver, recovered)
-        delivery = Delivery(self.state, self._config, self._callbacks, driver, recovered)
+        state, node_id = self.state, self._assign_identity(driver, recovered)
+        delivery = Delivery(state, self._config, self._callbacks, driver, recovered)
         status = NodeStatus(
             self._quic,
             self._config,
@@ -298,14 +279,14 @@ class Lifecycle:
             delivery,
             self.events,
             self._reloader,
-            self.state.store,
+            state.store,
             self._health_issues,
         )
-        joiner = Joiner(self.state, status, self.seeds, self.auto_join)
+        joiner = Joiner(state, status, self.seeds, self.auto_join)
         self.rpc.router.rng.seed(driver.rng.getrandbits(64))
         driver.start()
         shutdown = Shutdown(
-            self.state,
+            state,
             self.rpc,
             self.subscribers,
             self.broadcaster,
@@ -315,45 +296,31 @@ class Lifecycle:
             joiner,
             self._config.shutdown_timeout,
         )
-        self.parts = Parts(driver, delivery, status, joiner, shutdown)
-        self.state.started_driver, self.state.phase = driver, "running"
-        state_dir = self.state.slot.state_dir
-        if state_dir is not None:
+        parts = self.parts = Parts(driver, delivery, status, joiner, shutdown)
+        state.started_driver, state.phase = driver, "running"
+        if (state_dir := state.slot.state_dir) is not None:
             driver.dialer.remember(state_dir.read_peers())
             save_peers = partial(
-                state_dir.save_peers_periodically, status.members, me, self.state.links_closed
+                state_dir.save_peers_periodically, status.members, node_id, state.links_closed
             )
-            self.state.peers_writer = SupervisedTask("known peers", save_peers)
-        self.state.tasks.append(
-            SupervisedTask("periodic checks", partial(self._run_periodic_checks, self.parts))
-        )
+            state.peers_writer = SupervisedTask("known peers", save_peers)
+        state.tasks.append(SupervisedTask("periodic checks", partial(self._run_checks, parts)))
         if joiner.start():
-            join_buffer = JoinBuffer(self.state, self._config.message_cache_max_size)
+            join_buffer = JoinBuffer(state, self._config.message_cache_max_size)
             self.broadcaster.join_buffer = join_buffer
-            self.state.tasks.append(
-                SupervisedTask("join", partial(self._join, joiner, join_buffer))
-            )
+            state.tasks.append(SupervisedTask("join", partial(self._join, joiner, join_buffer)))
         self._emit_security_events(self._reloader.start(driver))
         self._update_certificate_error()
         self.subscribers.start(delivery.resume)
-        logger.info(
-            "node %s listens on %s", me, driver.signer.address, extra={"event": "node.started"}
-        )
-        engine = driver.engine
-        logger.info(
-            "using packet engine %s: %s",
-            engine.name,
-            engine.reason,
-            extra={"event": "node.engine", "engine": engine.name},
-        )
+        address, engine = driver.signer.address, driver.engine
+        logger.info("node %s listens on %s", node_id, address, extra={"event": "node.started"})
+        extra = {"event": "node.engine", "engine": engine.name}
+        logger.info("using packet engine %s: %s", engine.name, engine.reason, extra=extra)
 
     def _make_driver(self, recovered: Recovered) -> Driver:
         config, store = self._config, self.state.store
-        keys = CertificateKeys(
-            self._quic,
-            signs=config.sign == "all",
-            retention_s=max_message_age_s(config, store),
-        )
+        retention_s = max_message_age_s(config, store)
+        keys = CertificateKeys(self._quic, signs=config.sign == "all", retention_s=retention_s)
         return make_driver.get()(
             keys,
             config,
@@ -399,7 +366,7 @@ class Lifecycle:
             self.broadcaster.join_buffer = None
             join_buffer.done.set()
 
-    async def _run_periodic_checks(self, parts: Parts) -> None:
+    async def _run_checks(self, parts: Parts) -> None:
         """Run the periodic checks. An error in one check does not affect the others."""
         delivery, status = parts.delivery, parts.status
         while True:
@@ -421,8 +388,7 @@ class Lifecycle:
                     check()
                 except Exception:
                     logger.exception(
-                        "periodic check failed; continuing",
-                        extra={"event": "node.error"},
+                        "periodic check failed; continuing", extra={"event": "node.error"}
                     )
 
     def read_crls(self) -> asyncio.Future[None]:
@@ -441,27 +407,23 @@ class Lifecycle:
 
     def health(self) -> Health:
         """See `Node.health`."""
-        if self.state.conflict is not None:
-            return Health(HealthStatus.UNHEALTHY, (str(self.state.conflict),))
-        if self.state.phase in ("closed", "new", "starting"):
-            return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state.phase}",))
-        if self._is_loop_closed():
+        state = self.state
+        if state.conflict is not None:
+            return Health(HealthStatus.UNHEALTHY, (str(state.conflict),))
+        if not state.is_live():
+            return Health(HealthStatus.UNHEALTHY, (f"the node is {state.phase}",))
+        if state.is_loop_closed():
             return Health(HealthStatus.UNHEALTHY, (_LOOP_CLOSED,))
-        return self.running().status.health(is_draining=self.state.phase == "draining")
+        return self.running().status.health(is_draining=state.phase == "draining")
 
     def readiness(self) -> tuple[str, ...]:
         """See `Node.readiness`."""
-        if self.state.conflict is not None:
-            return (str(self.state.conflict),)
-        if self.state.phase != "running":
-            return (
-                f"the node is {'not started' if self.state.phase == 'new' else self.state.phase}",
-            )
-        return (_LOOP_CLOSED,) if self._is_loop_closed() else self.running().status.readiness()
-
-    def _is_loop_closed(self) -> bool:
-        loop = self.state.loop
-        return loop is not None and loop.is_closed()
+        state = self.state
+        if state.conflict is not None:
+            return (str(state.conflict),)
+        if state.phase != "running":
+            return (f"the node is {'not started' if state.phase == 'new' else state.phase}",)
+        return (_LOOP_CLOSED,) if state.is_loop_closed() else self.running().status.readiness()
 
     def subscribe(self, options: SubscribeOptions) -> AnySubscription:
         """See `Node.subscribe`."""
@@ -497,7 +459,7 @@ class Lifecycle:
     # --- driver events ----------------------------------------------------------------------------
 
     def deliver(self, stored: Kept) -> None:
-        """Deliver a bundle to the application. Raises WireError if it is malformed."""
+        """Deliver a bundle (batch) of messages to the application. Raises WireError if invalid."""
         if self.parts is None or self.state.closed.is_set():
             return
         delivery, spans = self.parts.delivery, self._spans
@@ -534,7 +496,7 @@ class Lifecycle:
             self.rpc.pending.fail_peer(effect.node_id)
 
     def on_direct(self, peer: NodeId, message: Direct) -> None:
-        """Pass an RPC frame on."""
+        """Dispatch a point-to-point frame to the RPC service."""
         self.rpc.receive(peer, message)
 
     def on_join_progress(self) -> None:
@@ -546,7 +508,7 @@ class Lifecycle:
         self.rpc.link_down(peer)
 
     def on_pause(self, seconds: float) -> None:
-        """Signal a gap to subscribers after a long pause."""
+        """Tell subscribers that they may have missed messages while the process was paused."""
         self.subscribers.on_stall(seconds)
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
@@ -577,19 +539,20 @@ class Lifecycle:
         """Stop the node, because another process is running with its ID."""
         if self.state.conflict is not None or self.state.phase == "closed":
             return
-        epoch, address, me = other.epoch, other.address, self.state.node_id
+        epoch, address, node_id = other.epoch, other.address, self.state.node_id
+        hint = _CONFLICT_HINTS.get(self.instance, _NAMED_INSTANCE_HINT)
         location = f" at {address}" if address else ""
         self.state.conflict = IdentityConflict(
-            f"another process with the certificate of {me} announced that it is leaving the "
+            f"another process with the certificate of {node_id} announced that it is leaving the "
             "cluster; stopping this node. If that process was not yours, revoke the certificate"
             if other.has_left
-            else f"another process is running as {me}{location} and started later (epoch {epoch}); "
-            f"stopping this node. {_CONFLICT_HINTS.get(self.instance, _NAMED_INSTANCE_HINT)}"
+            else f"another process is running as {node_id}{location} and started later "
+            f"(epoch {epoch}); stopping this node. {hint}"
         )
         logger.error(
             "%s", self.state.conflict, extra={"event": "identity.conflict", "address": address}
         )
-        fields = {"node_id": me, "address": address, "epoch": epoch}
+        fields = {"node_id": node_id, "address": address, "epoch": epoch}
         self.on_security_event("identity.conflict", fields)
         self.abort()
 
@@ -631,7 +594,7 @@ class Lifecycle:
         return self.state.phase != "new" and not self.state.closed.is_set()
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
-        """In a forked child, disown the components and return their open files and sockets."""
+        """In a forked child, make the components unusable and return their files and sockets."""
         if not self.is_open:
             return None
         resources = self.state.slot.open_resources()

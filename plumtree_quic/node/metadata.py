@@ -18,10 +18,11 @@ from plumtree_quic.rates import TokenBucket
 
 UPDATE_INTERVAL_S = 10.0
 UPDATE_BURST = 20
-"""The sustained rate and burst size for new records.
+"""The sustained rate (one record per interval) and the burst size for new records.
 
 Member data and handler names have separate budgets, so frequent data updates never delay a handler.
-A day's records, including refutations, must stay below MAX_INCARNATION_STEP.
+Each record raises the SWIM incarnation number, and a day's increase, including refutations, must
+stay below MAX_INCARNATION_STEP.
 """
 # Changes within this interval share a record, so that a quick series does not exhaust the burst.
 COALESCE_S = 0.25
@@ -29,11 +30,7 @@ COALESCE_S = 0.25
 
 @attrs.define(eq=False)
 class Metadata:
-    """A node's own metadata.
-
-    Attributes:
-        current: the values for the node's next record.
-    """
+    """A node's own metadata. `current` holds the values for its next membership record."""
 
     _state: NodeState
     current: AppData = attrs.field(factory=AppData)
@@ -49,10 +46,9 @@ class Metadata:
     _timer: asyncio.TimerHandle | None = None
 
     def describe(self, data: Mapping[str, object]) -> None:
-        """Merge `data` into the member data, removing keys whose value is None.
+        """Merge `data` into the member data (`meta`), removing keys whose value is None.
 
-        Raises:
-            ConfigError: the data is too large or not JSON serializable. Nothing changes.
+        Raises ConfigError, and changes nothing, if the data is too large or not JSON serializable.
         """
         data = {**wire.read_data(self.current.meta), **data}
         meta = wire.pack_data({name: value for name, value in data.items() if value is not None})
@@ -62,10 +58,8 @@ class Metadata:
     def update(self, **changes: Any) -> None:
         """Update the `meta` or `handlers` field, and schedule a new record if the node is running.
 
-        Withdrawing all handlers is exempt from the rate limit.
-
-        Raises:
-            ConfigError: the record would be too large. Nothing changes.
+        Withdrawing all handlers is exempt from the rate limit. Raises ConfigError, and changes
+        nothing, if the record would be too large.
         """
         updated = attrs.evolve(self.current, **changes)
         try:
@@ -73,13 +67,13 @@ class Metadata:
         except PlumtreeError:
             self.current = updated  # The node's first record will include it.
             return
-        signer.build_record_with(updated)
-        withdraws = bool(self.current.handlers) and not updated.handlers
+        signer.build_record_with(updated)  # checks the size
+        is_withdrawal = bool(self.current.handlers) and not updated.handlers
         self._changed.update(
             name for name in changes if changes[name] != getattr(self.current, name)
         )
         signer.app_data = self.current = updated
-        if withdraws:
+        if is_withdrawal:
             # The node is leaving, and callers must stop choosing it now.
             self._publish()
         else:

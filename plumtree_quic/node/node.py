@@ -20,7 +20,6 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
@@ -81,6 +80,7 @@ if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.net.engine.selection import Choice
     from plumtree_quic.node.blocking import BlockingNode
+    from plumtree_quic.node.lifecycle import Lifecycle
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
@@ -196,22 +196,12 @@ class Node(NotPicklable):
         reloader = Reloader(quic, policy)
         log_path = None if security_log is None else Path(check_path("security_log", security_log))
         events = Events(callbacks, log_path)
-        state: StateDir | None = None
+        directory: StateDir | None = None
         if state_dir is not None:
-            credentials = quic.credentials
-            directory = Path(check_path("state_dir", state_dir))
-            state = StateDir(directory, credentials.trust_domain, credentials.cluster)
+            credentials, path = quic.credentials, Path(check_path("state_dir", state_dir))
+            directory = StateDir(path, credentials.trust_domain, credentials.cluster)
         self._lifecycle = Lifecycle(
-            quic,
-            config,
-            address,
-            advertise,
-            callbacks,
-            events,
-            reloader,
-            state,
-            spans,
-            store,
+            quic, config, address, advertise, callbacks, events, reloader, directory, spans, store
         )
         self._lifecycle.set_instance(instance)
         self._lifecycle.seeds, self._lifecycle.auto_join = seeds, True
@@ -277,10 +267,11 @@ class Node(NotPicklable):
             tracer=tracer,
         )
         # Set after construction: a subclass constructor may lack these arguments or set its own.
-        if not node._lifecycle.seeds:
-            node._lifecycle.seeds, node._lifecycle.auto_join = local.seeds, join
-        if node._lifecycle.instance is None:
-            node._lifecycle.set_instance(local.instance)
+        lifecycle = node._lifecycle
+        if not lifecycle.seeds:
+            lifecycle.seeds, lifecycle.auto_join = local.seeds, join
+        if lifecycle.instance is None:
+            lifecycle.set_instance(local.instance)
         node._service.settings = settings
         return node
 
@@ -298,13 +289,14 @@ class Node(NotPicklable):
     ) -> None:
         if is_disowned(self):
             return
+        state = self._lifecycle.state
         try:
-            if self._lifecycle.state.conflict is None:
+            if state.conflict is None:
                 await self.leave()
         finally:
             await self.shutdown()
-        if self._lifecycle.state.conflict is not None and exc is None:
-            raise self._lifecycle.state.conflict.with_traceback(None)
+        if state.conflict is not None and exc is None:
+            raise state.conflict.with_traceback(None)
 
     def run(self, main: Main | None = None) -> None:
         """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, then shut down gracefully.
@@ -388,8 +380,7 @@ class Node(NotPicklable):
             ConfigError: a seed is not a dialable "host:port", or there are more than 1,024 seeds.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.check_loop()
-        joiner, timeout_s = self._lifecycle.running().joiner, check_timeout(timeout)
+        joiner, timeout_s = self._checked_lifecycle().running().joiner, check_timeout(timeout)
         return await joiner.join(check_seeds(seeds), timeout_s)
 
     async def ready(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109
@@ -399,14 +390,14 @@ class Node(NotPicklable):
             TimedOut: the node was not ready after `timeout` seconds. The message lists the reasons.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.check_loop()
-        self._lifecycle.state.driver()
+        state = self._checked_lifecycle().state
+        state.driver()  # raises if the node is not running
         timeout_s = check_timeout(timeout)
         try:
             async with asyncio.timeout(timeout_s):
                 while self.readiness():
-                    await self._lifecycle.state.peer_waiters.wait(READY_POLL_S)
-                    self._lifecycle.state.driver()
+                    await state.peer_waiters.wait(READY_POLL_S)
+                    state.driver()
         except TimeoutError:
             # Check once more: a lone node becomes ready just as the default timeout expires.
             if reasons := self.readiness():
@@ -419,14 +410,14 @@ class Node(NotPicklable):
             TimedOut: there were fewer after `timeout` seconds. The message includes the count.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.check_loop()
-        driver, timeout_s = self._lifecycle.state.driver(), check_timeout(timeout)
+        state = self._checked_lifecycle().state
+        driver, timeout_s = state.driver(), check_timeout(timeout)
         count = check_count("count", count, 0, "members")
         try:
             async with asyncio.timeout(timeout_s):
                 while self.peer_count() < count:
-                    await self._lifecycle.state.peer_waiters.wait()
-                    driver = self._lifecycle.state.driver()
+                    await state.peer_waiters.wait()
+                    driver = state.driver()
         except TimeoutError:
             raise TimedOut(
                 f"{self.peer_count()} of {count} peers after {timeout:g} s "
@@ -444,8 +435,7 @@ class Node(NotPicklable):
         reached no peer because the node never joined its `seeds`. True does not guarantee that
         every member has the messages; use `Receipt.covered` for that.
         """
-        self._lifecycle.state.check_loop()
-        return await self._lifecycle.drain()
+        return await self._checked_lifecycle().drain()
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, so that members see this node as left rather than failed.
@@ -454,8 +444,7 @@ class Node(NotPicklable):
         broadcasts. This takes at most 90% of `shutdown_timeout`. Cancellation is deferred until the
         call completes. It is safe to call from a handler or subscriber.
         """
-        self._lifecycle.state.check_loop()
-        await self._lifecycle.leave()
+        await self._checked_lifecycle().leave()
 
     async def shutdown(self) -> None:
         """Close the node. Call `leave` first for a graceful shutdown.
@@ -468,8 +457,7 @@ class Node(NotPicklable):
         No handler or subscriber is called afterward. Subscriptions and `events` end once their
         buffers have been read. Pending `broadcast` and `request` calls raise NodeClosed.
         """
-        self._lifecycle.state.check_loop()
-        await self._lifecycle.shutdown()
+        await self._checked_lifecycle().shutdown()
 
     async def wait_closed(self) -> PlumtreeError | None:
         """Wait until the node has closed.
@@ -477,8 +465,7 @@ class Node(NotPicklable):
         Returns None after `shutdown`, or the `IdentityConflict` that stopped the node. In that
         case, other calls raise the same error instead of NodeClosed.
         """
-        self._lifecycle.state.check_loop()
-        lifecycle = self._lifecycle
+        lifecycle = self._checked_lifecycle()
         await lifecycle.wait_closed()
         return lifecycle.state.conflict
 
@@ -552,9 +539,8 @@ class Node(NotPicklable):
             MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut: see `broadcast`.
         """
         self._lifecycle.state.check_loop()
-        return await self._lifecycle.broadcaster.broadcast(
-            check_payloads(payloads), topic, timeout, trace, headers
-        )
+        checked = check_payloads(payloads)
+        return await self._lifecycle.broadcaster.broadcast(checked, topic, timeout, trace, headers)
 
     @overload
     def subscribe(
@@ -651,8 +637,7 @@ class Node(NotPicklable):
             StoreError: the store rejects the name, or has reached its limit on names.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.check_loop()
-        return self._lifecycle.subscribe(
+        return self._checked_lifecycle().subscribe(
             SubscribeOptions.parse(
                 topic=topic,
                 own=own,
@@ -758,9 +743,9 @@ class Node(NotPicklable):
             LocalProtocolError: a subscription with ack="manual" and this name is open.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.check_loop()
+        lifecycle = self._checked_lifecycle()
         uid = None if uid is None else check_count("uid", uid, 0, "(root)")
-        self._lifecycle.running().delivery.delete_durable(check_string("name", name), uid)
+        lifecycle.running().delivery.delete_durable(check_string("name", name), uid)
 
     async def send(self, node_id: NodeId | str, payload: Payload) -> None:
         """Send `payload` to one member, which receives it in `Delegate.on_direct`.
@@ -778,10 +763,8 @@ class Node(NotPicklable):
             NodeClosed: the node is not running.
         """
         self._lifecycle.state.check_loop()
-        target = check_node_id("node_id", node_id)
-        await self._lifecycle.rpc.direct.send(
-            target, DirectKind.MESSAGE, check_bytes("payload", payload)
-        )
+        target, payload = check_node_id("node_id", node_id), check_bytes("payload", payload)
+        await self._lifecycle.rpc.direct.send(target, DirectKind.MESSAGE, payload)
 
     async def request(
         self,
@@ -822,17 +805,17 @@ class Node(NotPicklable):
             NodeClosed: the node is not running.
         """
         self._lifecycle.state.check_loop()
-        target = check_node_id("node_id", node_id)
+        rpc, target = self._lifecycle.rpc, check_node_id("node_id", node_id)
         if handler:
-            request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
-            return await self._lifecycle.rpc.requests.request(target, request)
+            request = rpc.requests.prepare(payload, handler, headers, timeout)
+            return await rpc.requests.request(target, request)
         if headers:
             raise ConfigError("headers require a handler: Delegate.on_request cannot read them")
         timeout_s = check_timeout(timeout)
         payload = check_bytes("payload", payload)
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._lifecycle.rpc.direct.request(target, payload)
+                return await rpc.direct.request(target, payload)
         except (NoHandler, RemoteError, ReplyLost):
             raise
         except TimeoutError:
@@ -868,10 +851,9 @@ class Node(NotPicklable):
                 see `request`.
         """
         self._lifecycle.state.check_loop()
-        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
-        _, reply = await self._lifecycle.rpc.router.request_any(
-            request, check_among(among), own=own
-        )
+        rpc = self._lifecycle.rpc
+        request = rpc.requests.prepare(payload, handler, headers, timeout)
+        _, reply = await rpc.router.request_any(request, check_among(among), own=own)
         return reply
 
     async def request_any_reply(
@@ -889,10 +871,9 @@ class Node(NotPicklable):
         Errors are raised as in `request_any`, so the reply's `error` is always None.
         """
         self._lifecycle.state.check_loop()
-        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
-        origin, reply = await self._lifecycle.rpc.router.request_any(
-            request, check_among(among), own=own
-        )
+        rpc = self._lifecycle.rpc
+        request = rpc.requests.prepare(payload, handler, headers, timeout)
+        origin, reply = await rpc.router.request_any(request, check_among(among), own=own)
         return Reply(origin, None, reply)
 
     def request_all(
@@ -923,9 +904,9 @@ class Node(NotPicklable):
             ConfigError, MessageTooLarge, NodeClosed: local errors. Errors that concern a single
                 member are reported in its reply.
         """
-        self._lifecycle.state.check_loop()
-        request = self._lifecycle.rpc.requests.prepare(payload, handler, headers, timeout)
-        return self._lifecycle.rpc.router.request_all(request, check_among(among), own=own)
+        rpc = self._checked_lifecycle().rpc
+        request = rpc.requests.prepare(payload, handler, headers, timeout)
+        return rpc.router.request_all(request, check_among(among), own=own)
 
     @overload
     def handler(
@@ -966,15 +947,14 @@ class Node(NotPicklable):
             NodeClosed: the node has been shut down.
         """
         check_handler_decorated(name)
-        if function is None:
-            return partial(self._add_handler, name, concurrency)
-        return self._add_handler(name, concurrency, function)
 
-    def _add_handler(self, name: str, concurrency: int, function: _F) -> _F:
-        self._lifecycle.register(
-            name, lambda target: target.rpc.handlers.add(name, function, concurrency)
-        )
-        return function
+        def add(function: _F) -> _F:
+            self._lifecycle.register(
+                name, lambda target: target.rpc.handlers.add(name, function, concurrency)
+            )
+            return function
+
+        return add if function is None else add(function)
 
     @property
     def blocking(self) -> "BlockingNode":
@@ -1105,10 +1085,15 @@ class Node(NotPicklable):
             IdentityConflict: see `run`.
             NodeClosed: the node is not running.
         """
-        self._lifecycle.state.driver()
+        self._lifecycle.state.driver()  # raises if the node is not running
         async with contextlib.aclosing(self._lifecycle.events.read()) as events:
             async for event in events:
                 yield event
+
+    def _checked_lifecycle(self) -> "Lifecycle":
+        """Return the lifecycle, or raise LocalProtocolError if not on the node's event loop."""
+        self._lifecycle.state.check_loop()
+        return self._lifecycle
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
         """Fork hook for `fork.watch`. A node that is not open remains usable in the child."""
@@ -1128,9 +1113,9 @@ def service_of(node: Node) -> AdminService:
     return node._service
 
 
-def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
-    """Make a graceful shutdown wait for local clients while `finish` returns True."""
-    node._lifecycle.state.drain_clients = finish
+def wait_for_clients(node: Node, is_busy: Callable[[], bool]) -> None:
+    """Make a graceful shutdown wait for local clients while `is_busy` returns True."""
+    node._lifecycle.state.drain_clients = is_busy
 
 
 def abort(node: Node) -> None:
@@ -1143,9 +1128,9 @@ def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:
     return node._lifecycle.state.loop
 
 
-def unsettled_except(node: Node, gone: Collection[str]) -> list[str]:
-    """Like `Node.unsettled`, but expect the nodes named in `gone` to have failed."""
-    return node._lifecycle.running().status.unsettled(gone)
+def unsettled_except(node: Node, crashed: Collection[str]) -> list[str]:
+    """Like `Node.unsettled`, but expect the nodes named in `crashed` to have failed."""
+    return node._lifecycle.running().status.unsettled(crashed)
 
 
 def has_buffered_broadcasts(node: Node) -> bool:
@@ -1166,19 +1151,13 @@ def set_test_hooks(
     after_broadcast: Callable[[], Awaitable[None]],
 ) -> None:
     """Install test hooks to await before each request and after each broadcast."""
-    node._lifecycle.before_request, node._lifecycle.broadcaster.after_send = (
-        before_request,
-        after_broadcast,
-    )
+    node._lifecycle.before_request = before_request
+    node._lifecycle.broadcaster.after_send = after_broadcast
 
 
 def instance_dir_of(node: Node) -> Path | None:
-    """Return this instance's directory within a shared state directory.
-
-    Returns None if the node has no instance name or no state directory.
-    """
-    state_dir = node._lifecycle.state.slot.state_dir
-    return None if node._lifecycle.instance is None or state_dir is None else state_dir.path
+    """Like `state_dir_of`, but return None if the node has no instance name."""
+    return None if node._lifecycle.instance is None else state_dir_of(node)
 
 
 def state_dir_of(node: Node) -> Path | None:
@@ -1189,8 +1168,7 @@ def state_dir_of(node: Node) -> Path | None:
 
 def subscribe_to(node: Node, options: SubscribeOptions) -> Subscription | OrderedSubscription:
     """Like `Node.subscribe`, but on behalf of the local user `options.uid`."""
-    node._lifecycle.state.check_loop()
-    return node._lifecycle.subscribe(options)
+    return node._checked_lifecycle().subscribe(options)
 
 
 def broadcast_with_callback(
@@ -1203,7 +1181,7 @@ def broadcast_with_callback(
     trace: str | None,
     numbered: "OnSequenced",
 ) -> Awaitable[Receipt]:
-    """Like `Node.broadcast_many`, but report the assigned sequence numbers to `numbered`."""
+    """Like `Node.broadcast_many`, but report the assigned sequence numbers to `on_sequenced`."""
     node._lifecycle.state.check_loop()
     return node._lifecycle.broadcaster.broadcast(
         check_payloads(payloads), topic, timeout, trace, headers, numbered

@@ -28,7 +28,7 @@ SecurityEvent = tuple[str, dict[str, object]]
 # Warn a week, a day and an hour before the node's certificate expires.
 EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
 # Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
-# certificates that last only hours or days, and renew them with a third or half of that left.
+# certificates that last only hours or days, and renew them when a third or a half remains.
 EXPIRY_WARNING_FRACTION = 0.25
 
 
@@ -44,8 +44,7 @@ class Reloader:
     advancing the generator.
 
     Attributes:
-        policy: the current policy.
-        generation: the generation of the credentials that the driver is using.
+        generation: the version number of the credentials that the driver is using.
         revocation_reason: why the node's certificate is revoked or denied, with a hint, or "".
 
     Raises:
@@ -71,7 +70,7 @@ class Reloader:
         # The file state seen at the last poll, and the state that was last rejected.
         self._seen: object = None
         self._rejected: object = None
-        self._policy_seen = ("", "")
+        self._last_policy_read = ("", "")
         self._files_error = self._policy_error = ""
 
     @property
@@ -108,13 +107,12 @@ class Reloader:
 
     def start(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Report any problems with the credentials at startup."""
-        credentials = self._quic.credentials
-        self.generation = credentials.generation
+        self.generation = self._quic.credentials.generation
         yield from self._check_own_revocation(driver)
         yield from self._check_crls(driver)
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Apply changed files. Unusable files are reported once, on the second poll."""
+        """Apply changed files. An unusable file is reported once, after two polls in a row."""
         yield from self._check_expiry()
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
@@ -171,10 +169,10 @@ class Reloader:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
         except ConfigError as error:
             problem = str(error)
-        before, self._policy_seen = self._policy_seen, (text, problem)
+        before, self._last_policy_read = self._last_policy_read, (text, problem)
         if not problem:
             self._policy_error = ""
-        elif self._policy_seen == before and problem != self._policy_error:
+        elif self._last_policy_read == before and problem != self._policy_error:
             self._policy_error = problem
             yield "policy.refused", {"reason": problem}
         if policy is None:
@@ -189,12 +187,12 @@ class Reloader:
         """Revalidate all peers when a CRL becomes stale or valid. Report each problem once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
-        unknown = tuple(driver.keys.unknown_reasons)
+        unknown_reasons = tuple(driver.keys.unknown_reasons)
         if stale != self._stale:
             self._stale = stale
             driver.revalidate()
             yield from self._check_own_revocation(driver)
-        for reason in (*revocation.problems, *stale, *unknown):
+        for reason in (*revocation.problems, *stale, *unknown_reasons):
             if reason not in self._crl_warnings:
                 self._crl_warnings.add(reason)
                 yield "crl.unusable", {"reason": reason}
@@ -210,17 +208,11 @@ class Reloader:
         not_after = leaf.not_valid_after_utc
         remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
         window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
-        due = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
-        if due and due[-1] not in self._expiry_reported:
-            self._expiry_reported.update(due)
-            yield (
-                "cert.expiring",
-                {
-                    "node_id": self._quic.node_id,
-                    "not_after": not_after.isoformat(),
-                    "left_s": int(remaining_s),
-                },
-            )
+        crossed_s = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
+        if crossed_s and crossed_s[-1] not in self._expiry_reported:
+            self._expiry_reported.update(crossed_s)
+            expiry = {"not_after": not_after.isoformat(), "left_s": int(remaining_s)}
+            yield "cert.expiring", {"node_id": self._quic.node_id, **expiry}
 
 
 Renewal = Reloader  # Its name in `plumtree_quic.renewal` of 0.1.0.

@@ -42,7 +42,7 @@ class AdminService:
     Attributes:
         settings: the settings that the node was created from, or None.
         has_own_server: whether the application created its own `AdminServer`.
-        automatic: the server that `run` or `lifespan` started otherwise.
+        automatic: the server that `run` or `lifespan` starts if the application has none.
         on_leave: called on `plumtree-quic leave`.
     """
 
@@ -63,8 +63,7 @@ class AdminService:
         """Close the automatic server, even if this call is cancelled."""
         server, self.automatic = self.automatic, None
         if server is not None:
-            closing = asyncio.ensure_future(server.close())
-            await wait_shielded(closing, 1.0)
+            await wait_shielded(asyncio.ensure_future(server.close()), 1.0)
 
 
 @contextlib.asynccontextmanager
@@ -88,7 +87,7 @@ async def lifespan(node: "Node", service: AdminService) -> AsyncIterator[None]:
 
     async def leave_on_request() -> None:
         await leave_requested.wait()
-        # An application with its own server watches `leave_asked` itself.
+        # An application with its own server waits for `AdminServer.leave_asked` itself.
         if (server := service.automatic) is not None:
             await node.leave()
             await node.shutdown()

@@ -45,11 +45,11 @@ FLUSH_DEADLINE = 0.85
 CLOSE_DEADLINE = 0.9
 FINAL_DEADLINE = 0.97
 # Limits on individual waits, also as fractions of `shutdown_timeout`.
-MAX_DRAIN_HANDLERS = 0.25
-MAX_FLUSH = 0.5
-MAX_LEAVE = 0.25
-MAX_GOAWAY = 0.1
-MAX_GRACE = 0.1
+MAX_HANDLERS_WAIT = 0.25
+MAX_FLUSH_WAIT = 0.5
+MAX_LEAVE_WAIT = 0.25
+MAX_GOAWAY_WAIT = 0.1
+MAX_CALLER_WAIT = 0.1
 
 POLL_S = 0.005
 # How long `shutdown` waits for the final write of the known peers.
@@ -64,8 +64,7 @@ class Shutdown:
 
     Attributes:
         main: the application's main task under `Node.run`. Step 1 cancels it, unless it requested
-            the shutdown, and step 2 waits for its cleanup.
-        has_cancelled_main: whether `main` has been cancelled.
+            the shutdown itself, and step 2 waits for its cleanup.
     """
 
     _state: NodeState
@@ -102,13 +101,12 @@ class Shutdown:
             started_at = time.monotonic()
             self._stop_accepting_work()
             try:
-                await self._wait(
-                    self._busy_handlers, started_at + MAX_DRAIN_HANDLERS * self._timeout_s
-                )
+                deadline = started_at + MAX_HANDLERS_WAIT * self._timeout_s
+                await self._wait(self._has_busy_handlers, deadline)
                 self._rpc.handlers.log_unanswered(self._should_wait_for)
             finally:
                 self._state.accepts_broadcasts = False
-            return await self._flush(started_at + MAX_FLUSH * self._timeout_s)
+            return await self._flush(started_at + MAX_FLUSH_WAIT * self._timeout_s)
 
     async def leave(self) -> None:
         """See `Node.leave`."""
@@ -119,7 +117,7 @@ class Shutdown:
                 self._started_at = time.monotonic()
                 self._leaving = asyncio.create_task(self._leave(), name="leave")
                 self._leaving.add_done_callback(self._on_left)
-            await _complete(self._leaving or self._closing)
+            await _await_shielded(self._leaving or self._closing)
 
     async def close(self) -> None:
         """See `Node.shutdown`."""
@@ -133,7 +131,7 @@ class Shutdown:
                     self._started_at += time.monotonic() - self._left_at
                 self._closing = asyncio.create_task(self._close(), name="shutdown")
             try:
-                await _complete(self._closing)
+                await _await_shielded(self._closing)
             finally:
                 # A closing event loop may have cancelled the task before it ever ran.
                 if self._closing.done() and self._state.phase != "closed":
@@ -162,14 +160,12 @@ class Shutdown:
         await asyncio.sleep(0)  # Yield first, or an eager task would run inside its caller.
         await self._finish_handlers()
         await self._finish_subscribers()
-        self._is_flushed = await self._flush(
-            min(self._from_now(MAX_FLUSH), self._deadline(FLUSH_DEADLINE))
-        )
+        self._is_flushed = await self._flush(self._wait_limit(MAX_FLUSH_WAIT, FLUSH_DEADLINE))
         driver = self._driver
         if self._joiner.is_automatic and not driver.counters.links_up:
             self._joiner.log_silent_seeds()
         driver.leave()
-        await self._wait_for_peers(min(self._from_now(MAX_LEAVE), self._deadline(CLOSE_DEADLINE)))
+        await self._wait_for_peers(self._wait_limit(MAX_LEAVE_WAIT, CLOSE_DEADLINE))
 
     def _on_left(self, task: asyncio.Task[None]) -> None:
         self._left_at = time.monotonic()
@@ -189,11 +185,10 @@ class Shutdown:
                 await self._finish_subscribers()
             else:
                 await asyncio.wait([self._leaving])
-            await self._wait(self._busy, self._deadline(CLOSE_DEADLINE))
+            await self._wait(self._has_running_work, self._deadline(CLOSE_DEADLINE))
             if self._rpc.handlers.names:
                 await self._wait(
-                    has_calls_in_flight,
-                    min(self._from_now(MAX_GOAWAY), self._deadline(CLOSE_DEADLINE)),
+                    has_calls_in_flight, self._wait_limit(MAX_GOAWAY_WAIT, CLOSE_DEADLINE)
                 )
         except asyncio.CancelledError:
             self._is_interrupted = True
@@ -218,7 +213,7 @@ class Shutdown:
     async def _finish_handlers(self) -> None:
         """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
         deadline = self._deadline(BACKLOG_DEADLINE)
-        await self._wait(lambda: self._busy_handlers() or self._busy_main(), deadline)
+        await self._wait(lambda: self._has_busy_handlers() or self._is_main_busy(), deadline)
         if self._subscribers:
             # Also deliver messages that are in flight, or accepted but not yet delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
@@ -233,23 +228,20 @@ class Shutdown:
         )
         self._subscribers.close()
         deadline = self._deadline(BACKLOG_DEADLINE)
-        await self._wait(lambda: self._state.drain_clients() or self._busy(), deadline)
+        await self._wait(lambda: self._state.drain_clients() or self._has_running_work(), deadline)
         self._subscribers.stop()
         self._rpc.handlers.reject_waiting()
-        await self._wait(self._busy, self._deadline(WORK_DEADLINE))
+        await self._wait(self._has_running_work, self._deadline(WORK_DEADLINE))
         self._rpc.handlers.log_unanswered(self._should_wait_for)
         self._state.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
-        """Step 3. Return whether peers and the store have all accepted broadcasts."""
+        """Step 3. Return whether every accepted broadcast has reached the peers and the store."""
         await self._wait(self._queued_before_join, deadline)
         if not self._state.is_live():
             return False
-        return (
-            await self._wait_for_peers(deadline)
-            and self._state.is_live()
-            and not self._unreplicated()
-        )
+        is_flushed = await self._wait_for_peers(deadline)
+        return is_flushed and self._state.is_live() and not self._unreplicated_count()
 
     async def _release(self) -> None:
         """Step 5. Runs to completion even if its task is cancelled."""
@@ -280,7 +272,7 @@ class Shutdown:
                 try:
                     # Wait for cancelled functions to clean up. Threads cannot be cancelled.
                     if not self._is_interrupted:
-                        await _poll(self._busy, deadline)
+                        await _poll(self._has_running_work, deadline)
                     self._log_unfinished()
                     if state.peers_writer is not None:
                         remaining_s = min(PEERS_LAST_WRITE_S, deadline - time.monotonic())
@@ -307,8 +299,9 @@ class Shutdown:
             yield
             return
         is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
-        # If not blocked, the function spawned a task that it may never await: allow a grace period.
-        caller = (call, -inf if is_blocked else self._from_now(MAX_GRACE))
+        # If the user function is not blocked on this task, it spawned the task and may never await
+        # it. Wait for the function in that case, but only briefly.
+        caller = (call, -inf if is_blocked else self._from_now(MAX_CALLER_WAIT))
         self._callers.append(caller)
         try:
             yield
@@ -319,26 +312,23 @@ class Shutdown:
         now = time.monotonic()
         return not any(caller is call and exempt_at <= now for caller, exempt_at in self._callers)
 
-    def _busy_handlers(self) -> bool:
+    def _has_busy_handlers(self) -> bool:
         return any(map(self._should_wait_for, self._rpc.handlers.calls()))
 
-    def _busy_main(self) -> bool:
+    def _is_main_busy(self) -> bool:
         main = self.main
         if main is None or not self.has_cancelled_main:
             return False
         return not main[0].done() and self._should_wait_for(main[1])
 
-    def _busy(self) -> bool:
-        subscribers = self._subscribers.calls()
-        return (
-            self._busy_handlers()
-            or self._busy_main()
-            or any(map(self._should_wait_for, subscribers))
-        )
+    def _has_running_work(self) -> bool:
+        if self._has_busy_handlers() or self._is_main_busy():
+            return True
+        return any(map(self._should_wait_for, self._subscribers.calls()))
 
     def _log_unfinished(self) -> None:
         self._rpc.handlers.log_unfinished(self._should_wait_for)
-        if self._busy_main():
+        if self._is_main_busy():
             logger.warning(
                 "main had not finished its cleanup when the node closed; raise shutdown_timeout",
                 extra={"event": "main.unfinished"},
@@ -350,12 +340,11 @@ class Shutdown:
         join_buffer = self._broadcaster.join_buffer
         return 0 if join_buffer is None else join_buffer.pending
 
-    def _unreplicated(self) -> int:
+    def _unreplicated_count(self) -> int:
         """Return the number of broadcasts that no peer has because the node never joined."""
         is_alone = self._state.conflict is None and self._joiner.never_connected
-        return self._queued_before_join() + (
-            self._driver.counters.messages_accepted if is_alone else 0
-        )
+        accepted = self._driver.counters.messages_accepted if is_alone else 0
+        return self._queued_before_join() + accepted
 
     async def _wait_for_peers(self, deadline: float) -> bool:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
@@ -381,20 +370,22 @@ class Shutdown:
     def _log_unsent(self) -> None:
         if unsent := self._driver.drain.unsent_bytes():
             logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
-        if unreplicated := self._unreplicated():
+        if unreplicated := self._unreplicated_count():
             logger.warning(
                 "%d messages reached no other member: the node shut down before it joined",
                 unreplicated,
                 extra={"event": "node.unsent", "messages": unreplicated},
             )
 
-    # --- time -----------------------------------------------------------------------------------
-
     def _deadline(self, fraction: float) -> float:
         return self._started_at + fraction * self._timeout_s
 
     def _from_now(self, fraction: float) -> float:
         return time.monotonic() + fraction * self._timeout_s
+
+    def _wait_limit(self, max_wait: float, deadline: float) -> float:
+        """Return when a wait must end. Both arguments are fractions of `shutdown_timeout`."""
+        return min(self._from_now(max_wait), self._deadline(deadline))
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
         await _poll(lambda: not self._is_aborted and self._state.is_live() and is_busy(), deadline)
@@ -408,7 +399,7 @@ async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
         await asyncio.sleep(min(POLL_S, remaining_s))
 
 
-async def _complete(task: asyncio.Task[None] | None) -> None:
+async def _await_shielded(task: asyncio.Task[None] | None) -> None:
     """Wait for `task` and propagate its error. Cancellation is deferred until it completes."""
     assert task is not None
     await wait_shielded(task, inf)

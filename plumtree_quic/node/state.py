@@ -24,18 +24,18 @@ class NodeState:
     """The state of one run of a node. `Lifecycle` starts it, and `Shutdown` ends it.
 
     Attributes:
-        node_id: with instance="auto", it lacks the instance name until the node has started.
-        slot: this instance's port and state directory.
+        node_id: with instance="auto", the instance name is only appended at startup.
+        slot: the port and state directory reserved for this process.
         phase: "new", "starting", "running", "draining" or "closed".
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.
         peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
         tasks: background tasks that run until the node closes.
         peers_writer: saves the known peers periodically, and once more after `links_closed`.
-        drain_clients: polled in step 2 of the shutdown; True while clients are still sending acks.
-        accepts_broadcasts: cleared in step 3 of the shutdown.
-        links_closed: set in step 5 of the shutdown.
-        closed: set when the shutdown is complete.
+        drain_clients: polled during shutdown; returns True while clients are still sending acks.
+        accepts_broadcasts: cleared when shutdown starts to flush the accepted broadcasts.
+        links_closed: set when shutdown has closed the links and the store.
+        closed: set when shutdown is complete.
     """
 
     node_id: NodeId
@@ -56,6 +56,11 @@ class NodeState:
     def is_live(self) -> bool:
         """Return whether the node is running or draining."""
         return self.phase in ("running", "draining") and self.conflict is None
+
+    def is_loop_closed(self) -> bool:
+        """Return whether the event loop was closed without shutting the node down."""
+        loop = self.loop
+        return loop is not None and loop.is_closed()
 
     def check_loop(self) -> None:
         """Raise LocalProtocolError unless called on the node's event loop."""
@@ -80,7 +85,7 @@ class NodeState:
 
     def driver_for_broadcast(self) -> "Driver":
         """Like `driver`, but also raise if this caller cannot broadcast now."""
-        # This runs for every message, so avoid the call in the common case.
+        # This runs for every message, so skip the call to `check_loop` in the common case.
         if self.loop is not None and asyncio.get_running_loop() is not self.loop:
             self.check_loop()
         if not self.accepts_broadcasts and self.phase == "draining":

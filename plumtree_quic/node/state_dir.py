@@ -42,7 +42,6 @@ MAX_ADDRESS_BYTES = 262
 MAX_FILE_BYTES = 4 << 20
 # The minimum interval between writes of the peers file. Not tuned.
 PEERS_INTERVAL_S = 30.0
-_EPOCH_FILE = "epoch"
 _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
 _MAX_EPOCH_DIGITS = 15
@@ -61,7 +60,7 @@ class StateDir:
 
     Args:
         path: the directory. `begin_epoch` creates it if it is missing.
-        trust_domain, cluster: the node's own. A peers file from another cluster is ignored.
+        trust_domain, cluster: those of this node. A peers file that names others is ignored.
 
     Attributes:
         lock: the path of the lock file used by `acquire`.
@@ -70,14 +69,12 @@ class StateDir:
     def __init__(self, path: Path, trust_domain: str, cluster: str) -> None:
         self.path = path
         self.lock = path / "lock"
-        self._epoch = path / _EPOCH_FILE
+        self._epoch_path = path / "epoch"
         self._peers = path / "peers"
         self._trust_domain = trust_domain
         self._cluster = cluster
         # The peers that this process last read from or wrote to the file.
         self._saved_peers: list[KnownPeer] = []
-
-    # --- multiple instances -----------------------------------------------------------------------
 
     def acquire(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
         """Claim this instance's part of a shared directory, and return it with its lock.
@@ -136,16 +133,12 @@ class StateDir:
             "use a directory that this process can write to"
         )
 
-    # --- the start epoch ------------------------------------------------------------------------
-
     def begin_epoch(self, epoch: int) -> int:
         """Save and return `epoch`, or the previous epoch plus 1 if that is higher.
 
         A saved epoch that is too far in the future is discarded, because peers would reject it. If
-        instead the current clock is wrong, the node learns its previous epoch from its peers.
-
-        Raises:
-            ConfigError: the directory is unusable, or the file is corrupt.
+        it was the clock that was wrong, the node learns its previous epoch from its peers. Raises
+        ConfigError if the directory is unusable or the file is corrupt.
         """
         self._create()
         warn_if_writable(self.path)
@@ -153,7 +146,7 @@ class StateDir:
         if last is not None and last <= epoch + EPOCH_SKEW_MAX_MS:
             epoch = max(epoch, last + 1)
         try:
-            _write_atomically(self._epoch, str(epoch).encode())
+            _write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
             raise self._unusable_error(error)
         return epoch
@@ -161,24 +154,19 @@ class StateDir:
     def save_epoch(self, epoch: int) -> None:
         """Save a higher epoch while the node is running. Errors are logged, not raised."""
         try:
-            _write_atomically(self._epoch, str(epoch).encode())
+            _write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
-            logger.warning(
-                "could not save the start epoch in state_dir: %s",
-                error,
-                extra={"event": "node.epoch_not_kept"},
-            )
-
-    # --- the known peers ------------------------------------------------------------------------
+            extra = {"event": "node.epoch_not_kept"}
+            logger.warning("could not save the start epoch in state_dir: %s", error, extra=extra)
 
     async def save_peers_periodically(
-        self, members: Callable[[], Sequence[Member]], me: NodeId, closed: asyncio.Event
+        self, members: Callable[[], Sequence[Member]], local_id: NodeId, closed: asyncio.Event
     ) -> None:
         """Save the known peers, if changed, every PEERS_INTERVAL_S and once more at shutdown."""
         while not closed.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(closed.wait(), PEERS_INTERVAL_S)
-            peers = _known_peers(members(), me)
+            peers = _known_peers(members(), local_id)
             # An isolated node keeps its previous list.
             if not peers or peers == self._saved_peers:
                 continue
@@ -187,10 +175,9 @@ class StateDir:
                 await in_thread(partial(self.write_peers, peers), "peers-write")
                 self._saved_peers = peers
             except OSError as error:
+                extra = {"event": "node.peers_not_kept"}
                 logger.warning(
-                    "could not save the known peers in state_dir: %s",
-                    error,
-                    extra={"event": "node.peers_not_kept"},
+                    "could not save the known peers in state_dir: %s", error, extra=extra
                 )
 
     def read_peers(self) -> list[KnownPeer]:
@@ -206,12 +193,8 @@ class StateDir:
             reason = str(error)
         except (ValueError, RecursionError):
             reason = "it is corrupt: invalid JSON"
-        logger.warning(
-            "ignoring %s: %s",
-            self._peers,
-            reason,
-            extra={"event": "peers.ignored", "reason": reason},
-        )
+        extra = {"event": "peers.ignored", "reason": reason}
+        logger.warning("ignoring %s: %s", self._peers, reason, extra=extra)
         return []
 
     def write_peers(self, peers: Iterable[KnownPeer]) -> None:
@@ -236,7 +219,7 @@ class StateDir:
         if not isinstance(value, dict) or not isinstance(value.get("peers"), list):
             raise _InvalidPeersFile("it is corrupt: fields are missing")
         if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self._cluster):
-            raise _InvalidPeersFile("it belongs to another cluster")
+            raise _InvalidPeersFile("cluster name or trust domain mismatch")
         peers = [self._parse_peer(entry) for entry in value["peers"][:MAX_PEERS]]
         return [peer for peer in peers if peer is not None]
 
@@ -262,7 +245,7 @@ class _InvalidPeersFile(Exception):
 
 def read_epoch(directory: Path) -> int | None:
     """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
-    path, fix = directory / _EPOCH_FILE, "check the system clock, then delete the file"
+    path, fix = directory / "epoch", "check the system clock, then delete the file"
     try:
         text = _read(path, MAX_EPOCH_BYTES).strip()
     except FileNotFoundError:
@@ -276,16 +259,16 @@ def read_epoch(directory: Path) -> int | None:
     return int(text)
 
 
-def _read(path: Path, bytes_max: int) -> bytes:
-    """Return the content of a regular file of at most `bytes_max` bytes. Raises OSError."""
+def _read(path: Path, max_bytes: int) -> bytes:
+    """Return the content of a regular file of at most `max_bytes` bytes. Raises OSError."""
     # Without O_NONBLOCK, opening a FIFO would block until it has a writer.
     extra_flags = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags)) as file:
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             raise OSError("not a regular file")
-        content = file.read(bytes_max + 1)
-    if len(content) > bytes_max:
-        raise OSError(f"larger than the limit of {bytes_max:,} bytes")
+        content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
+        raise OSError(f"larger than the limit of {max_bytes:,} bytes")
     return content
 
 
@@ -308,13 +291,13 @@ def _write_atomically(path: Path, content: bytes) -> None:
         os.close(directory)
 
 
-def _known_peers(members: Sequence[Member], me: NodeId) -> list[KnownPeer]:
+def _known_peers(members: Sequence[Member], local_id: NodeId) -> list[KnownPeer]:
     """Return the other members that have an address: live ones, then dead ones that may return."""
     return [
         KnownPeer(member.node_id, member.addresses)
         for states in ((MemberState.ALIVE, MemberState.SUSPECT), (MemberState.DEAD,))
         for member in members
-        if member.state in states and member.node_id != me and member.addresses
+        if member.state in states and member.node_id != local_id and member.addresses
     ][:MAX_PEERS]
 
 

@@ -27,7 +27,7 @@ def writable_by_others(directory: Path) -> Iterator[str]:
 
     Each warning includes a suggested fix. The directory does not have to exist yet.
     """
-    real, uid = Path(os.path.realpath(directory)), os.geteuid()
+    real_path, uid = Path(os.path.realpath(directory)), os.geteuid()
     for path in _traversed(directory.absolute()):
         try:
             info = path.lstat()
@@ -36,13 +36,13 @@ def writable_by_others(directory: Path) -> Iterator[str]:
         quoted = shlex.quote(str(path))
         if info.st_uid not in (uid, 0):
             reason, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted}"
-        elif _is_writable(info) and (path == real or not _is_safe_parent(path, info)):
+        elif _is_writable(info) and (path == real_path or not _is_safe_parent(path, info)):
             writers = "all users" if info.st_mode & stat.S_IWOTH else f"group {info.st_gid}"
             reason, fix = f"is writable by {writers}", f"chmod go-w {quoted}"
         else:
             continue
         yield (
-            f"other users can {'write to' if path == real else 'replace'} the state directory "
+            f"other users can {'write to' if path == real_path else 'replace'} the state directory "
             f"{directory}: {path} (mode {stat.S_IMODE(info.st_mode):04o}) {reason}; run `{fix}`, "
             "or choose another directory"
         )
@@ -68,7 +68,7 @@ def _is_writable(info: os.stat_result) -> bool:
 
 
 def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
-    """Return whether our entries in this directory are safe from other users despite its mode."""
+    """Return whether other users cannot replace our entries in this writable directory."""
     # The kubelet makes the root of a volume writable (emptyDir, fsGroup), and an unprivileged pod
     # cannot undo that. Only containers that mount the volume can reach it.
     is_pod_volume = "KUBERNETES_SERVICE_HOST" in os.environ and os.path.ismount(path)
@@ -77,7 +77,7 @@ def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
 
 
 def _is_private_group(gid: int) -> bool:
-    """Return whether `gid` is this user's private group. Such systems default to umask 002."""
+    """Return whether `gid` is this user's private group. Systems with those use umask 002."""
     try:
         user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
     except KeyError:

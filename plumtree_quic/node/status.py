@@ -22,8 +22,7 @@ from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.health import UNREAD_S, Health, NodeSnapshot, evaluate_health
 from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.observe.partition import Partition, PartitionDetector
-from plumtree_quic.observe.readiness import IsolationTracker
-from plumtree_quic.observe.readiness import evaluate_readiness as judge_readiness
+from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
 from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
@@ -61,10 +60,10 @@ class NodeStatus:
     is_joining: bool = False
     has_joined: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
-    _lost: PartitionDetector = attrs.field(factory=PartitionDetector)
+    _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
     # Publishers that no longer wait for this node.
     _lagging_behind: RecentNodes = attrs.field(factory=lambda: RecentNodes(WINDOW_S))
-    _recent: CounterWindow = attrs.field(factory=lambda: CounterWindow(WINDOW_S, time.monotonic()))
+    _window: CounterWindow = attrs.field(factory=lambda: CounterWindow(WINDOW_S, time.monotonic()))
     _isolation: IsolationTracker = attrs.field(factory=lambda: IsolationTracker(time.monotonic()))
 
     # --- inputs ---------------------------------------------------------------------------------
@@ -73,10 +72,10 @@ class NodeStatus:
         """Record a membership or flow control event from the protocol core."""
         match effect:
             case MemberJoined(record):
-                self._lost.on_alive(record.node_id)
+                self._partitions.on_alive(record.node_id)
             case MemberFailed(node_id):
                 alive = self._driver.core.table.alive_count()
-                self._lost.on_failed(node_id, alive, time.monotonic())
+                self._partitions.on_failed(node_id, alive, time.monotonic())
             case FellBehind(origin):
                 self._lagging_behind.add(origin, time.monotonic())
 
@@ -92,7 +91,7 @@ class NodeStatus:
     def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
-        self._recent.sample(self._recent_counters(), now)
+        self._window.sample(self._recent_counters(), now)
         self._isolation.update(self._live_links(), now)
 
     def report_losses(self) -> list[Loss]:
@@ -103,18 +102,15 @@ class NodeStatus:
         return losses
 
     def log_lost_members(self) -> None:
-        """Log when half of the cluster has failed, and when it recovers."""
-        table = self._driver.core.table
+        """Log when half of the cluster has failed (a likely partition), and when it recovers."""
+        table, now = self._driver.core.table, time.monotonic()
         gone = (MemberState.LEFT, None)
-        self._lost.prune(
-            lambda node_id: table.state_of(member_key(node_id)) in gone, time.monotonic()
-        )
-        change = self._lost.transition(
-            self._current_partition(), datetime.datetime.now(datetime.UTC)
-        )
+        self._partitions.prune(lambda node_id: table.state_of(member_key(node_id)) in gone, now)
+        utc_now = datetime.datetime.now(datetime.UTC)
+        change = self._partitions.transition(self._current_partition(), utc_now)
         if change is not None:
             event, text = change
-            logger.warning("%s", text, extra={"event": event, "members": self._lost.count})
+            logger.warning("%s", text, extra={"event": event, "members": self._partitions.count})
 
     # --- members and links ----------------------------------------------------------------------
 
@@ -182,10 +178,7 @@ class NodeStatus:
         """See `Node.seeds`."""
         driver = self._driver
         # Match by address, since known seeds are not dialed. Seeds may also advertise hostnames.
-        addresses = {
-            address for resolved in driver.dialer.seed_addresses.values() for address in resolved
-        }
-        addresses.update(driver.dialer.seeds)
+        addresses = set(driver.dialer.seeds).union(*driver.dialer.seed_addresses.values())
         seed_ids = {
             record.node_id
             for record, _ in driver.core.table.members()
@@ -193,14 +186,14 @@ class NodeStatus:
         }
         return seed_ids | {driver.keys.node_id} if driver.dialer.own_seeds else seed_ids
 
-    def unsettled(self, gone: Collection[str] = ()) -> list[str]:
-        """See `Node.unsettled`. The nodes named in `gone` are expected to have failed."""
+    def unsettled(self, crashed: Collection[str] = ()) -> list[str]:
+        """See `Node.unsettled`. The nodes named in `crashed` are expected to have failed."""
         if self.peer_count() == 0:
-            return self._isolation_reasons(gone)
-        driver, lost = self._driver, self._current_partition()
+            return self._isolation_reasons(crashed)
+        driver, partition = self._driver, self._current_partition()
         reasons: list[str] = []
-        if lost is not None and any(member.name not in gone for member in lost.members):
-            reasons.append(lost.describe(datetime.datetime.now(datetime.UTC)))
+        if partition is not None and any(node.name not in crashed for node in partition.members):
+            reasons.append(partition.describe(datetime.datetime.now(datetime.UTC)))
         suspected = self._in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
@@ -214,8 +207,8 @@ class NodeStatus:
             reasons.append("missed messages are being fetched")
         return reasons
 
-    def _isolation_reasons(self, gone: Collection[str]) -> list[str]:
-        driver, lost = self._driver, self._current_partition()
+    def _isolation_reasons(self, crashed: Collection[str]) -> list[str]:
+        driver, partition = self._driver, self._current_partition()
         reasons: list[str] = []
         seeds = set(driver.dialer.seeds) - driver.dialer.own_seeds
         if seeds and not driver.core.seeds.count_reached(seeds):
@@ -223,15 +216,15 @@ class NodeStatus:
             reasons.append(
                 f"no seed has accepted this node: {', '.join(sorted(seeds)[:5])}{suffix}"
             )
-        former = driver.dialer.missing_members()
-        if former:
+        former_peers = driver.dialer.missing_members()
+        if former_peers:
             reasons.append(
-                f"no peer from before the restart has been found yet: {', '.join(former[:5])}"
+                f"no peer from before the restart has been found yet: {', '.join(former_peers[:5])}"
             )
-        failed = [member for member in self._in_state(MemberState.DEAD) if member.name not in gone]
+        failed = [node for node in self._in_state(MemberState.DEAD) if node.name not in crashed]
         if failed:
-            wall = datetime.datetime.now(datetime.UTC)
-            since = f" {lost.since(wall)}" if lost is not None else ""
+            utc_now = datetime.datetime.now(datetime.UTC)
+            since = f" {partition.since(utc_now)}" if partition is not None else ""
             reasons.append(
                 f"all other members have failed{since}, or UDP to and from them is blocked: "
                 f"{', '.join(failed[:5])}"
@@ -244,7 +237,7 @@ class NodeStatus:
 
     def _current_partition(self) -> Partition | None:
         alive = self._driver.core.table.alive_count()
-        return self._lost.current(alive, time.monotonic())
+        return self._partitions.current(alive, time.monotonic())
 
     def _live_links(self) -> int:
         # The link to a dead member stays up until it times out.
@@ -255,11 +248,10 @@ class NodeStatus:
 
         Flow control only drops dead members on later broadcasts, so they are filtered out here.
         """
-        core = self._driver.core
-        behind = core.tracker.lagging_members()
-        return tuple(
-            member for member in behind if core.table.state_of(member_key(member)) in _LIVE_STATES
-        )
+        return tuple(filter(self._is_live, self._driver.core.tracker.lagging_members()))
+
+    def _is_live(self, member: NodeId) -> bool:
+        return self._driver.core.table.state_of(member_key(member)) in _LIVE_STATES
 
     # --- health and counters --------------------------------------------------------------------
 
@@ -269,17 +261,17 @@ class NodeStatus:
 
     def readiness(self) -> tuple[str, ...]:
         """See `Node.readiness`."""
-        return judge_readiness(self._snapshot(is_draining=False))
+        return evaluate_readiness(self._snapshot(is_draining=False))
 
     def _snapshot(self, *, is_draining: bool) -> NodeSnapshot:
         driver, now = self._driver, time.monotonic()
-        wall = datetime.datetime.now(datetime.UTC)
-        tree, table = driver.core.broadcasts, driver.core.table
-        lost, timestamps = self._current_partition(), self._delivery.timestamps
-        deltas, window_s = self._recent.growth(self._recent_counters(), now)
-        cached, new_messages = tree.cache_messages(), deltas["messages"]
+        utc_now = datetime.datetime.now(datetime.UTC)
+        broadcasts, table = driver.core.broadcasts, driver.core.table
+        partition, timestamps = self._current_partition(), self._delivery.timestamps
+        deltas, window_s = self._window.growth(self._recent_counters(), now)
+        cached, new_messages = broadcasts.cache_messages(), deltas["messages"]
         cached_s = cached * window_s / new_messages if new_messages else float("inf")
-        if tree.cache_usage() < 1.0:
+        if broadcasts.cache_usage() < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
         leaf = self._quic.credentials.leaf
         links = self._live_links()
@@ -290,7 +282,7 @@ class NodeStatus:
             dial_error=str(driver.dialer.dial_error() or ""),
             alive=self.peer_count(),
             dead=table.known_count() - table.alive_count(),
-            lost=lost.describe(wall) if lost is not None else "",
+            lost=partition.describe(utc_now) if partition is not None else "",
             lagging=self._members_behind(),
             lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=stall.seconds(now),
@@ -310,9 +302,9 @@ class NodeStatus:
             bundles=deltas["bundles"],
             repaired=deltas["repaired"],
             grafts_failed=deltas["grafts_failed"],
-            missing=tree.missing_count(),
+            missing=broadcasts.missing_count(),
             cached=cached,
-            cached_bytes_share=tree.cache_usage(),
+            cached_bytes_share=broadcasts.cache_usage(),
             cache_max=self._config.message_cache_max_size,
             cached_s=cached_s,
             cache_ttl_s=self._config.message_cache_ttl,
@@ -330,15 +322,10 @@ class NodeStatus:
             local_health=driver.core.swim.health.score,
             not_before=leaf.not_valid_before_utc,
             not_after=leaf.not_valid_after_utc,
-            wall=wall,
+            wall=utc_now,
             clocks_ahead=ahead,
             clocks_behind=behind,
-            non_members=frozenset(
-                member
-                for member in (*ahead, *behind)
-                if table.state_of(member_key(member))
-                not in (MemberState.ALIVE, MemberState.SUSPECT)
-            ),
+            non_members=frozenset(node for node in (*ahead, *behind) if not self._is_live(node)),
             clock_jump_s=timestamps.unconfirmed_step_s(now),
             revocation_reason=self._reloader.revocation_reason,
             ca_error=self._quic.ca_problem,
@@ -348,16 +335,16 @@ class NodeStatus:
     def _recent_counters(self) -> dict[str, int]:
         """Return the counters whose increase over the last minute `health` evaluates."""
         driver = self._driver
-        tree, store = driver.core.broadcasts.stats(), driver.persistence.stats()
+        tree_stats, store_stats = driver.core.broadcasts.stats(), driver.persistence.stats()
         return {
             "messages": driver.counters.messages_accepted + self._delivery.delivered,
             "bundles": driver.counters.bundles_delivered,
-            "repaired": tree["tree_repaired"],
-            "grafts_failed": tree["grafts_failed"],
-            "disbelieved": tree["rows_disbelieved"],
-            "store_write_errors": store.get("store_commit_errors", 0),
-            "store_read_errors": store.get("store_read_errors", 0),
-            "store_corrupt": store.get("store_corrupt", 0),
+            "repaired": tree_stats["tree_repaired"],
+            "grafts_failed": tree_stats["grafts_failed"],
+            "disbelieved": tree_stats["rows_disbelieved"],  # false claims in anti-entropy digests
+            "store_write_errors": store_stats.get("store_commit_errors", 0),
+            "store_read_errors": store_stats.get("store_read_errors", 0),
+            "store_corrupt": store_stats.get("store_corrupt", 0),
             "store_full": driver.counters.store_full,
         }
 
@@ -382,10 +369,10 @@ class NodeStatus:
             "certificate_not_before": int(leaf.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(leaf.not_valid_after_utc.timestamp()),
             "members_alive": driver.core.table.alive_count(),
-            "members_missing": self._lost.count,
+            "members_missing": self._partitions.count,
             "members_behind": len(self._members_behind()),
             "local_health": driver.core.swim.health.score,
-            "parked_expired": 0,
+            "parked_expired": 0,  # always 0, like the next key; both are kept for compatibility
             "rows_unserved": 0,
             "parked_refused": driver.core.bundles_unknown_origin,
             **{f"swim_{name}": count for name, count in swim.items()},

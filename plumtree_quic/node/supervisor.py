@@ -38,7 +38,7 @@ class SupervisedTask:
         self._context = copy_context() if context is None else context
         self._crashes = CallbackMonitor(f"background task {name!r}")
         self._restart: asyncio.TimerHandle | None = None
-        self._is_cancelled = self._is_urgent = False
+        self._is_cancelled = self._skips_delay = False
         self._start()
 
     def cancel(self) -> None:
@@ -50,8 +50,8 @@ class SupervisedTask:
             self._restart = None
 
     def skip_restart_delay(self) -> None:
-        """From now on, restart immediately if cancelled, because a shutdown is waiting."""
-        self._is_urgent = True
+        """From now on, restart a cancelled task immediately, because a shutdown is waiting."""
+        self._skips_delay = True
         if self._restart is not None:
             self._restart.cancel()
             self._start()
@@ -79,5 +79,5 @@ class SupervisedTask:
                 "background task %r crashed; restarting", self._name, exc_info=error, extra=extra
             )
         if not self._is_cancelled:
-            delay_s = 0.0 if self._is_urgent and task.cancelled() else RESTART_DELAY_S
+            delay_s = 0.0 if self._skips_delay and task.cancelled() else RESTART_DELAY_S
             self._restart = task.get_loop().call_later(delay_s, self._start)

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # Publishers control sampling, but every node pays: a span costs as much as ten messages. Spans over
-# this untuned limit are skipped, and counted in the next span's `plumtree.spans_left_out`.
+# this limit (not tuned) are skipped, and counted in the next span's `plumtree.spans_left_out`.
 MAX_SPANS_PER_SECOND = 500
 # How long to wait for the collector at process exit.
 FLUSH_S = 2.0
@@ -51,11 +51,7 @@ FLUSH_S = 2.0
 
 @attrs.frozen
 class PublishSpan:
-    """The span of a broadcast in progress.
-
-    Attributes:
-        context: the trace context that is sent with the message.
-    """
+    """The span of a broadcast in progress. `context` is the trace context sent with the message."""
 
     context: bytes
     _span: Span
@@ -67,19 +63,14 @@ class PublishSpan:
 
 @attrs.define(eq=False)
 class Spans:
-    """Creates a node's spans.
-
-    Args:
-        me: the node ID recorded on each span.
-        clock: returns monotonic time in seconds.
-    """
+    """Creates a node's spans. `clock` returns monotonic time in seconds."""
 
     _tracer: Tracer
     me: NodeId
     _clock: Callable[[], float] = time.monotonic
     _current: Span = trace.INVALID_SPAN
     _current_packed: bytes = b""
-    _second: int = 0
+    _current_second: int = 0
     _span_count: int = 0
     _skipped: int = 0
 
@@ -90,7 +81,7 @@ class Spans:
             return b""
         # Cache it, because many messages may be broadcast within one span.
         if span is not self._current:
-            self._current, self._current_packed = span, _packed(span.get_span_context())
+            self._current, self._current_packed = span, _pack(span.get_span_context())
         return self._current_packed
 
     @contextlib.contextmanager
@@ -113,13 +104,13 @@ class Spans:
             set_status_on_exception=False,
         ) as span:
             try:
-                yield PublishSpan(_packed(span.get_span_context()) or context, span)
+                yield PublishSpan(_pack(span.get_span_context()) or context, span)
             except BaseException as error:
                 _set_error(span, error)
                 raise
 
     def should_trace(self, stored: Kept) -> bool:
-        """Return whether the bundle is live, from another node, and has a sampled message."""
+        """Return whether the bundle has a sampled message, and is neither replayed nor local."""
         bundle = stored.bundle
         if not bundle.traces or stored.history or stored.origin == self.me:
             return False
@@ -190,8 +181,8 @@ class Spans:
 
     def _within_rate_limit(self) -> bool:
         second = int(self._clock())
-        if second != self._second:
-            self._second, self._span_count = second, 0
+        if second != self._current_second:
+            self._current_second, self._span_count = second, 0
         self._span_count += 1
         if self._span_count > MAX_SPANS_PER_SECOND:
             self._skipped += 1
@@ -199,13 +190,11 @@ class Spans:
         return True
 
 
-def _packed(context: SpanContext) -> bytes:
+def _pack(context: SpanContext) -> bytes:
     if not context.is_valid:
         return b""
-    flags = context.trace_flags & 0xFF
-    return (
-        context.trace_id.to_bytes(16, "big") + context.span_id.to_bytes(8, "big") + bytes((flags,))
-    )
+    flags = bytes((context.trace_flags & 0xFF,))
+    return context.trace_id.to_bytes(16, "big") + context.span_id.to_bytes(8, "big") + flags
 
 
 def _unpack_remote(context: bytes) -> SpanContext:
@@ -235,7 +224,7 @@ def _topics(bundle: Bundle) -> Mapping[int, str]:
     try:
         messages = wire.open_bundle(bundle)
     except WireError:
-        # `Delivery` reports it.
+        # Delivery decodes the bundle too, and reports the error.
         return {}
     return {seq: topic for seq, (topic, _) in enumerate(messages, bundle.first)}
 

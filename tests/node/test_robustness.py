@@ -575,8 +575,8 @@ async def test_health_ignores_failures_older_than_a_minute(pki):
         assert a.health().status is HealthStatus.UNHEALTHY
         # Simulate a sample taken two minutes ago, with no failures since.
         before = time.monotonic() - 120
-        inside.status(a)._recent = CounterWindow(WINDOW_S, before - 60)
-        inside.status(a)._recent.sample(inside.status(a)._recent_counters(), before)
+        inside.status(a)._window = CounterWindow(WINDOW_S, before - 60)
+        inside.status(a)._window.sample(inside.status(a)._recent_counters(), before)
         assert a.health().status is HealthStatus.HEALTHY
 
 

@@ -126,7 +126,7 @@ def test_flipped_bit_is_detected_in_every_byte(state, tmp_path):
 def test_file_of_another_cluster_is_ignored(state, tmp_path, caplog, domain, cluster):
     StateDir(tmp_path, domain, cluster).write_peers([peer("a", domain=domain)])
     assert state.read_peers() == []
-    assert "another cluster" in caplog.text
+    assert "cluster name or trust domain mismatch" in caplog.text
 
 
 @pytest.mark.parametrize(
