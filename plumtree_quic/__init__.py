@@ -124,46 +124,39 @@ __all__ = [
 ]
 
 # Imported lazily, so that commands such as `plumtree-quic certs` do not load the QUIC stack.
-_LAZY_EXPORTS = {
-    "AsyncClient": "plumtree_quic.client.asynchronous",
-    "BlockingNode": "plumtree_quic.node.blocking",
-    "BlockingReceipt": "plumtree_quic.node.blocking",
-    "BlockingSubscription": "plumtree_quic.node.blocking",
-    "Branch": "plumtree_quic.api.members",
-    "Client": "plumtree_quic.client.blocking",
-    "ClusterEvent": "plumtree_quic.api.delegate",
-    "CompressionConfig": "plumtree_quic.config",
-    "Coverage": "plumtree_quic.api.results",
-    "Delegate": "plumtree_quic.api.delegate",
-    "Gap": "plumtree_quic.api.message",
-    "Health": "plumtree_quic.observe.health",
-    "HealthConfig": "plumtree_quic.config",
-    "HealthStatus": "plumtree_quic.observe.health",
-    "Loss": "plumtree_quic.observe.losses",
-    "Member": "plumtree_quic.api.members",
-    "MemberState": "plumtree_quic.messages.signed",
-    "MemoryStore": "plumtree_quic.store.memory",
-    "Message": "plumtree_quic.api.message",
-    "MessageId": "plumtree_quic.ids",
-    "MessageStore": "plumtree_quic.store.contract",
-    "Node": "plumtree_quic.node.node",
-    "NodeId": "plumtree_quic.ids",
-    "OrderedSubscription": "plumtree_quic.node.pubsub.subscription",
-    "Peer": "plumtree_quic.api.members",
-    "PlumtreeConfig": "plumtree_quic.config",
-    "Policy": "plumtree_quic.security.policy",
-    "QuicConfig": "plumtree_quic.security.credentials",
-    "Receipt": "plumtree_quic.node.pubsub.receipt",
-    "Reply": "plumtree_quic.api.results",
-    "Request": "plumtree_quic.node.rpc.handlers",
-    "SqliteStore": "plumtree_quic.store.sqlite",
-    "StorageConfig": "plumtree_quic.config",
-    "Subscription": "plumtree_quic.node.pubsub.subscription",
-    "SyncConfig": "plumtree_quic.config",
-    "Topic": "plumtree_quic.config.patterns",
+_NAMES_BY_MODULE = {
+    "api.delegate": ("ClusterEvent", "Delegate"),
+    "api.members": ("Branch", "Member", "Peer"),
+    "api.message": ("Gap", "Message"),
+    "api.results": ("Coverage", "Reply"),
+    "client.asynchronous": ("AsyncClient",),
+    "client.blocking": ("Client",),
+    "config": (
+        "CompressionConfig",
+        "HealthConfig",
+        "PlumtreeConfig",
+        "StorageConfig",
+        "SyncConfig",
+    ),
+    "config.patterns": ("Topic",),
+    "ids": ("MessageId", "NodeId"),
+    "messages.signed": ("MemberState",),
+    "node.blocking": ("BlockingNode", "BlockingReceipt", "BlockingSubscription"),
+    "node.node": ("Node",),
+    "node.pubsub.receipt": ("Receipt",),
+    "node.pubsub.subscription": ("OrderedSubscription", "Subscription"),
+    "node.rpc.handlers": ("Request",),
+    "observe.health": ("Health", "HealthStatus"),
+    "observe.losses": ("Loss",),
+    "security.credentials": ("QuicConfig",),
+    "security.policy": ("Policy",),
+    "store.contract": ("MessageStore",),
+    "store.memory": ("MemoryStore",),
+    "store.sqlite": ("SqliteStore",),
 }
+_LAZY_EXPORTS = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
-# Maps each 0.1.0 module to the modules that now define its names, main successor first.
+# Maps each 0.1.0 module to the modules that now define its names. The warning names the first.
 _MOVED = {
     "delegate": ("api.delegate",),
     "losses": ("observe.losses",),
@@ -180,7 +173,7 @@ if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
     def __getattr__(name: str) -> Any:
         if name not in _LAZY_EXPORTS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(importlib.import_module(_LAZY_EXPORTS[name]), name)
+        value = getattr(importlib.import_module(f"{__name__}.{_LAZY_EXPORTS[name]}"), name)
         globals()[name] = value
         return value
 

@@ -247,7 +247,7 @@ class NotCovered(TimedOut):
     """
 
     def __init__(self, said: str, missing: tuple[str, ...]) -> None:
-        super().__init__(said)
+        super().__init__(said)  # the error message
         self.missing = missing
 
     def __reduce__(self) -> tuple[type, tuple[str, tuple[str, ...]]]:

@@ -30,8 +30,9 @@ __all__ = [
     "log_uncaught",
 ]
 
-# Lines per event type and window, in total and per peer. Estimates: starting a 100-node cluster
-# stays below them, and at 300 bytes per line, an endlessly repeating event logs 50 MB a day.
+# The limits on lines per event type in each window, in total and per peer. They are estimates:
+# starting a 100-node cluster stays below them, and an endlessly repeating event logs 50 MB a day at
+# 300 bytes per line.
 MAX_LINES = 120
 MAX_LINES_PER_PEER = 10
 WINDOW_S = 60.0
@@ -39,12 +40,7 @@ WINDOW_S = 60.0
 MAX_TEXT_CHARACTERS = 1_000
 MAX_TRACEBACK_CHARACTERS = 8_000
 
-_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {
-    "message",
-    "asctime",
-    "event",
-    "taskName",
-}
+_STANDARD_FIELDS = {*vars(logging.makeLogRecord({})), "message", "asctime", "event", "taskName"}
 
 
 class JsonLines(logging.Formatter):
@@ -57,12 +53,12 @@ class JsonLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the JSON line, without a trailing newline."""
         line: dict[str, object] = {
-            "time": _time_of(record),
+            "time": _format_time(record),
             "level": record.levelname,
-            "event": _event_of(record),
+            "event": _event_name(record),
             "message": record.getMessage().rstrip("\n")[:MAX_TEXT_CHARACTERS],
         }
-        line |= {name: value for name, value in _fields_of(record).items() if name not in line}
+        line |= {name: value for name, value in _extra_fields(record).items() if name not in line}
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)[-MAX_TRACEBACK_CHARACTERS:]
         return json.dumps(line, ensure_ascii=True)
@@ -101,10 +97,10 @@ class LogLines(TextLines):
         text = super().formatMessage(record)
         fields = "".join(
             f" {name}={_quoted(str(value))}"
-            for name, value in _fields_of(record).items()
+            for name, value in _extra_fields(record).items()
             if name != "suppressed" and value not in (None, "") and str(value) not in text
         )
-        return f"{_time_of(record)} {record.levelname} {_event_of(record)}: {text}{fields}"
+        return f"{_format_time(record)} {record.levelname} {_event_name(record)}: {text}{fields}"
 
 
 def log_uncaught() -> None:
@@ -112,31 +108,21 @@ def log_uncaught() -> None:
     logging.captureWarnings(True)
     logger = logging.getLogger("plumtree_quic")
 
-    def log(
-        exc_type: type[BaseException], error: BaseException | None, trace: Any, text: str
-    ) -> None:
+    def log(text: str, exc_type: type[BaseException], error: Any, traceback: Any) -> None:
         if error is not None and not issubclass(exc_type, KeyboardInterrupt):
-            extra = {"event": "uncaught"}
-            logger.critical("%s", text, exc_info=(exc_type, error, trace), extra=extra)
+            exc_info, extra = (exc_type, error, traceback), {"event": "uncaught"}
+            logger.critical("%s", f"{text}: {_summary(error)}", exc_info=exc_info, extra=extra)
 
-    sys.excepthook = lambda exc_type, error, trace: log(
-        exc_type, error, trace, f"uncaught exception, exiting: {_summary(error)}"
-    )
+    sys.excepthook = lambda *exc_info: log("uncaught exception, exiting", *exc_info)
     threading.excepthook = lambda args: log(
-        args.exc_type,
-        args.exc_value,
-        args.exc_traceback,
-        f"uncaught exception in a thread: {_summary(args.exc_value)}",
+        "uncaught exception in a thread", args.exc_type, args.exc_value, args.exc_traceback
     )
     sys.unraisablehook = lambda args: log(
-        args.exc_type,
-        args.exc_value,
-        args.exc_traceback,
-        f"{args.err_msg or 'exception ignored'}: {_summary(args.exc_value)}",
+        args.err_msg or "exception ignored", args.exc_type, args.exc_value, args.exc_traceback
     )
 
 
-def _summary(error: BaseException | None) -> str:
+def _summary(error: BaseException) -> str:
     # A UnicodeError's repr includes the whole input, which may be a password or a file.
     return f"{type(error).__name__}: {error}" if isinstance(error, UnicodeError) else repr(error)
 
@@ -186,17 +172,17 @@ class Limit(logging.Filter):
         return True
 
 
-def _time_of(record: logging.LogRecord) -> str:
+def _format_time(record: logging.LogRecord) -> str:
     timestamp = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
     return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _event_of(record: logging.LogRecord) -> str:
+def _event_name(record: logging.LogRecord) -> str:
     """Return the record's event name, or its logger name if it comes from another package."""
     return str(getattr(record, "event", record.name))
 
 
-def _fields_of(record: logging.LogRecord) -> dict[str, object]:
+def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
     fields: dict[str, object] = {**_current_span()}
     for name, value in vars(record).items():
         if name not in _STANDARD_FIELDS and name not in fields:

@@ -1,7 +1,7 @@
 """Platform-specific code for Linux and macOS. No other module checks the platform.
 
 Other Unix systems get portable defaults. Constants that Python does not expose come from the
-headers cited next to them, under include/uapi for Linux and in XNU for macOS.
+headers cited next to them: under include/uapi for Linux, and in the XNU source for macOS.
 """
 
 import contextlib
@@ -126,7 +126,7 @@ else:  # linux/in.h, linux/in6.h
     _IP_DONT_FRAGMENT, _IPV6_DONT_FRAGMENT = (10, 3), (23, 3)  # MTU_DISCOVER = PMTUDISC_PROBE
 
 
-def _try_option(sock: socket.socket, level: int, option: int, value: int) -> None:
+def _try_setsockopt(sock: socket.socket, level: int, option: int, value: int) -> None:
     if _IS_LINUX or _IS_MACOS:  # option numbers differ on other systems
         with contextlib.suppress(OSError):
             sock.setsockopt(level, option, value)
@@ -139,9 +139,9 @@ def set_dont_fragment(sock: socket.socket) -> None:
     would be fragmented too.
     """
     # A dual-stack socket needs both options.
-    _try_option(sock, socket.IPPROTO_IP, *_IP_DONT_FRAGMENT)
+    _try_setsockopt(sock, socket.IPPROTO_IP, *_IP_DONT_FRAGMENT)
     if sock.family is socket.AF_INET6:
-        _try_option(sock, socket.IPPROTO_IPV6, *_IPV6_DONT_FRAGMENT)
+        _try_setsockopt(sock, socket.IPPROTO_IPV6, *_IPV6_DONT_FRAGMENT)
 
 
 def enable_segmentation(sock: socket.socket) -> bool:
@@ -152,16 +152,16 @@ def enable_segmentation(sock: socket.socket) -> bool:
         sock.getsockopt(socket.IPPROTO_UDP, UDP_SEGMENT)
     except OSError:
         return False
-    _try_option(sock, socket.IPPROTO_UDP, UDP_GRO, 1)
+    _try_setsockopt(sock, socket.IPPROTO_UDP, UDP_GRO, 1)
     return True
 
 
 def enable_pktinfo(sock: socket.socket) -> None:
     """Request the local destination address of each received datagram, for `reply_from`."""
     if sock.family is socket.AF_INET6:  # also covers IPv4, as mapped addresses
-        _try_option(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
+        _try_setsockopt(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
     else:
-        _try_option(sock, socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        _try_setsockopt(sock, socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
 
 def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:

@@ -49,7 +49,7 @@ class Peer:
     Attributes:
         eager: whether this node pushes at least one origin's messages over this link.
         rtt_s: the smoothed round-trip time.
-        score: 1 / (1 + a frame's mean round-trip time in milliseconds, including retransmissions).
+        score: 1 / (1 + mean frame round-trip time in milliseconds, including retransmissions).
         zone: the peer's zone, or "" if it has none or it is not known yet.
         version: the negotiated wire version, such as "1.0". The older end determines it.
         undialable: the peer's advertised "ip:port", if the peer connected from a different address

@@ -12,7 +12,7 @@ from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.messages.signed import Bundle
 
 
-def _packed(headers: Mapping[str, str] | bytes) -> bytes:
+def _pack_headers(headers: Mapping[str, str] | bytes) -> bytes:
     return headers if isinstance(headers, bytes) else wire.pack_headers(headers)
 
 
@@ -47,7 +47,7 @@ class Message:
     _acknowledge: Callable[[], Awaitable[None]] | None = attrs.field(
         default=None, eq=False, repr=False
     )
-    _headers: bytes = attrs.field(default=b"", converter=_packed, repr=False)
+    _headers: bytes = attrs.field(default=b"", converter=_pack_headers, repr=False)
 
     def ack(self) -> Awaitable[None]:
         """Acknowledge the message, so that this node does not redeliver it under the same name.
@@ -81,8 +81,7 @@ class Message:
 
     def __reduce__(self) -> tuple[type["Message"], tuple[object, ...]]:
         """Pickle the message. `ack` only works in the process that received it."""
-        values = [getattr(self, field.name) for field in attrs.fields(Message)]
-        *values, acknowledge, headers = values
+        *values, acknowledge, headers = (getattr(self, f.name) for f in attrs.fields(Message))
         # Omit empty headers, so that release 0.1.0 can unpickle the message.
         optional = (headers,) if headers else ()
         return Message, (*values, acknowledge and _acknowledge_elsewhere, *optional)
@@ -111,11 +110,13 @@ def _acknowledge_elsewhere() -> NoReturn:
 
 
 class _Draft(Draft, Message):
+    """A mutable `Message`, which is faster to construct. See frozen.py."""
+
     __slots__ = ()
 
 
 def open_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
-    """Decode the messages in a bundle. Raises WireError if its body is malformed."""
+    """Decode the messages in a bundle (an origin's batch). Raises WireError if it is malformed."""
     epoch, seq = bundle.epoch, bundle.first
     messages: list[Message] = []
     for topic, payload in wire.open_bundle(bundle):

@@ -108,10 +108,10 @@ class SubscribeOptions:
         if gap_timeout is not None:
             if not is_ordered:
                 raise ConfigError('gap_timeout requires order="fifo"')
-            expected = "seconds, 0 or more"
-            gap_timeout = check_number("gap_timeout", gap_timeout, expected)
+            valid_range = "seconds, 0 or more"
+            gap_timeout = check_number("gap_timeout", gap_timeout, valid_range)
             if gap_timeout == float("inf"):
-                raise invalid_argument("gap_timeout", gap_timeout, expected)
+                raise invalid_argument("gap_timeout", gap_timeout, valid_range)
         return cls(
             topic=_topics(topic),
             own=check_flag("own", own),
@@ -138,12 +138,12 @@ def check_store(options: SubscribeOptions, *, has_store: bool) -> None:
 
 
 def _topics(value: object) -> str | tuple[str, ...] | None:
-    """Validate topics and patterns. A pattern that is a valid topic always matches itself."""
+    """Validate topics and patterns. Unlike a `Topic`, a plain string may contain wildcards."""
     if value is None:
         return None
     if isinstance(value, str | bytes | bytearray) or not isinstance(value, Collection):
         topic = _topic(value)
-        _warn_about_foreign_wildcards([topic])
+        _warn_about_unsupported_wildcards([topic])
         return topic
     if not value:
         raise ConfigError(f"topic={value!r} matches no topic; pass None for all topics")
@@ -155,11 +155,11 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
     # Sort patterns first: a pattern subsumes the literal topic with the same text.
     patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
     topics = tuple(dict.fromkeys(patterns_first))
-    _warn_about_foreign_wildcards(topics)
+    _warn_about_unsupported_wildcards(topics)
     return topics
 
 
-def _warn_about_foreign_wildcards(topics: Collection[str]) -> None:
+def _warn_about_unsupported_wildcards(topics: Collection[str]) -> None:
     for warning in lint_subscription(topics):
         logger.warning(
             "%s. If it is meant literally, wrap it in Topic()",
@@ -183,11 +183,11 @@ def _since_ms(since: object) -> int | None:
                 "datetime.datetime.now(datetime.UTC), or a Unix timestamp"
             )
         since = since.timestamp()
-    expected = "Unix time in seconds (0 or more) or a timezone-aware datetime, not in the future"
-    seconds = check_number("since", since, expected)
+    valid_range = "Unix time in seconds (0 or more) or a timezone-aware datetime, not in the future"
+    seconds = check_number("since", since, valid_range)
     # Allow a day of clock skew. Anything later is a mistake, such as a value in milliseconds.
     if seconds >= time.time() + 86_400:
-        raise invalid_argument("since", since, expected)
+        raise invalid_argument("since", since, valid_range)
     return int(seconds * 1000)
 
 
@@ -201,15 +201,15 @@ class DropLog:
         self._topic = topic
         self._logged_at = float("-inf")
 
-    def warn(self, behind: int, dropped: int) -> None:
-        """Warn that the subscription is `behind` messages behind, with `dropped` lost in total."""
+    def warn(self, backlog: int, dropped: int) -> None:
+        """Warn that the subscription is `backlog` messages behind, with `dropped` lost in total."""
         now = time.monotonic()
         if now - self._logged_at < DROP_LOG_INTERVAL_S:
             return
         self._logged_at = now
         logger.warning(
             "a subscription is %d messages behind: %d dropped so far",
-            behind,
+            backlog,
             dropped,
             extra={"event": "subscription.dropped", "topic": self._topic, "dropped": dropped},
         )

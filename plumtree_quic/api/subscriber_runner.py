@@ -1,7 +1,8 @@
 """Calls one subscriber of a `Node` or an `AsyncClient`, and isolates its failures.
 
-An `async def` runs on the event loop, and a `def` in a thread of its own. The subscriber gets one
-message at a time, and its `on_gap` callback never runs concurrently with it.
+An `async def` runs on the event loop, and a `def` in a dedicated thread. The subscriber gets one
+message at a time. Its `on_gap` callback, which signals that messages may have been missed, never
+runs concurrently with it.
 """
 
 import asyncio
@@ -66,7 +67,7 @@ class SubscriberRunner(ABC):
         """Return `message` in a form that can be acknowledged from `thread`."""
 
     def on_error(self) -> None:  # noqa: B027 - optional hook
-        """Note that the subscriber has raised."""
+        """Hook for subclasses, called when the subscriber or `on_gap` raises."""
 
     async def dispatch(self, context: Context) -> None:
         """Process the next item, or several in a thread. Each call runs in a copy of `context`."""
@@ -142,12 +143,11 @@ class SubscriberRunner(ABC):
         return outcome, message
 
     async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
-        """Await the result if it is awaitable, and log any error. `topic` is None for a gap."""
+        """Await the result if it is awaitable, and log any error. `topic` is None for `on_gap`."""
         result, error = outcome
         if self.context is not None and is_awaitable(result):
-            _, error = await Stepper(
-                cast("Awaitable[object]", result), self.context, self._on_blocked
-            )
+            awaitable = cast("Awaitable[object]", result)
+            _, error = await Stepper(awaitable, self.context, self._on_blocked)
         self.context = self.health.started_at = None
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -179,7 +179,7 @@ class SubscriberRunner(ABC):
 
 
 async def _uncancel(task: asyncio.Task[object]) -> None:
-    """Clear cancellation requests that a call left on the task, as Python 3.11's TaskGroup does."""
+    """Clear leftover cancellation requests, such as those that Python 3.11's TaskGroup leaves."""
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(0)
     while task.uncancel():

@@ -2,7 +2,7 @@
 
 A child inherits a copy of each node, but not the threads and event loop that drive it. The copy
 cannot send anything, yet it would hold the parent's port and store open. The child therefore closes
-them and disowns the copy, so that any use of it raises an error.
+those, and "disowns" the copy: the copy's class is replaced by one that raises on every use.
 """
 
 import contextlib
@@ -115,17 +115,14 @@ def _after_fork() -> None:
         _close_inherited(resources)
 
 
-def _close_inherited(resources: Iterable[OpenResource]) -> None:
+def _close_inherited(resources: list[OpenResource]) -> None:
     """Close this process's copies of these files and sockets. The parent's stay open."""
-    paths = [entry for entry in resources if isinstance(entry, Path)]
-    for path in paths:
-        with contextlib.suppress(OSError):
-            status = path.stat()
-            _inherited.add((status.st_dev, status.st_ino))
-    names: set[object] = {
-        *map(str, paths),
-        *(entry for entry in resources if not isinstance(entry, Path)),
-    }
+    for entry in resources:
+        if isinstance(entry, Path):
+            with contextlib.suppress(OSError):
+                status = entry.stat()
+                _inherited.add((status.st_dev, status.st_ino))
+    names: set[object] = {str(entry) if isinstance(entry, Path) else entry for entry in resources}
     try:
         fds = [int(entry) for entry in os.listdir(_FD_DIR)]
     except OSError:

@@ -20,7 +20,7 @@ BLOCKED_S = 0.5
 
 @attrs.frozen
 class Stepper:
-    """Awaits `awaitable` in a context from `isolate`, and returns its `CallOutcome`.
+    """Awaits `awaitable` in a context from `user_code.isolate`, and returns (result, exception).
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
     exceeds BLOCKED_S.
@@ -31,11 +31,8 @@ class Stepper:
     _on_blocked: Callable[[float], None]
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
-        coro = (
-            self._awaitable
-            if isinstance(self._awaitable, CoroutineType)
-            else _await(self._awaitable)
-        )
+        awaitable = self._awaitable
+        coro = awaitable if isinstance(awaitable, CoroutineType) else _await(awaitable)
         run, user_call = self._context.run, self._context[current_call]
         assert user_call is not None
         user_call.task_id = id(asyncio.current_task())

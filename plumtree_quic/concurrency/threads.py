@@ -21,38 +21,34 @@ _T = TypeVar("_T")
 
 
 class DaemonThreadPool(Executor):
-    """A pool of up to `threads_max` daemon threads, started on demand."""
+    """A pool of up to `max_threads` daemon threads, started on demand."""
 
-    def __init__(self, threads_max: int, name: str) -> None:
-        self._threads_max = threads_max
+    def __init__(self, max_threads: int, name: str) -> None:
+        self._max_threads = max_threads
         self._name = name
         self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
-        self._threads = 0
+        self._thread_count = 0
         # The number of queued and running calls.
-        self._calls = 0
+        self._call_count = 0
         self._is_closed = False
 
     def submit(
         self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> Future[_T]:
-        """Schedule `function` to run in a thread.
-
-        Raises:
-            RuntimeError: the pool has no threads and cannot start one. A later call may succeed.
-        """
+        """Schedule `function`. Raises RuntimeError if there is no thread and none can start now."""
         future: Future[_T] = Future()
         with self._lock:
             if self._is_closed:
                 raise RuntimeError(f"the thread pool for {self._name} is shut down")
-            if self._threads <= self._calls and self._threads < self._threads_max:
+            if self._thread_count <= self._call_count and self._thread_count < self._max_threads:
                 try:
                     threading.Thread(target=self._run, name=self._name, daemon=True).start()
-                    self._threads += 1
+                    self._thread_count += 1
                 except RuntimeError:
-                    if not self._threads:
+                    if not self._thread_count:
                         raise
-            self._calls += 1
+            self._call_count += 1
             self._queue.put((future, partial(function, *args, **kwargs)))
         return future
 
@@ -68,9 +64,11 @@ class DaemonThreadPool(Executor):
                     error = raised
             with self._lock:
                 # Decrement before setting the result, so that follow-up work can reuse this thread.
-                self._calls -= 1
-            if should_run:
-                future.set_exception(error) if error is not None else future.set_result(result)
+                self._call_count -= 1
+            if error is not None:
+                future.set_exception(error)
+            elif should_run:
+                future.set_result(result)
             # Do not keep arguments or results alive while idle.
             del item, future, call, result, error
         # Pass the stop sentinel on to the next thread.

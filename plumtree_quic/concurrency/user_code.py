@@ -1,7 +1,7 @@
 """Validates and calls user code: the handlers and subscribers that an application registers.
 
-An `async def` runs on the node's event loop, and any other function in a thread. If such a function
-returns an awaitable, as a decorated `async def` does, that is awaited on the loop.
+An `async def` runs on the node's event loop, and any other function in a thread. If the latter
+returns an awaitable, as a decorated `async def` does, the result is awaited on the loop.
 """
 
 import inspect
@@ -18,13 +18,9 @@ CallOutcome = tuple[object, BaseException | None]
 
 
 class UserCall:
-    """Identifies one call of a user function.
+    """Identifies one call of a user function."""
 
-    Attributes:
-        task_id: the id() of the task that awaits the call. A reference would create a cycle.
-    """
-
-    task_id = 0
+    task_id = 0  # id() of the task that awaits the call; a reference would create a cycle
 
 
 current_call: ContextVar[UserCall | None] = ContextVar("current_call", default=None)
@@ -75,8 +71,8 @@ def check_function(label: str, function: object, *arguments: str) -> bool:
     try:
         inspect.signature(function).bind(*arguments)
     except TypeError:
-        expected = f"one argument, {arguments[0]}" if arguments else "no arguments"
-        raise ConfigError(f"{label}: {name_of(function)} must take {expected}")
+        signature = f"one argument, {arguments[0]}" if arguments else "no arguments"
+        raise ConfigError(f"{label}: {name_of(function)} must take {signature}")
     except ValueError:
         pass  # a C function without a signature
     return any(inspect.iscoroutinefunction(candidate) for candidate in candidates)

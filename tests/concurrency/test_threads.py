@@ -62,7 +62,7 @@ def test_threads_start_on_demand_and_are_reused():
     # The barrier forces both to run concurrently.
     for each in [workers.submit(barrier.wait, WAIT_S) for _ in range(2)]:
         each.result()
-    assert workers._threads == 2
+    assert workers._thread_count == 2
     workers.shutdown()
 
 
