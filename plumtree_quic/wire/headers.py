@@ -35,8 +35,8 @@ def pack_headers(headers: object) -> bytes:
         return b""
     if not isinstance(headers, Mapping):
         raise ConfigError(
-            f"headers is of type {type(headers).__name__}: must be a dict of strings, like "
-            "{'content-type': 'text/plain'}"
+            "headers must be a dict of strings, like {'content-type': 'text/plain'}, "
+            f"got {type(headers).__name__}"
         )
     packed = b"".join(_pack_header(name, value) for name, value in headers.items())
     if len(packed) > MAX_HEADERS_BYTES:
@@ -58,9 +58,7 @@ def _pack_header(name: object, value: object) -> bytes:
         raise ConfigError(f"headers: invalid name: it must be a string and {rule}")
     # Values may be secret and errors get logged, so report only the type.
     if not isinstance(value, str):
-        raise ConfigError(
-            f"headers[{name!r:.80}] is of type {type(value).__name__}: must be a string"
-        )
+        raise ConfigError(f"headers[{name!r:.80}] must be a string, got {type(value).__name__}")
     try:
         check_text(value, MAX_HEADERS_BYTES)
     except ConfigError as error:
