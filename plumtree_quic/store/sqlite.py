@@ -216,6 +216,7 @@ class SqliteStore:
             prepare(db, self._path)
             writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
+            self._unowned, self._inode = writer.unowned(), _inode(self._path)
             opened.append(connect_reader(self._path))
         except BaseException as error:
             for connection in reversed(opened):
@@ -231,7 +232,6 @@ class SqliteStore:
             name: (start, Intervals.of(acked.ranges()))
             for name, (start, acked) in writer.readers.items()
         }
-        self._unowned = writer.unowned()
         self._update_stats(result)
         self._writer = self._make_thread("store-writer", self._write_loop, writer, db)
         self._reader = self._make_thread("store-reader", self._read_loop, opened[1], decode)
@@ -259,7 +259,6 @@ class SqliteStore:
         self._close_deadline = self._callbacks = None
         self._corrupt_offsets.clear()
         self.failing = self._fatal_error = ""
-        self._inode = _inode(self._path)
 
     def attach(self, post: _Post, on_commit: Callable[[Committed], None]) -> None:
         """Register the commit callback."""

@@ -715,6 +715,14 @@ def test_failure_to_start_a_thread_releases_the_store(tmp_path, monkeypatch, fai
         pass
 
 
+def test_read_error_at_the_end_of_recovery_releases_the_store(tmp_path, monkeypatch):
+    error = sqlite3.OperationalError("disk I/O error")
+    FailingDisk(monkeypatch, "SELECT name FROM unowned_readers", error=error).on = True
+    assert "disk I/O error" in open_error(faulty_store(tmp_path))
+    with opened(sqlite_store(tmp_path)):
+        pass
+
+
 def test_close_stops_the_threads_and_releases_the_lock(tmp_path):
     for _ in range(READERS_MAX // 8):
         with opened(sqlite_store(tmp_path)):
