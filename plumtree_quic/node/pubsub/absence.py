@@ -19,8 +19,8 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 
-# Peers cache every message for 15 s (REPAIR_WINDOW_S in proto/broadcast/plumtree.py). Suspecting an
-# unresponsive member takes up to 5 s of that.
+# The default threshold. Peers cache every message for 15 s (REPAIR_WINDOW_S in
+# proto/broadcast/plumtree.py), and up to 5 s of an absence pass before members become suspected.
 ABSENCE_THRESHOLD_S = 10.0
 # Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
 # one of the tracked members will return along with the rest.
@@ -29,11 +29,7 @@ MAX_TRACKED_MEMBERS = 1_024
 
 @attrs.define(eq=False)
 class AbsenceDetector:
-    """Infers this node's absences from membership events.
-
-    Args:
-        threshold_s: the shortest absence that can lose messages.
-    """
+    """Infers from membership events that this node was absent for at least `threshold_s`."""
 
     _threshold_s: float = ABSENCE_THRESHOLD_S
     _has_joined: bool = False
@@ -44,7 +40,8 @@ class AbsenceDetector:
     def on_event(self, effect: Effect, now: float, *, has_baseline: bool) -> bool:
         """Handle a protocol event, and return whether messages may have been missed.
 
-        `has_baseline` is true once this node receives every new broadcast.
+        `has_baseline` is true once this node has joined and knows where each origin's new messages
+        start, so that it receives every new broadcast.
         """
         match effect:
             case BaselineSet() | FellBehind():
@@ -65,7 +62,8 @@ class AbsenceDetector:
                 self._suspected_at.pop(node_id, None)
                 self._failed.discard(node_id)
             case MemberJoined(record):
-                # A node that restarts from its store has a baseline already: no BaselineSet fires.
+                # A node that restarts from its store has a baseline already, and gets no
+                # BaselineSet.
                 is_first_join = has_baseline and not self._has_joined
                 if record.node_id in self._failed or is_first_join:
                     self._failed.discard(record.node_id)

@@ -10,11 +10,11 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore
 
 BOOKMARK_NAME = "plumtree-quic:shutdown"
-"""The bookmark is stored as a durable subscription with this name."""
+"""The bookmark is stored as a durable subscription (a "reader" to the store) with this name."""
 
 
 def set_bookmark(store: MessageStore, offset: int) -> None:
-    """Save `offset` if the store has messages at or after it."""
+    """Save `offset`, unless it has reached `store.head`, the next offset to be written."""
     if offset < store.head:
         with contextlib.suppress(StoreError):  # too many durable subscriptions
             store.reader(BOOKMARK_NAME, offset)

@@ -26,17 +26,12 @@ _T = TypeVar("_T")
 OnSequenced = Callable[[int, int], None]
 """Called with the first and last sequence numbers assigned to a batch of messages."""
 
-# Size of the cache of validated topics.
 TOPIC_CACHE_SIZE = 1_024
 
 
 @attrs.define(eq=False)
 class Broadcaster:
-    """Validates a node's broadcasts and passes them to its publisher.
-
-    Args:
-        message_bytes_max: the `max_message_size` setting.
-        spans: creates tracing spans; None if tracing is off.
+    """Validates a node's broadcasts and passes them to the driver's `Publisher`.
 
     Attributes:
         join_buffer: buffers broadcasts while the node is joining.
@@ -46,7 +41,7 @@ class Broadcaster:
 
     _state: NodeState
     _message_bytes_max: int
-    _spans: "Spans | None"
+    _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
     reject_reason: str = ""
@@ -70,10 +65,10 @@ class Broadcaster:
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
         timeout_s = check_timeout(timeout)
-        context = wire.pack_trace(check_string("trace", trace)) if trace else b""
-        packed = wire.pack_headers(headers) if headers is not None else b""
+        packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
+        packed_headers = wire.pack_headers(headers) if headers is not None else b""
         send = self._send if self._spans is None else self._send_traced
-        return send(payloads, topic, context, packed, timeout_s, on_sequenced)
+        return send(payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced)
 
     async def _send_traced(
         self,
@@ -89,12 +84,10 @@ class Broadcaster:
         trace = trace or self._spans.current()
         if not (trace and trace[-1] & wire.TRACE_SAMPLED):
             return await self._send(payloads, topic, trace, headers, timeout_s, on_sequenced)
-        with self._spans.publish(trace, topic, payloads) as published:
-            sending = self._send(
-                payloads, topic, published.context, headers, timeout_s, on_sequenced
-            )
-            receipt = await sending
-            published.set_message_id(receipt.id)
+        with self._spans.publish(trace, topic, payloads) as span:
+            trace = span.context
+            receipt = await self._send(payloads, topic, trace, headers, timeout_s, on_sequenced)
+            span.set_message_id(receipt.id)
             return receipt
 
     async def _send(
@@ -117,28 +110,24 @@ class Broadcaster:
                     on_sequenced(receipt.id.seq, receipt.id.seq + len(payloads) - 1)
                 return receipt
             error_text = "no seed has responded yet; nothing was sent"
-            await _wait_with_deadline(
-                driver, self.join_buffer.done.wait(), deadline, error_text, "seeds"
-            )
-            self._state.driver_for_broadcast()
+            flushed = self.join_buffer.done.wait()
+            await _wait_with_deadline(driver, flushed, deadline, error_text, "seeds")
+            self._state.driver_for_broadcast()  # raises if the node stopped during the wait
         index = first = last = last_accepted = 0
         while index < len(payloads):
             if len(payloads[index]) > wire.MAX_PAYLOAD_BYTES:
                 progress = _describe_progress(index, len(payloads))
-                sending = self._send_large(
+                seq, last = await self._send_large(
                     payloads[index], topic, trace, headers, deadline, progress, on_sequenced
                 )
-                seq, last = await sending
                 first = first or seq
                 index += 1
                 continue
             if not driver.publisher.is_writable:
-                error_text = "the send buffer stayed full" + (
-                    _describe_progress(index, len(payloads)) or "; nothing was sent"
-                )
-                await _wait_with_deadline(
-                    driver, driver.publisher.wait_writable(), deadline, error_text
-                )
+                progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
+                error_text = f"the send buffer stayed full{progress}"
+                writable = driver.publisher.wait_writable()
+                await _wait_with_deadline(driver, writable, deadline, error_text)
                 self._state.driver_for_broadcast()
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
@@ -157,7 +146,7 @@ class Broadcaster:
             stored = driver.publisher.wait_durable(last_accepted)
             if not await _wait_with_deadline(driver, stored, deadline, error_text, "store"):
                 self._raise_closed("the node was shut down before the broadcast was stored")
-        driver.publisher.stall.since = math.inf
+        driver.publisher.stall.since = math.inf  # publishing is not stalled
         if self.after_send is not None:
             await self.after_send()
         return make_receipt(self._state, driver.signer.epoch, first, last)
@@ -191,10 +180,8 @@ class Broadcaster:
         """Raise if the certificate, store, policy or size limit rules out this broadcast."""
         if self.reject_reason:
             raise NotAllowed(self.reject_reason)
-        if self._state.store is not None and self._state.store.failing:
-            raise StoreError(
-                f"publishing is disabled: cannot write to the store: {self._state.store.failing}"
-            )
+        if self._state.store is not None and (failure := self._state.store.failing):
+            raise StoreError(f"publishing is disabled: cannot write to the store: {failure}")
         policy = driver.admission.policy
         if policy is not self._policy:
             self._allowed_topics, self._policy = set(), policy
@@ -245,6 +232,5 @@ async def _wait_with_deadline(
 
 def _describe_progress(sent: int, count: int) -> str:
     """Describe how far `broadcast_many` got, as a suffix for an error message."""
-    return (
-        f"; the first {sent} of {count} messages were sent, and no later ones" if count > 1 else ""
-    )
+    text = f"; the first {sent} of {count} messages were sent, and no later ones"
+    return text if count > 1 else ""

@@ -1,6 +1,9 @@
 """Catch-up: feeds a subscription from the store while it lags, and directly once it is current.
 
-A position in the store is an offset: the store numbers messages in order of arrival.
+The store numbers messages in order of arrival, and that number is a message's offset. It holds
+bundles (batches of one origin's messages) as `Kept` objects: `at` is the first message's offset,
+`next_at` follows the last one, and `history` marks a bundle that predates this node's membership. A
+durable subscription has a name, under which the store records its acknowledgments.
 """
 
 import math
@@ -21,7 +24,8 @@ from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, MessageStore, Pag
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
-# A subscription that is reading but has lagged this long may never catch up. A rough estimate.
+# A subscription that is still being read, but has lagged this long, may never catch up. The value
+# is a rough estimate.
 LAG_THRESHOLD_S = 10.0
 _EMPTY_PAGE = Page((), more=False)
 
@@ -38,7 +42,7 @@ class Cursor:
         next_offset: the first offset to read.
         since_ms: skip messages broadcast before this time. If None, skip messages that predate this
             node's membership.
-        new_from: `since_ms` does not apply from this offset on, because clocks may be skewed.
+        first_new_offset: `since_ms` does not apply from here on, because clocks may be skewed.
         name: the durable subscription's name, or "".
         acked: the offsets that the application has acknowledged.
         redelivered_below: messages below this offset may have been delivered before.
@@ -55,7 +59,7 @@ class Cursor:
 
 
 class MessageSource(Protocol):
-    """What `CatchUp` needs from its node. `live_offset` follows the last delivered message."""
+    """What `CatchUp` needs from its node. `live_offset` is the next offset it will deliver."""
 
     live_offset: int
 
@@ -72,7 +76,7 @@ class MessageSource(Protocol):
         """Given the first chunk to arrive, load those stored before the last restart."""
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
-        """Return an awaitable that completes once a store ticket is durable."""
+        """Return an awaitable that completes once the write identified by `ticket` is durable."""
 
     def check_running(self) -> None:
         """Raise if the node has stopped."""
@@ -85,15 +89,8 @@ class MessageSource(Protocol):
 class CatchUp:
     """Feeds one store-backed subscription, which it references weakly.
 
-    Args:
-        store: the node's open store.
-        subscription_ref: the subscription to feed.
-        cursor: where the subscription starts.
-        me: the local node, whose broadcasts go only to subscriptions with own=True.
-        chunks: buffers the chunks of large messages.
-        signers: revalidates the signers of stored bundles.
-
     Attributes:
+        chunks: buffers the chunks of large messages.
         next_offset: the offset after the last message passed to the subscription.
     """
 
@@ -137,26 +134,26 @@ class CatchUp:
         """Whether the subscription has caught up with the node."""
         return not self._reading and self.next_offset >= self._source.live_offset
 
-    def loss_risk(self, since: float) -> float:
+    def loss_risk(self, cutoff: float) -> float:
         """Return how close the store is to evicting unread messages, from 0 to 1.
 
-        Returns 0 unless, at monotonic time `since`, the subscription was already blocked or had
+        Returns 0 unless, at monotonic time `cutoff`, the subscription was already blocked or had
         been lagging for LAG_THRESHOLD_S.
         """
-        is_blocked = self._blocked_since < since
-        if not is_blocked and self._lagging_since >= since - LAG_THRESHOLD_S:
+        is_blocked = self._blocked_since < cutoff
+        if not is_blocked and self._lagging_since >= cutoff - LAG_THRESHOLD_S:
             return 0.0
         store, lag = self._store, self._source.live_offset - self.next_offset
         ratios = [0.0]
         if is_blocked:
             ratios.append((self._source.now() - self._blocked_since) / max(store.retention_s, 1.0))
         # A custom store may not define these limits.
-        if messages_max := getattr(store, "messages_max", 0):
-            ratios.append(lag / messages_max)
-        if bytes_max := getattr(store, "bytes_max", 0):
+        if max_messages := getattr(store, "messages_max", 0):
+            ratios.append(lag / max_messages)
+        if max_bytes := getattr(store, "bytes_max", 0):
             stats = store.stats()
             mean_bytes = stats["store_bytes"] / max(1, stats["store_messages"])
-            ratios.append(lag * mean_bytes / bytes_max)
+            ratios.append(lag * mean_bytes / max_bytes)
         return min(1.0, max(ratios))
 
     def offer(self, stored: Kept) -> None:
@@ -183,15 +180,15 @@ class CatchUp:
                 self._mark_blocked()
                 return
             self._reading = True
-            before = self.next_offset
+            old_offset = self.next_offset
             self._store.read_from(self.next_offset, PAGE_BYTES, self._on_page)
-            if self._reading or self.next_offset == before:
+            if self._reading or self.next_offset == old_offset:
                 # The read is asynchronous, or the next bundle does not fit in the buffer.
                 return
 
     def _on_page(self, page: Page) -> None:
-        until = page.kept[0].at if page.kept else self._source.live_offset
-        if self._last_offset and self.next_offset < until <= self._cursor.new_from:
+        end_offset = page.kept[0].at if page.kept else self._source.live_offset
+        if self._last_offset and self.next_offset < end_offset <= self._cursor.new_from:
             # Offsets are missing. Check whether the last bundle consumed is still stored.
             self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
         else:
@@ -202,26 +199,23 @@ class CatchUp:
         if (subscription := self._subscription_ref()) is None:
             return
         self._reading = False
-        before = self.next_offset
-        has_last = bool(probe.kept) and probe.kept[0].at == self._last_offset
+        old_offset = self.next_offset
+        is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_offset
         for stored in page.kept:
-            if (
-                not subscription.is_open
-                or not self._has_capacity(stored)
-                or self._must_wait(stored)
-            ):
+            has_capacity = subscription.is_open and self._has_capacity(stored)
+            if not has_capacity or self._must_wait(stored):
                 self._mark_blocked()
                 break
             if stored.at > self.next_offset:
-                self._skip_to(stored.at, has_last=has_last)
+                self._skip_to(stored.at, has_last=is_last_stored)
             if stored.next_at > self.next_offset and subscription.is_open:
                 self._consume(stored)
-                has_last = True
+                is_last_stored = True
         if not page.kept and not page.more and self.next_offset < self._source.live_offset:
-            self._skip_to(self._source.live_offset, has_last=has_last)
+            self._skip_to(self._source.live_offset, has_last=is_last_stored)
         if self.is_live:
             self._lagging_since = math.inf
-        if self._store.durable and self.next_offset != before:
+        if self._store.durable and self.next_offset != old_offset:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
 
@@ -247,22 +241,22 @@ class CatchUp:
         # A chunk may complete its message, so there must be capacity for the whole message.
         return self.subscription.has_capacity(bundle.count, bundle.chunk_bytes or bundle.body_bytes)
 
-    def _skip_to(self, until: int, *, has_last: bool) -> None:
+    def _skip_to(self, end_offset: int, *, has_last: bool) -> None:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
-        `has_last` means that the last bundle consumed is still stored. Since the store evicts
-        oldest first, the missing messages must be corrupt or from an expired epoch; the
+        `is_last_stored` means that the last bundle consumed is still stored. The store evicts
+        oldest first, so the missing messages were then corrupt or from an expired epoch, and the
         subscription was not too slow.
         """
-        first, self.next_offset = self.next_offset, until
-        if self._cursor.acked.covers(first, until - 1):
+        first, self.next_offset = self.next_offset, end_offset
+        if self._cursor.acked.covers(first, end_offset - 1):
             return
         if self.name:
-            self._store.acknowledge(self.name, first, until - 1)
-        if not self._has_started or (has_last and until <= self._cursor.new_from):
+            self._store.acknowledge(self.name, first, end_offset - 1)
+        if not self._has_started or (has_last and end_offset <= self._cursor.new_from):
             return
         self.subscription.fail(
-            f"the store evicted up to {until - first} messages before this subscription read "
+            f"the store evicted up to {end_offset - first} messages before this subscription read "
             "them; read faster, or raise the store's limits (storage.max_messages, "
             "storage.max_bytes, storage.retention). Subscribe again to resume after the gap"
         )
@@ -285,10 +279,8 @@ class CatchUp:
         if self.name:
             messages = self._with_acks(stored, messages)
         if self._signers.is_rejected(stored):
-            count, messages = (
-                sum(self.subscription.matches(message.topic) for message in messages),
-                [],
-            )
+            count = sum(self.subscription.matches(message.topic) for message in messages)
+            messages = []
             if self._signers.withhold(stored, count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
         self.subscription.deliver(stored, messages, self._source.now())
@@ -312,9 +304,9 @@ class CatchUp:
             self._release_chunks([stored])
             subscription.deliver(stored, [], now)
             return
-        before = len(self.chunks)
+        incomplete_count = len(self.chunks)
         complete = self.chunks.put(bundle, stored, now)
-        if len(self.chunks) > before:
+        if len(self.chunks) > incomplete_count:
             self._source.fetch_chunks(stored, self._consume_chunk)
         subscription.on_chunk(stored, now)
         self._report_dropped()
@@ -342,24 +334,24 @@ class CatchUp:
         return self._release_chunks(chunks)
 
     def _release_chunks(self, chunks: Sequence[Kept]) -> Awaitable[None]:
-        """Acknowledge a message's chunks. Once the last ack is durable, all of them are."""
+        """Acknowledge a message's chunks. The result completes once all the acks are durable."""
         ticket, acked = 0, self._cursor.acked
         if self.name:
             for stored in chunks:
-                # Only chunks are looked up again, and only while their message is incomplete.
+                # `acked` is capped, since only chunks of incomplete messages are looked up again.
                 acked.add(stored.at, stored.at)
                 if len(acked) > ACKED_RUNS_MAX and acked.end_of(acked.lowest) < stored.at:
                     acked.remove(acked.lowest, acked.end_of(acked.lowest))
                 ticket = self._store.acknowledge(self.name, stored.at, stored.at)
         return self._source.when_durable(ticket)
 
-    def expire_chunks(self, seen: Callable[[MemberKey, int, int], int], now: float) -> None:
+    def expire_chunks(self, seen_through: Callable[[MemberKey, int, int], int], now: float) -> None:
         """Drop large messages that can no longer complete. Call this periodically."""
         subscription = self._subscription_ref()
         if subscription is None:
             return
         if self.is_live:
-            self.chunks.drop_unavailable(seen)
+            self.chunks.drop_unavailable(seen_through)
         self.chunks.expire(now)
         self._report_dropped()
 
@@ -369,14 +361,12 @@ class CatchUp:
                 # Messages dropped for lack of memory are not acknowledged, so they are redelivered.
                 self._release_chunks(dropped.chunks)
             if dropped.chunks:
-                self.subscription.on_message_dropped(
-                    dropped.chunks[0].origin, dropped, self._source.now()
-                )
+                origin = dropped.chunks[0].origin
+                self.subscription.on_message_dropped(origin, dropped, self._source.now())
 
     def _is_eligible(self, stored: Kept) -> bool:
-        return self._passes_time_filter(stored) and (
-            stored.origin != self._me or self.subscription.own
-        )
+        is_own = stored.origin == self._me
+        return self._passes_time_filter(stored) and (not is_own or self.subscription.own)
 
     def _passes_time_filter(self, stored: Kept) -> bool:
         cursor = self._cursor
@@ -403,9 +393,8 @@ class CatchUp:
             if self.subscription.matches(message.topic):
                 skipped.remove(offset, offset)
                 redelivered = offset < cursor.redelivered_below
-                result.append(
-                    with_ack(message, partial(self._acknowledge, offset), redelivered=redelivered)
-                )
+                acknowledge = partial(self._acknowledge, offset)
+                result.append(with_ack(message, acknowledge, redelivered=redelivered))
         for first, last in skipped.ranges():
             if not cursor.acked.covers(first, last):
                 self._store.acknowledge(self.name, first, last)

@@ -1,9 +1,9 @@
 """The reassembly buffer: holds the chunks of large messages until they are complete.
 
-A message too large for one bundle is split into chunks. Each chunk is a bundle with its own
-sequence number and signature, and is forwarded, stored and repaired like any other. Chunks arrive
-in any order. The first to arrive sets the chunk count, and the message is dropped if a later chunk
-conflicts with it.
+A message too large for one bundle (the unit that is signed and forwarded) is split into chunks.
+Each chunk is a bundle with its own sequence number, and is stored and repaired like any other.
+Chunks arrive in any order. The first to arrive sets the chunk count, and the message is dropped if
+a later chunk conflicts with it. A stream is the messages of one origin in one epoch (run).
 
 Memory is bounded per origin, per link and per node, so an origin or peer that never completes its
 messages exhausts only its own share. When a limit is exceeded, the oldest message is evicted. The
@@ -28,7 +28,7 @@ MAX_ORIGIN_MESSAGES = 2
 MIN_CAPACITY_BYTES = 64 << 20
 # Memory overhead per chunk.
 CHUNK_OVERHEAD_BYTES = 600
-# How many dropped messages to remember so that their late chunks are ignored. A rough estimate.
+# A rough limit on the dropped messages that are remembered so that their late chunks are ignored.
 MAX_TOMBSTONES = 1_024
 
 _T = TypeVar("_T")
@@ -74,7 +74,7 @@ class DroppedMessage(Generic[_T]):
 class ChunkCounters:
     """Cumulative counts of reassembled messages, and of dropped messages by reason."""
 
-    chunks_joined: int = 0
+    chunks_joined: int = 0  # reassembled
     chunks_dropped_memory: int = 0
     chunks_dropped_time: int = 0
     chunks_dropped_past: int = 0
@@ -86,6 +86,8 @@ class _PartialMessage(Generic[_T]):
     """An incomplete message. `by_link` counts the bytes received over each link."""
 
     key: MessageKey
+    origin: MemberKey
+    first: int
     count: int
     total_bytes: int
     topic: str
@@ -96,10 +98,13 @@ class _PartialMessage(Generic[_T]):
 
     @property
     def last(self) -> int:
-        return self.key[2] + self.count - 1
+        return self.first + self.count - 1
 
     def as_dropped(self, reason: DropReason) -> DroppedMessage[_T]:
         return DroppedMessage(*self.key, self.last, reason, tuple(self.chunks.values()))
+
+
+_PartialsByFirstSeq = dict[int, _PartialMessage[_T]]
 
 
 @attrs.define(eq=False)
@@ -107,7 +112,7 @@ class ChunkBuffer(Generic[_T]):
     """A bounded buffer of incomplete messages.
 
     Args:
-        message_bytes_max: the maximum message size. The memory limits are multiples of it.
+        max_message_bytes: the maximum message size. The memory limits are multiples of it.
         timeout_s: drop a message after this long without a new chunk.
         counters: may be shared with other buffers.
         min_capacity_bytes: a lower bound on the per-link and per-node limits. A quarter of it is
@@ -123,9 +128,7 @@ class ChunkBuffer(Generic[_T]):
     _min_capacity_bytes: int = 0
     # Oldest first.
     _partials: OrderedDict[MessageKey, _PartialMessage[_T]] = attrs.field(factory=OrderedDict)
-    _by_stream: dict[tuple[MemberKey, int], dict[int, _PartialMessage[_T]]] = attrs.field(
-        factory=dict
-    )
+    _by_stream: dict[tuple[MemberKey, int], _PartialsByFirstSeq[_T]] = attrs.field(factory=dict)
     _bytes_by_origin: dict[MemberKey, int] = attrs.field(factory=dict)
     _bytes_by_link: dict[NodeId, int] = attrs.field(factory=dict)
     _tombstones: OrderedDict[MessageKey, None] = attrs.field(factory=OrderedDict)
@@ -154,10 +157,10 @@ class ChunkBuffer(Generic[_T]):
                 self._add_tombstone(key)
                 return None
             partial = self._add_partial(key, bundle, now)
-        elif (partial.count, partial.total_bytes, partial.topic) != (
-            bundle.chunk_count,
-            bundle.chunk_bytes,
-            bundle.topics[0],
+        elif (
+            partial.count != bundle.chunk_count
+            or partial.total_bytes != bundle.chunk_bytes
+            or partial.topic != bundle.topics[0]
         ):
             # Sequence numbers are never reused, so no valid chunk can replace this one.
             self._drop(partial, DropReason.CONFLICT)
@@ -170,32 +173,29 @@ class ChunkBuffer(Generic[_T]):
         if len(partial.chunks) == partial.count:
             self._remove_partial(partial)
             self.counters.chunks_joined += 1
-            return CompleteMessage(
-                first, partial.last, tuple(partial.chunks[index] for index in range(partial.count))
-            )
+            chunks = tuple(partial.chunks[index] for index in range(partial.count))
+            return CompleteMessage(first, partial.last, chunks)
         self._enforce_limits(partial, link)
         return None
 
     def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
-        stream = self._by_stream.get((bundle.origin, bundle.epoch))
-        if stream is not None:
-            self._drop_overlapping(bundle.origin, bundle.epoch, bundle.first, bundle.last)
+        self._drop_overlapping(bundle.origin, bundle.epoch, bundle.first, bundle.last)
 
     def expire(self, now: float) -> None:
         """Drop messages that have had no new chunk for `timeout_s`. Call this periodically."""
-        for partial in [
-            other for other in self._partials.values() if other.updated_at + self._timeout_s <= now
-        ]:
-            self._drop(partial, DropReason.TIMEOUT)
+        for partial in list(self._partials.values()):
+            if partial.updated_at + self._timeout_s <= now:
+                self._drop(partial, DropReason.TIMEOUT)
 
-    def drop_unavailable(self, seen: Callable[[MemberKey, int, int], int]) -> None:
+    def drop_unavailable(self, seen_through: Callable[[MemberKey, int, int], int]) -> None:
         """Drop messages whose missing chunks will never arrive.
 
-        Call this only after every delivered chunk has been added. `seen` is a `fifo.SeenThrough`.
+        Call this only after every delivered chunk has been added. `seen_through` maps (origin,
+        epoch, seq) to the end of the contiguous range from `seq` that this node has seen.
         """
         for partial in list(self._partials.values()):
-            if seen(*partial.key) >= partial.last:
+            if seen_through(*partial.key) >= partial.last:
                 self._drop(partial, DropReason.UNAVAILABLE)
 
     def pop_dropped(self) -> list[DroppedMessage[_T]]:
@@ -210,8 +210,8 @@ class ChunkBuffer(Generic[_T]):
     def start_seq(self, origin: MemberKey, epoch: int, seq: int) -> int:
         """Return `seq`, or the start of the incomplete message that contains `seq` - 1."""
         for partial in self._by_stream.get((origin, epoch), {}).values():
-            if partial.key[2] < seq <= partial.last + 1:
-                return partial.key[2]
+            if partial.first < seq <= partial.last + 1:
+                return partial.first
         return seq
 
     def has_incomplete(self, origin: MemberKey, epoch: int) -> bool:
@@ -220,67 +220,52 @@ class ChunkBuffer(Generic[_T]):
 
     def clip(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
         """Return `end`, lowered so that `seq` through `end` overlaps no incomplete message."""
-        stream = self._by_stream.get((origin, epoch))
-        if stream is None:
-            return end
-        for partial in stream.values():
-            if partial.key[2] <= end and partial.last >= seq:
-                end = max(partial.key[2], seq) - 1
+        for partial in self._by_stream.get((origin, epoch), {}).values():
+            if partial.first <= end and partial.last >= seq:
+                end = max(partial.first, seq) - 1
         return end
-
-    # --- internals --------------------------------------------------------------------------------
 
     def _drop_overlapping(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
         """Drop messages that overlap `first` to `last`, and return whether there were any."""
-        stream = self._by_stream.get((origin, epoch))
-        if stream is None:
-            return False
-        overlapping = [
-            partial
-            for partial in stream.values()
-            if partial.key[2] <= last and partial.last >= first
-        ]
+        partials = self._by_stream.get((origin, epoch), {}).values()
+        overlapping = [other for other in partials if other.first <= last and other.last >= first]
         for partial in overlapping:
             self._drop(partial, DropReason.CONFLICT)
         return bool(overlapping)
 
     def _add_partial(self, key: MessageKey, bundle: Bundle, now: float) -> _PartialMessage[_T]:
+        origin, epoch, first = key
         partial: _PartialMessage[_T] = _PartialMessage(
-            key, bundle.chunk_count, bundle.chunk_bytes, bundle.topics[0], updated_at=now
+            key, origin, first, bundle.chunk_count, bundle.chunk_bytes, bundle.topics[0], now
         )
-        self._partials[key] = partial
-        self._by_stream.setdefault(key[:2], {})[key[2]] = partial
+        self._partials[key] = self._by_stream.setdefault((origin, epoch), {})[first] = partial
         return partial
 
     def _charge(self, partial: _PartialMessage[_T], size: int, link: NodeId | None) -> None:
         partial.bytes += size
         self.bytes += size
-        self._bytes_by_origin[partial.key[0]] = self._bytes_by_origin.get(partial.key[0], 0) + size
+        self._bytes_by_origin[partial.origin] = self._bytes_by_origin.get(partial.origin, 0) + size
         if link is not None:
             partial.by_link[link] = partial.by_link.get(link, 0) + size
             self._bytes_by_link[link] = self._bytes_by_link.get(link, 0) + size
 
     def _enforce_limits(self, partial: _PartialMessage[_T], link: NodeId | None) -> None:
         """Evict the oldest messages until the origin, link and node are within their limits."""
-        unit, origin = self.message_bytes_max, partial.key[0]
-        link_bytes_max = max(MAX_LINK_MESSAGES * unit, self._min_capacity_bytes)
-        node_bytes_max = max(MAX_NODE_MESSAGES * unit, self._min_capacity_bytes)
-        origin_bytes_max = max(MAX_ORIGIN_MESSAGES * unit, self._min_capacity_bytes // 4)
-        while self._bytes_by_origin.get(origin, 0) > origin_bytes_max:
+        message_bytes, origin = self.message_bytes_max, partial.origin
+        max_link_bytes = max(MAX_LINK_MESSAGES * message_bytes, self._min_capacity_bytes)
+        max_node_bytes = max(MAX_NODE_MESSAGES * message_bytes, self._min_capacity_bytes)
+        max_origin_bytes = max(MAX_ORIGIN_MESSAGES * message_bytes, self._min_capacity_bytes // 4)
+        while self._bytes_by_origin.get(origin, 0) > max_origin_bytes:
             self._drop_oldest_of(origin)
-        while link is not None and self._bytes_by_link.get(link, 0) > link_bytes_max:
-            self._drop(
-                next(other for other in self._partials.values() if link in other.by_link),
-                DropReason.MEMORY,
-            )
-        while self.bytes > node_bytes_max:
+        while link is not None and self._bytes_by_link.get(link, 0) > max_link_bytes:
+            oldest = next(other for other in self._partials.values() if link in other.by_link)
+            self._drop(oldest, DropReason.MEMORY)
+        while self.bytes > max_node_bytes:
             self._drop_oldest_of(max(self._bytes_by_origin, key=self._bytes_by_origin.__getitem__))
 
     def _drop_oldest_of(self, origin: MemberKey) -> None:
-        self._drop(
-            next(other for other in self._partials.values() if other.key[0] == origin),
-            DropReason.MEMORY,
-        )
+        oldest = next(other for other in self._partials.values() if other.origin == origin)
+        self._drop(oldest, DropReason.MEMORY)
 
     def _drop(self, partial: _PartialMessage[_T], reason: DropReason) -> None:
         self._remove_partial(partial)
@@ -297,11 +282,11 @@ class ChunkBuffer(Generic[_T]):
     def _remove_partial(self, partial: _PartialMessage[_T]) -> None:
         del self._partials[partial.key]
         stream = self._by_stream[partial.key[:2]]
-        del stream[partial.key[2]]
+        del stream[partial.first]
         if not stream:
             del self._by_stream[partial.key[:2]]
         self.bytes -= partial.bytes
-        _decrement(self._bytes_by_origin, partial.key[0], partial.bytes)
+        _decrement(self._bytes_by_origin, partial.origin, partial.bytes)
         for link, size in partial.by_link.items():
             _decrement(self._bytes_by_link, link, size)
 

@@ -1,7 +1,9 @@
 """Delivers received messages to subscriptions and to the application's delegate.
 
-Live subscriptions receive messages as they arrive. Store-backed subscriptions read from the store
-when they lag or request history; see catchup.py.
+Messages arrive in bundles, each wrapped in a `Kept`: `at` is its store offset (0 if it has none),
+and `history` marks a bundle that predates this node's membership. Live subscriptions receive
+messages as they arrive. Store-backed ones read from the store when they lag or request history; see
+catchup.py. Ordered subscriptions (order="fifo") hold back messages that arrive early.
 """
 
 import asyncio
@@ -47,12 +49,11 @@ RELEASE_INTERVAL_S = 0.05
 
 
 class Delivery:
-    """Delivers the messages of one running node, and is the `MessageSource` of its catch-ups.
+    """Delivers the messages of one running node, and is the `MessageSource` of each `CatchUp`.
 
     Attributes:
-        subscriptions: the open subscriptions.
         delivered: the number of messages received from other nodes, excluding large ones.
-        timestamps: estimates the clock skew of other members.
+        timestamps: estimates the clock skew of other members from their message timestamps.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Delivery:
         recovered: Recovered,
     ) -> None:
         self._state = state
-        me = self._me = state.node_id
+        self._me = state.node_id
         self._config = config
         self._callbacks = callbacks
         self._driver = driver
@@ -74,13 +75,11 @@ class Delivery:
         self._head = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
         # Peers can retransmit missing chunks for as long as they retain bundles.
-        chunk_timeout_s = max(
-            config.message_cache_ttl, store.retention_s if store is not None else 0.0
-        )
+        retention_s = store.retention_s if store is not None else 0.0
         self._reassembler = Reassembler(
-            me,
+            state.node_id,
             config.max_message_size,
-            chunk_timeout_s,
+            max(config.message_cache_ttl, retention_s),
             self.subscriptions,
             callbacks,
             driver,
@@ -112,9 +111,9 @@ class Delivery:
             # Only store-backed subscriptions receive history.
             return
         if bundle.is_chunk:
-            before = self._reassembler.delivered
+            delivered_before = self._reassembler.delivered
             self._reassembler.add_chunk(stored)
-            self._measure(stored, self._reassembler.delivered - before)
+            self._measure(stored, self._reassembler.delivered - delivered_before)
             return
         if not is_own:
             self._measure(stored, bundle.count)
@@ -144,7 +143,7 @@ class Delivery:
         latency_s = time.time() - stored.bundle.signed_at / 1000
         now = time.monotonic()
         self.timestamps.on_message(stored.origin, latency_s, now)
-        # Signature timestamps have millisecond resolution.
+        # Ignore messages sent before this node started. Timestamps have millisecond resolution.
         if latency_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
@@ -167,29 +166,29 @@ class Delivery:
             return []
 
     def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
-        """See `MessageSource`."""
+        """Return the message that these chunks form, or an empty list if it is invalid."""
         return self._reassembler.assemble(chunks)
 
     def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
-        """See `MessageSource`."""
+        """Given the first chunk to arrive, load those stored before the last restart."""
         self._reassembler.fetch_chunks(stored, on_chunk)
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
-        """See `MessageSource`."""
+        """Return an awaitable that completes once the write identified by `ticket` is durable."""
         return self._driver.persistence.when_durable(ticket)
 
     def check_running(self) -> None:
-        """See `MessageSource`."""
+        """Raise if the node has stopped."""
         self._state.driver()
 
     def now(self) -> float:
-        """See `MessageSource`."""
+        """Return monotonic time in seconds."""
         return time.monotonic()
 
     # --- subscriptions --------------------------------------------------------------------------
 
     def resume(self, options: SubscribeOptions) -> AnySubscription:
-        """Open a subscriber's subscription at startup, resuming from the shutdown bookmark."""
+        """Open a `Node.subscriber`'s subscription, resuming where the last shutdown stopped it."""
         if self._bookmark is None or options.is_stored:
             return self.subscribe(options)
         store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
@@ -203,11 +202,7 @@ class Delivery:
     def subscribe(
         self, options: SubscribeOptions, start_offset: int | None = None
     ) -> AnySubscription:
-        """Open a subscription. A store-backed one can start at an earlier `start_offset`.
-
-        Raises:
-            ConfigError, LocalProtocolError, StoreError: see `Node.subscribe`.
-        """
+        """Open a subscription (see `Node.subscribe`), optionally at an earlier store offset."""
         check_store(options, has_store=self._store is not None)
         key = ""
         if self._store is not None and options.name:
@@ -221,16 +216,19 @@ class Delivery:
         if options.is_ordered:
             subscription = self._new_ordered(options)
         else:
-            topic, own, buffer = options.topic, options.own, options.buffer
-            when_full, buffer_bytes = options.when_full, options.buffer_bytes
-            on_close = self.subscriptions.remove
-            subscription = Subscription(on_close, topic, own, buffer, when_full, buffer_bytes)
+            subscription = Subscription(
+                self.subscriptions.remove,
+                options.topic,
+                options.own,
+                options.buffer,
+                options.when_full,
+                options.buffer_bytes,
+            )
             subscription.on_gap = options.on_gap
         self.subscriptions.add(subscription, options.uid)
         if self._store is not None and options.is_stored:
-            self._start_catch_up(
-                self._store, subscription, options, key, start_offset or self.live_offset
-            )
+            start_offset = start_offset or self.live_offset
+            self._start_catch_up(self._store, subscription, options, key, start_offset)
         return subscription
 
     def _new_ordered(self, options: SubscribeOptions) -> OrderedSubscription:
@@ -252,9 +250,8 @@ class Delivery:
                 ordered.start_at(key, epoch, None, now)
         else:
             for key, epoch, next_seq in streams.frontiers():
-                ordered.start_at(
-                    key, epoch, self._reassembler.chunks.start_seq(key, epoch, next_seq), now
-                )
+                start_seq = self._reassembler.chunks.start_seq(key, epoch, next_seq)
+                ordered.start_at(key, epoch, start_seq, now)
         return ordered
 
     def _start_catch_up(
@@ -295,11 +292,7 @@ class Delivery:
         catch_up.pull()
 
     def delete_durable(self, name: str, uid: int | None) -> None:
-        """Delete a durable subscription's state from the store.
-
-        Raises:
-            ConfigError, LocalProtocolError: see `Node.forget_reader`.
-        """
+        """Delete a durable subscription's state from the store. See `Node.forget_reader`."""
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
         key = key_of(self._store, name, uid)
@@ -325,9 +318,8 @@ class Delivery:
         for subscription in self.subscriptions.ordered():
             catch_up = self.subscriptions.catch_up_for(subscription)
             if catch_up is None or catch_up.is_live:
-                release_held(
-                    self._driver, subscription, (catch_up or self._reassembler).chunks, now
-                )
+                chunks = (catch_up or self._reassembler).chunks
+                release_held(self._driver, subscription, chunks, now)
         self.schedule_release()
 
     # --- periodic work and shutdown ---------------------------------------------------------------
@@ -368,14 +360,14 @@ def release_held(
     """Release the held-back messages of one ordered subscription that no longer need to wait."""
     persistence, baseline = driver.persistence, driver.core.broadcasts.baseline
 
-    def seen(origin: MemberKey, epoch: int, seq: int) -> int:
+    def seen_through(origin: MemberKey, epoch: int, seq: int) -> int:
         return chunks.clip(origin, epoch, seq, persistence.seen_through(origin, epoch, seq))
 
-    def awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
+    def is_awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
         return (
             persistence.is_pending((origin, epoch))
             or chunks.has_incomplete(origin, epoch)
             or baseline.expects_more(origin, epoch, before, now)
         )
 
-    subscription.release_ready(seen, awaited, now, has_baseline=baseline.is_set)
+    subscription.release_ready(seen_through, is_awaited, now, has_baseline=baseline.is_set)

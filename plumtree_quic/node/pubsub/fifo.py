@@ -1,8 +1,9 @@
 """Per-origin FIFO ordering for one subscription, implemented with a hold-back queue.
 
-Bundles arrive out of order. Each is held back until every earlier one has arrived, is known not to
-be coming (it was rejected, or sent before this node joined), or has timed out. The subscription
-receives a `MissingRange` in place of timed-out messages, which are dropped if they arrive later.
+Bundles (batches of one origin's consecutive messages) arrive out of order. Each is held back until
+every earlier one has arrived, is known not to be coming (it was rejected, or sent before this node
+joined), or has timed out. The subscription receives a `MissingRange` in place of timed-out
+messages, which are dropped if they arrive later.
 
 An origin starts a new epoch each time it restarts, and an epoch is held back until the previous one
 is complete. An epoch's first bundle states where the previous epoch ended. If the origin does not
@@ -40,6 +41,9 @@ class MissingRange:
     epoch: int
     first: int
     last: int
+
+
+_Output = list[_T | MissingRange]
 
 
 @attrs.frozen
@@ -80,11 +84,11 @@ class _Origin(Generic[_T]):
     """The ordering state of one origin.
 
     Attributes:
-        current: the epoch being delivered.
+        current_epoch: the epoch being delivered.
         has_started: whether anything from this origin has been delivered.
         entries: the number of held-back items plus ranges.
         bytes: the total size of the held-back items.
-        is_gone: whether to remove this origin once nothing is held back.
+        has_left: whether to remove this origin once nothing is held back.
     """
 
     current: int
@@ -104,10 +108,10 @@ class HoldBackQueue(Generic[_T]):
         quiet_s: the quiet period. If nothing arrives for this long and no message is known to be
             missing, an epoch is considered complete, and a stream whose start is unknown starts at
             its lowest held-back message.
-        items_max: the limit on held-back items plus ranges. When it is exceeded, the origin that
+        max_items: the limit on held-back items plus ranges. When it is exceeded, the origin that
             holds the most skips its first gap immediately, so an origin that omits sequence numbers
             on purpose cannot cause gaps for others.
-        bytes_max: the same limit for the total size of the items.
+        max_bytes: the same limit for the total size of the items.
         size_of: returns an item's size.
 
     Attributes:
@@ -149,7 +153,7 @@ class HoldBackQueue(Generic[_T]):
         items: Sequence[_T],
         now: float,
         previous: Range | None = None,
-    ) -> list[_T | MissingRange]:
+    ) -> _Output[_T]:
         """Add messages `first` through `last`, and return the items that are now deliverable.
 
         `items` are the messages that match the subscription. `previous` is the previous epoch and
@@ -171,15 +175,12 @@ class HoldBackQueue(Generic[_T]):
         if stream.next_seq is not None and first < stream.next_seq:
             self.late += last - first + 1
             # No gap has been reported yet if the range was assumed to predate this node.
-            return (
-                []
-                if stream.reported.covers(first, last)
-                else [MissingRange(origin, epoch, first, last)]
-            )
+            is_reported = stream.reported.covers(first, last)
+            return [] if is_reported else [MissingRange(origin, epoch, first, last)]
         if first == 1:
             stream.next_seq = 1
-            self._record_previous(state, epoch, stream, previous, now)
-        out: list[_T | MissingRange] = []
+            self._record_previous(state, epoch, previous, now)
+        out: _Output[_T] = []
         if epoch == state.current and stream.next_seq == first and not stream.starts:
             stream.next_seq = last + 1
             state.has_started = True
@@ -241,16 +242,21 @@ class HoldBackQueue(Generic[_T]):
             stream.blocked_at = now
 
     def release_ready(
-        self, seen: SeenThrough, awaited: IsAwaited, now: float, *, has_baseline: bool = False
-    ) -> list[_T | MissingRange]:
+        self,
+        seen_through: SeenThrough,
+        is_awaited: IsAwaited,
+        now: float,
+        *,
+        has_baseline: bool = False,
+    ) -> _Output[_T]:
         """Return the items that no longer need to wait.
 
         Call this periodically while `is_waiting`, but only after every delivered bundle has been
-        added. `has_baseline` means that messages predating this node count as seen, so every stream
-        starts at 1.
+        added. `has_baseline` means that the node knows which messages predate it. Those count as
+        seen, so every stream can start at 1.
         """
-        out: list[_T | MissingRange] = []
-        context = _ReleaseContext(seen, awaited, now, has_baseline)
+        out: _Output[_T] = []
+        context = _ReleaseContext(seen_through, is_awaited, now, has_baseline)
         for origin in tuple(self._waiting):
             state = self._origins[origin]
             while self._step(origin, state, context, out):
@@ -265,9 +271,9 @@ class HoldBackQueue(Generic[_T]):
             state.is_gone = True
             self._clean_up(origin)
 
-    def flush(self, now: float) -> list[_T | MissingRange]:
+    def flush(self, now: float) -> _Output[_T]:
         """Release everything that is held back, with a `MissingRange` for each gap."""
-        out: list[_T | MissingRange] = []
+        out: _Output[_T] = []
         while self._waiting:
             out += self._skip_first_gap(next(iter(self._waiting)), now)
         return out
@@ -275,11 +281,7 @@ class HoldBackQueue(Generic[_T]):
     # --- one origin -----------------------------------------------------------------------------
 
     def _step(
-        self,
-        origin: MemberKey,
-        state: _Origin[_T],
-        context: _ReleaseContext,
-        out: list[_T | MissingRange],
+        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, out: _Output[_T]
     ) -> bool:
         """Advance toward the first held-back range. Return False if it is still blocked."""
         epoch = state.current
@@ -312,21 +314,16 @@ class HoldBackQueue(Generic[_T]):
         return True
 
     def _step_to_next_epoch(
-        self,
-        origin: MemberKey,
-        state: _Origin[_T],
-        context: _ReleaseContext,
-        out: list[_T | MissingRange],
+        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, out: _Output[_T]
     ) -> bool:
         """Move to the next epoch if the current one, which has nothing held back, is complete."""
-        newer = _following_epoch(state)
-        if newer is None:
+        next_epoch = _following_epoch(state)
+        if next_epoch is None:
             return False
-        epoch, stream, next_stream = state.current, state.epochs[state.current], state.epochs[newer]
-        if (
-            not self._is_epoch_complete(state)
-            and context.now - next_stream.blocked_at < self._gap_timeout_s
-        ):
+        epoch = state.current
+        stream, next_stream = state.epochs[epoch], state.epochs[next_epoch]
+        blocked_s = context.now - next_stream.blocked_at
+        if not self._is_epoch_complete(state) and blocked_s < self._gap_timeout_s:
             next_seq = stream.next_seq or 1
             end = context.seen(origin, epoch, next_seq)
             if end >= next_seq:
@@ -335,29 +332,20 @@ class HoldBackQueue(Generic[_T]):
                 return True
             if next_stream.previous is not None or not next_stream.starts:
                 return False
-            if (
-                context.has_baseline
-                and next_stream.starts[0] > 1
-                and context.seen(origin, newer, 1) == 0
-            ):
+            is_start_missing = context.has_baseline and next_stream.starts[0] > 1
+            if is_start_missing and context.seen(origin, next_epoch, 1) == 0:
                 # The new epoch's first bundle has yet to arrive, and may state where this one ends.
                 return False
-            if context.now - stream.updated_at < self._quiet_s or context.awaited(
-                origin, epoch, None
-            ):
+            is_active = context.now - stream.updated_at < self._quiet_s
+            if is_active or context.awaited(origin, epoch, None):
                 return False
         return self._advance_epoch(origin, state, context.now, out)
 
     def _record_previous(
-        self,
-        state: _Origin[_T],
-        epoch: int,
-        stream: _Stream[_T],
-        previous: Range | None,
-        now: float,
+        self, state: _Origin[_T], epoch: int, previous: Range | None, now: float
     ) -> None:
         """Record which epoch precedes this one, and wait for its messages if it is new to us."""
-        stream.previous = previous
+        state.epochs[epoch].previous = previous
         if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
             return
         if previous[0] > state.current or not state.has_started:
@@ -366,27 +354,27 @@ class HoldBackQueue(Generic[_T]):
 
     def _is_epoch_complete(self, state: _Origin[_T]) -> bool:
         """Return whether the next epoch's first bundle shows that the current one is complete."""
-        newer = _following_epoch(state)
+        next_epoch = _following_epoch(state)
         stream = state.epochs.get(state.current)
-        if newer is None or stream is None or stream.starts:
+        if next_epoch is None or stream is None or stream.starts:
             return False
-        previous = state.epochs[newer].previous
+        previous = state.epochs[next_epoch].previous
         if previous is None or previous[0] > state.current:
             return False
         return previous[0] < state.current or (stream.next_seq or 1) > previous[1]
 
     def _advance_epoch(
-        self, origin: MemberKey, state: _Origin[_T], now: float, out: list[_T | MissingRange]
+        self, origin: MemberKey, state: _Origin[_T], now: float, out: _Output[_T]
     ) -> bool:
-        newer = _following_epoch(state)
-        if newer is None:
+        next_epoch = _following_epoch(state)
+        if next_epoch is None:
             return False
         finished = state.epochs.pop(state.current)
-        previous = state.epochs[newer].previous
+        previous = state.epochs[next_epoch].previous
         next_seq = finished.next_seq or 1
         if previous is not None and previous[0] == state.current and next_seq <= previous[1]:
             out.append(MissingRange(origin, state.current, next_seq, previous[1]))
-        state.current = newer
+        state.current = next_epoch
         state.has_started = True
         stream = state.epochs[state.current]
         stream.blocked_at = now
@@ -394,12 +382,7 @@ class HoldBackQueue(Generic[_T]):
         return True
 
     def _skip(
-        self,
-        origin: MemberKey,
-        epoch: int,
-        stream: _Stream[_T],
-        first: int,
-        out: list[_T | MissingRange],
+        self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, out: _Output[_T]
     ) -> None:
         lowest = stream.starts[0]
         out.append(MissingRange(origin, epoch, first, lowest - 1))
@@ -407,7 +390,7 @@ class HoldBackQueue(Generic[_T]):
         stream.next_seq = lowest
 
     def _release(
-        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: list[_T | MissingRange]
+        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: _Output[_T]
     ) -> None:
         """Move the contiguous ranges starting at `next_seq` to `out`."""
         while stream.starts and stream.starts[0] == stream.next_seq:
@@ -418,9 +401,9 @@ class HoldBackQueue(Generic[_T]):
             self._update_totals(state, items, -1)
             out += items
 
-    def _skip_first_gap(self, origin: MemberKey, now: float) -> list[_T | MissingRange]:
+    def _skip_first_gap(self, origin: MemberKey, now: float) -> _Output[_T]:
         """Skip the first gap of `origin`, and return the items that it was blocking."""
-        out: list[_T | MissingRange] = []
+        out: _Output[_T] = []
         state = self._origins[origin]
         while not state.epochs[state.current].starts:
             if not self._advance_epoch(origin, state, now, out):

@@ -22,13 +22,10 @@ class _BufferedBroadcast:
 
 @attrs.define(eq=False)
 class JoinBuffer:
-    """Holds the broadcasts that a node accepts before it has joined.
+    """Holds up to `max_messages` broadcasts that a node accepts before it has joined.
 
-    If they were sent right away, members discovered later could treat them as history and never
-    request them.
-
-    Args:
-        messages_max: the buffer's capacity. Further broadcasts wait for `done`.
+    If they were sent right away, members discovered later could assume that the messages predate
+    them, and never request them.
 
     Attributes:
         done: set once the buffer has been flushed or abandoned.
@@ -49,11 +46,8 @@ class JoinBuffer:
         The caller must wait if the buffer is full or being flushed, or if a payload needs chunking.
         """
         first, last = self._count + 1, self._count + len(payloads)
-        if (
-            self._is_flushing
-            or last > self._messages_max
-            or max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
-        ):
+        needs_chunking = max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
+        if self._is_flushing or last > self._messages_max or needs_chunking:
             return None
         self._count = last
         epoch = self._state.driver().signer.epoch
@@ -81,7 +75,7 @@ class JoinBuffer:
         while index < len(entry.payloads):
             if not driver.publisher.is_writable:
                 await driver.publisher.wait_writable()
-                self._state.driver()
+                self._state.driver()  # raises if the node stopped during the wait
             batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             _, count, is_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace, entry.headers

@@ -1,7 +1,8 @@
 """Reassembles large (chunked) messages for a node's subscriptions.
 
-Live subscriptions share the `ChunkBuffer` kept here. Each store-backed subscription has its own, in
-catchup.py, and uses only `assemble` and `fetch_chunks` from this module.
+Live subscriptions share the `ChunkBuffer` in this module. Each store-backed subscription has its
+own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk arrives as a `Kept`: its
+`bundle` has the bytes, and `at` is its store offset.
 """
 
 import time
@@ -33,18 +34,14 @@ class Reassembler:
     """Reassembles and delivers one node's large messages.
 
     Args:
-        me: the local node.
-        message_bytes_max: larger messages are discarded.
+        max_message_bytes: larger messages are discarded, and counted in `oversized`.
         timeout_s: drop an incomplete message after this long without a new chunk.
-        subscriptions: the open subscriptions.
         callbacks: the application's delegate, which validates and receives messages.
-        driver: penalizes origins that send malformed chunks.
         on_delivered: called after subscriptions have received something.
 
     Attributes:
         chunks: the buffer shared by live subscriptions.
         delivered: the number of large messages reassembled from other nodes.
-        oversized: the number of messages larger than `message_bytes_max`.
     """
 
     _me: NodeId
@@ -61,7 +58,7 @@ class Reassembler:
     oversized: int = 0
     # Messages rejected by the application.
     _rejected: int = 0
-    # Set by `recover`.
+    # The next three fields are set by `recover`.
     _store: MessageStore | None = None
     _recovered_streams: frozenset[StreamKey] = frozenset()
     _head: int = 1
@@ -81,11 +78,8 @@ class Reassembler:
 
     def new_buffer(self) -> ChunkBuffer[Kept]:
         """Return an empty chunk buffer for a store-backed subscription."""
-        return ChunkBuffer(
-            self._message_bytes_max, self._timeout_s, self._counters, MIN_CAPACITY_BYTES
-        )
-
-    # --- inputs ---------------------------------------------------------------------------------
+        max_bytes = self._message_bytes_max
+        return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
 
     def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
@@ -105,9 +99,9 @@ class Reassembler:
             return
         if is_own and not subscriptions:
             return
-        before = len(self.chunks)
+        incomplete_count = len(self.chunks)
         complete = self.chunks.put(bundle, stored, now, stored.link)
-        if len(self.chunks) > before:
+        if len(self.chunks) > incomplete_count:
             self.fetch_chunks(stored, self.add_chunk)
         for subscription in subscriptions:
             subscription.on_chunk(stored, now)
@@ -126,16 +120,16 @@ class Reassembler:
         """Drop messages that can no longer complete. Call this once a second."""
         now = time.monotonic()
 
-        def seen(origin: MemberKey, epoch: int, seq: int) -> int:
+        def seen_through(origin: MemberKey, epoch: int, seq: int) -> int:
             if self._fetching[origin, epoch, seq]:
                 return seq - 1
             return self._driver.persistence.seen_through(origin, epoch, seq)
 
-        self.chunks.drop_unavailable(seen)
+        self.chunks.drop_unavailable(seen_through)
         self.chunks.expire(now)
         self._report_dropped()
         for catch_up in self._subscriptions.catch_ups:
-            catch_up.expire_chunks(seen, now)
+            catch_up.expire_chunks(seen_through, now)
 
     def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
         """Load a message's chunks from before the last restart, and pass each to `on_chunk`.
@@ -164,21 +158,17 @@ class Reassembler:
         self._fetching[*key, first] += 1
         store.read(key, first, last, PAGE_BYTES, on_page)
 
-    # --- outputs --------------------------------------------------------------------------------
-
     def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
         """Return `[message]`, or an empty list if the message is malformed or rejected."""
-        first, origin = chunks[0].bundle, chunks[0].origin
+        head, origin = chunks[0].bundle, chunks[0].origin
         try:
             payload = b"".join(wire.open_chunk(chunk.bundle) for chunk in chunks)
         except WireError as error:
-            self._driver.penalties.on_malformed(first.origin, str(error), time.monotonic())
+            self._driver.penalties.on_malformed(head.origin, str(error), time.monotonic())
             return []
-        hops, received_at = max(chunk.hop for chunk in chunks), time.monotonic()
-        message = Message(
-            origin, first.epoch, first.first, first.topics[0], payload, hops, received_at
-        )
-        annotate([message], first)
+        hops, now = max(chunk.hop for chunk in chunks), time.monotonic()
+        message = Message(origin, head.epoch, head.first, head.topics[0], payload, hops, now)
+        annotate([message], head)
         must_validate = self._callbacks.has_validate and origin != self._me
         if must_validate and not self._callbacks.accepts(message):
             self._rejected += 1
@@ -193,8 +183,6 @@ class Reassembler:
             "chunks_held_bytes": self.chunks.bytes,
             "chunks_refused": self._rejected,
         }
-
-    # --- internals --------------------------------------------------------------------------------
 
     def _report_dropped(self) -> None:
         """Report dropped messages to ordered subscriptions, and penalize conflicting chunks."""

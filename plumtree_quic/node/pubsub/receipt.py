@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Awaitable
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 
@@ -21,12 +21,8 @@ from plumtree_quic.ids import MessageId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state import NodeState
 
-if TYPE_CHECKING:
-    pass
-
-# The timeout for one round of coverage queries, and the delay between rounds.
-ROUND_TIMEOUT_S = 2.0
-ROUND_DELAY_S = 0.1
+ROUND_TIMEOUT_S = 2.0  # for one round of coverage queries
+ROUND_DELAY_S = 0.1  # between rounds
 
 
 @attrs.frozen
@@ -41,7 +37,7 @@ class Receipt(NotPicklable):
     id: MessageId
     # The last sequence number. Large messages and `broadcast_many` use more than one.
     _last: int = attrs.field(eq=False, repr=False)
-    # Returns the node's driver, or raises if the node has stopped.
+    # The alias is the constructor argument's released name.
     _state: NodeState = attrs.field(alias="running", eq=False, repr=False)
 
     async def covered(
@@ -82,50 +78,41 @@ class Receipt(NotPicklable):
         self._state.driver()
         message_id = self.id
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        # One query covers a limited range. Maps the start of each range to the key prefixes of the
-        # members that confirmed it.
+        # A coverage query spans at most MAX_QUERY_IDS messages. This maps the start of each such
+        # range to the members that confirmed it, each identified by a prefix of its key.
         confirmed_by: dict[int, set[bytes]] = {
             first: set() for first in range(message_id.seq, last + 1, MAX_QUERY_IDS)
         }
         range_ends = {first: min(first + MAX_QUERY_IDS - 1, last) for first in confirmed_by}
         # The key prefixes of all other members; None until the first round completes.
-        others: set[bytes] | None = None
-        wide = False
+        peer_prefixes: set[bytes] | None = None
+        wide = False  # whether to query all links instead of only the broadcast tree
         while True:
             round_s = max(0.001, min(deadline - time.monotonic(), ROUND_TIMEOUT_S))
-            unconfirmed = [
-                first
+            queries = [
+                self._query(first, range_ends[first], prefixes, round_s, wide=wide)
                 for first, prefixes in confirmed_by.items()
-                if others is None or not others <= prefixes
+                if peer_prefixes is None or not peer_prefixes <= prefixes
             ]
-            await asyncio.gather(
-                *(
-                    self._query(start, range_ends[start], confirmed_by[start], round_s, wide=wide)
-                    for start in unconfirmed
-                )
-            )
+            await asyncio.gather(*queries)
             alive = [
                 record.node_id
                 for record, state in self._state.driver().core.table.members()
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
-            others = {member_key(peer)[:KEY_PREFIX_BYTES] for peer in alive}
+            prefix_by_peer = {peer: member_key(peer)[:KEY_PREFIX_BYTES] for peer in alive}
+            peer_prefixes = set(prefix_by_peer.values())
             confirmed = set.intersection(*confirmed_by.values())
-            missing = tuple(
-                peer for peer in alive if member_key(peer)[:KEY_PREFIX_BYTES] not in confirmed
-            )
+            missing = tuple(peer for peer in alive if prefix_by_peer[peer] not in confirmed)
             coverage = Coverage(len(alive) - len(missing), missing)
             # The messages may still be in the join buffer.
             is_sent = last <= self._state.driver().publisher.last_seq
             if is_sent and coverage.count >= max(count, round(fraction * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
-                detail = (
-                    f"missing: {', '.join(missing[:5])}"
-                    if missing
-                    else "no other members are alive"
-                )
+                names = ", ".join(missing[:5])
+                detail = f"missing: {names}" if missing else "no other members are alive"
                 raise NotCovered(
                     f"{coverage.count} of {len(alive)} other members confirmed message "
                     f"{message_id} within {timeout:g} s; {detail}",
@@ -139,10 +126,8 @@ class Receipt(NotPicklable):
         self, first: int, last: int, prefixes: set[bytes], timeout_s: float, *, wide: bool
     ) -> None:
         """Add to `prefixes` the members that have messages `first` through `last`."""
-        driver = self._state.driver()
-        prefixes.update(
-            await driver.drain.query_coverage(self.id.epoch, first, last, timeout_s, wide=wide)
-        )
+        drain, epoch = self._state.driver().drain, self.id.epoch
+        prefixes.update(await drain.query_coverage(epoch, first, last, timeout_s, wide=wide))
 
 
 class _DraftId(Draft, MessageId):
@@ -154,7 +139,7 @@ class _DraftReceipt(Draft, Receipt):
 
 
 def make_receipt(state: NodeState, epoch: int, first: int, last: int) -> Receipt:
-    """Return a receipt for messages `first` through `last`."""
+    """Return a receipt for messages `first` through `last`. Drafts avoid slow frozen setters."""
     message_id: Any = _DraftId()
     message_id.origin = state.node_id
     message_id.epoch = epoch
@@ -171,14 +156,14 @@ def make_receipt(state: NodeState, epoch: int, first: int, last: int) -> Receipt
 
 def _parse_enough(enough: object) -> tuple[int, float]:
     """Parse `enough` into (member count, fraction of members), one of which is 0."""
-    expected = "a positive integer, or a fraction above 0.0 and up to 1.0"
-    number = check_number("enough", enough, expected)
+    requirement = "a positive integer, or a fraction above 0.0 and up to 1.0"
+    number = check_number("enough", enough, requirement)
     if isinstance(enough, Integral):
         if number >= 1:
             return int(number), 0.0
     elif 0.0 < number <= 1.0:
         return 0, number
-    raise invalid_argument("enough", enough, expected)
+    raise invalid_argument("enough", enough, requirement)
 
 
 def update_epoch(receipt: Receipt, epoch: int) -> None:

@@ -70,7 +70,7 @@ class SubscriptionRegistry:
         # Consulted for every bundle. Ordered subscriptions need all bundles, whatever the topic.
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
-        # The total number of pattern segments per local user. None is the node's owner.
+        # The total number of dot-separated pattern segments, by uid. None is the node's owner.
         self._segments: Counter[int | None] = Counter()
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
         self._collected: deque[AnySubscription] = deque()
@@ -131,8 +131,8 @@ class SubscriptionRegistry:
         if catch_up is not None:
             self.catch_ups = [other for other in self.catch_ups if other is not catch_up]
             if catch_up.name:
-                before = self.delivered_offsets.get(catch_up.name, 1)
-                self.delivered_offsets[catch_up.name] = max(before, catch_up.next_offset)
+                old_offset = self.delivered_offsets.get(catch_up.name, 1)
+                self.delivered_offsets[catch_up.name] = max(old_offset, catch_up.next_offset)
 
     def _on_collected(self, subscription: object) -> None:
         """Close a garbage-collected subscription on the event loop. Called from any thread."""
@@ -181,31 +181,28 @@ class SubscriptionRegistry:
     def ordered(self) -> list[OrderedSubscription]:
         """Return the subscriptions with order="fifo"."""
         subscriptions = [entry.subscription_ref() for entry in list(self._ordered)]
-        return [
-            subscription
-            for subscription in subscriptions
-            if isinstance(subscription, OrderedSubscription)
-        ]
+        return [item for item in subscriptions if isinstance(item, OrderedSubscription)]
 
-    def lagging(self, since: float) -> tuple[tuple[str, float], ...]:
+    def lagging(self, cutoff: float) -> tuple[tuple[str, float], ...]:
         """Return (topics, loss risk from 0 to 1) for each lagging subscription.
 
-        A subscription is lagging if its oldest message arrived before monotonic time `since`.
+        A subscription is lagging if its oldest message arrived before monotonic time `cutoff`.
         """
         lagging = []
         for subscription in self:
             catch_up = self.catch_up_for(subscription)
-            risk = subscription.loss_risk(since) if catch_up is None else catch_up.loss_risk(since)
+            risk = (
+                subscription.loss_risk(cutoff) if catch_up is None else catch_up.loss_risk(cutoff)
+            )
             if risk:
                 lagging.append((describe_topics(subscription.topic), risk))
         return tuple(lagging)
 
     def stats(self) -> dict[str, int]:
         """Return cumulative counters for all subscriptions."""
-        ordered = self.ordered()
+        ordered, dropped = self.ordered(), sum(subscription.dropped for subscription in self)
         return {
-            "subscription_dropped": self._dropped
-            + sum(subscription.dropped for subscription in self),
+            "subscription_dropped": self._dropped + dropped,
             "subscription_overflows": self._overflows,
             "order_held": sum(subscription.held for subscription in ordered),
             "order_gaps": self._gaps + sum(subscription.gaps for subscription in ordered),

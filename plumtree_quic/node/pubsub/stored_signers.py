@@ -1,4 +1,4 @@
-"""Revalidates the signer of a stored bundle before its messages are delivered."""
+"""Revalidates the signer of a stored bundle of messages (a `Kept`) before it is delivered."""
 
 from collections.abc import Callable
 
@@ -34,9 +34,8 @@ class StoredSigners:
 
     def report_waiting(self, stored: Kept) -> None:
         """Report that a subscription is blocked on this bundle."""
-        self._penalties.on_stored_waiting(
-            stored.origin, self._check(stored.bundle, stored.origin).reason
-        )
+        result = self._check(stored.bundle, stored.origin)
+        self._penalties.on_stored_waiting(stored.origin, result.reason)
 
     def withhold(self, stored: Kept, count: int) -> bool:
         """Report `count` withheld messages, and return whether the rejection is permanent.
@@ -45,7 +44,6 @@ class StoredSigners:
         """
         result = self._check(stored.bundle, stored.origin)
         if count:
-            self._penalties.on_stored_revoked(
-                stored.origin, count, result.reason.partition("; ")[0]
-            )
+            reason = result.reason.partition("; ")[0]
+            self._penalties.on_stored_revoked(stored.origin, count, reason)
         return result.status is RevocationStatus.REVOKED

@@ -1,7 +1,8 @@
 """Runs subscribers: the callbacks registered with `Node.subscriber`.
 
 Each subscriber has its own subscription and receives one message at a time. Its `on_gap` callback
-is called when messages may have been missed, and never runs concurrently with the subscriber.
+is called when messages may have been missed. The calls themselves are made by `SubscriberRunner`. A
+subscription is durable if its options have a `name`.
 """
 
 import asyncio
@@ -17,11 +18,7 @@ from plumtree_quic.api.message import AlreadyDone, Message
 from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction
 from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
 from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.user_code import (
-    UserCall,
-    current_call,
-    name_of,
-)
+from plumtree_quic.concurrency.user_code import UserCall, current_call, name_of
 from plumtree_quic.errors import IdentityConflict, NodeClosed, PlumtreeError
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import AbsenceDetector
@@ -38,7 +35,8 @@ logger = logging.getLogger("plumtree_quic")
 YIELD_INTERVAL_S = 0.01
 # The delay between attempts to reopen a subscription.
 RETRY_DELAY_S = 1.0
-# Node-wide losses. A loss that affects a single subscription fails it with an error instead.
+# The counters of node-wide losses. A loss that affects a single subscription fails that
+# subscription with an error instead.
 GAP_REASONS = frozenset(
     {
         "tree_ids_lost",
@@ -55,7 +53,7 @@ class _Subscriber(SubscriberRunner):
 
     Attributes:
         subscription: None until the node starts.
-        tasks: the task that reads messages, and the one that waits for gaps.
+        tasks: the task that reads messages and, if there is an `on_gap`, the one that calls it.
     """
 
     def __init__(
@@ -211,14 +209,14 @@ class Subscribers:
                 )
             subscriber.is_stopped = True
 
-    def cancel(self, spared: Collection[UserCall] = ()) -> None:
-        """Cancel all running calls except `spared`, and stop the tasks and threads."""
+    def cancel(self, exempt: Collection[UserCall] = ()) -> None:
+        """Cancel all running calls except `exempt`, and stop the tasks and threads."""
         self.stop()
         for subscriber in self._subscribers:
             subscriber.gap_pending.set()  # lets `watch_gaps` exit
             if subscriber.thread is not None:
                 subscriber.thread.shutdown()
-            if (call := subscriber.call) in spared:
+            if (call := subscriber.call) in exempt:
                 continue
             for task in subscriber.tasks:
                 task.cancel()
@@ -273,11 +271,8 @@ class Subscribers:
                     batch.append(await anext(subscription))
                 except StopAsyncIteration:
                     return
-                while (
-                    subscriber.thread is not None
-                    and subscription.pending
-                    and len(batch) < MAX_BATCH
-                ):
+                batch_size = 1 if subscriber.thread is None else MAX_BATCH
+                while subscription.pending and len(batch) < batch_size:
                     batch.append(await anext(subscription))
             await subscriber.dispatch(self._callbacks.context)
             if time.monotonic() >= yield_at:

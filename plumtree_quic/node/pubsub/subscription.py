@@ -1,4 +1,7 @@
-"""Subscriptions: bounded message queues that the application reads with `async for`."""
+"""Subscriptions: bounded message queues that the application reads with `async for`.
+
+The node delivers one bundle (a batch of one origin's messages, wrapped in a `Kept`) at a time.
+"""
 
 import asyncio
 import inspect
@@ -46,10 +49,12 @@ def _size_of(item: object) -> int:
 
 
 class _Reader(NotPicklable, Generic[_T]):
-    """A queue that the application reads with `async for`.
+    """The base class of subscriptions: a queue that the application reads with `async for`.
 
     The node keeps only `_waiters` alive, which references the waiting tasks. A subscription
     therefore closes itself once the application has dropped it and no task is waiting on it.
+
+    `end` is called with the subscription when it closes, and `own` includes this node's broadcasts.
     """
 
     def __init__(
@@ -109,14 +114,14 @@ class _Reader(NotPicklable, Generic[_T]):
         """The number of messages and gaps in the buffer."""
         return len(self._queue)
 
-    def loss_risk(self, since: float) -> float:
+    def loss_risk(self, cutoff: float) -> float:
         """Return how full the buffer is, from 0 to 1, if the subscription is lagging.
 
-        Returns 0 unless the oldest message arrived before monotonic time `since`. Also returns 0
+        Returns 0 unless the oldest message arrived before monotonic time `cutoff`. Also returns 0
         once messages have been dropped, because that is reported separately.
         """
         oldest = next((item for item in self._queue if isinstance(item, Message)), None)
-        if oldest is None or oldest.received_at >= since or self.dropped:
+        if oldest is None or oldest.received_at >= cutoff or self.dropped:
             return 0.0
         return min(1.0, max(len(self._queue) / self._buffer, self._bytes / self._buffer_bytes))
 
@@ -180,11 +185,6 @@ class _Reader(NotPicklable, Generic[_T]):
     def is_store_backed(self) -> bool:
         """Whether this subscription is fed by a `CatchUp` instead of live delivery."""
         return self.on_capacity is not None
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether messages are being held back until missing ones arrive."""
-        return False
 
     @property
     def is_open(self) -> bool:
@@ -301,11 +301,8 @@ class Subscription(_Reader[Message]):
 
     def signal_gap(self) -> None:
         """Queue a gap marker after the buffered messages."""
-        if (
-            self.on_gap is not None
-            and self.is_open
-            and not (self._queue and self._queue[-1] is None)
-        ):
+        ends_with_gap = bool(self._queue) and self._queue[-1] is None
+        if self.on_gap is not None and self.is_open and not ends_with_gap:
             self._add_gap(self._queue.append)
 
     def _add_gap(self, insert: Callable[[Any], None]) -> None:
@@ -349,13 +346,7 @@ class Subscription(_Reader[Message]):
             elif self._queue[0] is not None:
                 self._add_gap(self._queue.appendleft)
 
-    def deliver(
-        self,
-        stored: Kept,  # noqa: ARG002
-        messages: Sequence[Message],
-        now: float,  # noqa: ARG002
-        last: int = 0,  # noqa: ARG002
-    ) -> None:
+    def deliver(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:  # noqa: ARG002
         """Queue the matching messages of a bundle."""
         self.put_all(self._filter(messages))
 
@@ -444,17 +435,11 @@ class OrderedSubscription(_Reader[Message | Gap]):
         bundle = stored.bundle
         self._now = now
         self._node_ids[bundle.origin] = stored.origin
-        matching = self._filter(messages)
-        out = self._hold_back.put(
-            bundle.origin,
-            bundle.epoch,
-            bundle.first,
-            max(last, bundle.last),
-            matching,
-            now,
-            bundle.previous,
+        last, matching = max(last, bundle.last), self._filter(messages)
+        in_order = self._hold_back.put(
+            bundle.origin, bundle.epoch, bundle.first, last, matching, now, bundle.previous
         )
-        self._enqueue(out)
+        self._enqueue(in_order)
 
     def on_chunk(self, stored: Kept, now: float) -> None:
         """Restart the gap timeout because a chunk of a large message arrived."""
@@ -472,14 +457,16 @@ class OrderedSubscription(_Reader[Message | Gap]):
     def remove_origin(self, origin: MemberKey) -> None:
         """Remove a departed origin as soon as it has nothing held back."""
         self._hold_back.remove_origin(origin)
-        self._enqueue(())
+        self._enqueue(())  # prunes `_node_ids`
 
     def release_ready(
-        self, seen: SeenThrough, awaited: IsAwaited, now: float, *, has_baseline: bool
+        self, seen_through: SeenThrough, is_awaited: IsAwaited, now: float, *, has_baseline: bool
     ) -> None:
         """Queue the messages that no longer need to wait; see `HoldBackQueue.release_ready`."""
         self._now = now
-        self._enqueue(self._hold_back.release_ready(seen, awaited, now, has_baseline=has_baseline))
+        self._enqueue(
+            self._hold_back.release_ready(seen_through, is_awaited, now, has_baseline=has_baseline)
+        )
 
     def close(self) -> None:
         """Stop receiving messages.
