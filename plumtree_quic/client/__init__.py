@@ -15,6 +15,7 @@ def resolve_state_dir(state_dir: str | os.PathLike[str] | None) -> str:
     if not directory:
         raise ConfigError("no node specified: pass its state directory or set PLUMTREE_STATE_DIR")
     path = os.fspath(directory)
+    # Catch a secret that was passed by mistake, before it can appear in an error about a path.
     if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
         raise ConfigError(f"state_dir={quote(path)}: must be a directory, not a key or a password")
     return path

@@ -19,7 +19,7 @@ def explain_permission_error(path: Path) -> str:
         info = denied.stat()
     except OSError as error:  # the node has just exited
         return f"no node is listening at {path} ({error.strerror})"
-    if info.st_mode & (mode_bit << 3):
+    if info.st_mode & (mode_bit << 3):  # the same permission bit, for the group
         group = _group_name(info.st_gid)
         command = ADD_TO_GROUP.format(group=group, user=user)
         return (

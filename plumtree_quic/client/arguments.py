@@ -6,7 +6,7 @@ from typing import Any
 from plumtree_quic.errors import ConfigError, quote
 
 Payload = bytes | bytearray | memoryview
-_FOREVER_S = 1e9
+_FOREVER_S = 1e9  # stands in for an infinite timeout
 
 
 def parse_timeout(timeout: object) -> float:
@@ -53,9 +53,8 @@ def parse_member_ids(among: Any) -> list[str] | None:
     if among is None:
         return None
     if isinstance(among, str | bytes) or not isinstance(among, Iterable):
-        raise ConfigError(
-            f"among is {quote(among)}: must be a list of members, like client.members(identity=...)"
-        )
+        expected = "a list of members, like client.members(identity=...)"
+        raise ConfigError(f"among must be {expected}, got {quote(among)}")
     members: Iterable[Any] = among
     return [getattr(member, "node_id", member) for member in members]
 

@@ -1,4 +1,4 @@
-"""Feeds each subscriber of an `AsyncClient` from its subscription, in a background task."""
+"""Runs each subscriber of an `AsyncClient` in a background task that reads its subscription."""
 
 import asyncio
 import contextvars
@@ -67,11 +67,8 @@ class SubscriberTask(SubscriberRunner):
                     self._subscriber.log_subscription_error(error)
                     self._feed = self._subscriber.new_feed()
                 except Exception:
-                    logger.exception(
-                        "subscriber %s failed; restarting it",
-                        self.label,
-                        extra={"event": "client.error"},
-                    )
+                    text = "subscriber %s failed; restarting it"
+                    logger.exception(text, self.label, extra={"event": "client.error"})
                 await asyncio.sleep(hosts.RETRY_DELAY_S)
         finally:
             self.is_stopped = True
@@ -80,19 +77,19 @@ class SubscriberTask(SubscriberRunner):
                 self.thread.shutdown()
 
     async def _step(self) -> None:
-        feed, batch = self._feed, self.batch
-        while not batch and not feed.pending:
-            if feed.check_closed():
+        queue, batch = self._feed, self.batch
+        while not batch and not queue.pending:
+            if queue.check_closed():
                 self.is_stopped = True
                 return
             self._connection = self._connect()
-            self._connection.add_feed(feed)
-            await self._connection.wait_readable(feed, math.inf)
-        # Leave durable messages in the feed, which drops them if their session closes.
-        size = 1 if self.thread is None or feed.options.name else MAX_BATCH
-        while feed.pending and len(batch) < size:
-            batch.append(feed.pop())
-        # In a task of its own, so that a subscriber that cancels its task does not end this one.
+            self._connection.add_feed(queue)
+            await self._connection.wait_readable(queue, math.inf)
+        # Take durable (named) messages one by one, so the queue can drop them if the session ends.
+        size = 1 if self.thread is None or queue.options.name else MAX_BATCH
+        while queue.pending and len(batch) < size:
+            batch.append(queue.pop())
+        # Use a separate task, in case the subscriber cancels the task that it runs in.
         call = asyncio.create_task(self.dispatch(self._base_context))
         self._is_calling = True
         try:

@@ -91,25 +91,21 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close all subscriptions and the connection. The next call reconnects."""
-        connection, reconnect_task, tasks, self._tasks = (
-            self._connection,
-            self._reconnect_task,
-            self._tasks,
-            {},
-        )
+        connection, reconnect_task = self._connection, self._reconnect_task
+        runners, self._tasks = self._tasks, {}
         if connection is None or reconnect_task is None:
             return
         if not self._is_connection_current():
             # The connection's event loop has stopped, or is running in another thread.
             self._connection = None
-            is_running = reconnect_task.get_loop().is_running() or connection.driver.is_inherited
-            connection.driver.call_soon(connection.abort) if is_running else connection.abort()
+            if reconnect_task.get_loop().is_running() or connection.driver.is_inherited:
+                connection.driver.call_soon(connection.abort)
+            else:
+                connection.abort()
             return
-        for runner in tasks.values():
+        for runner in runners.values():
             runner.stop()
-        pending = {
-            runner.task: subscriber for subscriber, runner in tasks.items() if not runner.is_current
-        }
+        pending = {runner.task: runner for runner in runners.values() if not runner.is_current}
         try:
             if pending:
                 for task in (await asyncio.wait(pending, timeout=hosts.JOIN_TIMEOUT_S))[1]:
@@ -147,11 +143,9 @@ class AsyncClient:
         for task, other in tuple(_reconnect_tasks.items()):
             loop = task.get_loop()
             is_abandoned = loop.is_closed() or (other is connection and not loop.is_running())
-            if (
-                is_abandoned
-                and _reconnect_tasks.pop(task, None) is not None
-                and not other.driver.is_inherited
-            ):
+            if not is_abandoned or _reconnect_tasks.pop(task, None) is None:
+                continue
+            if not other.driver.is_inherited:
                 other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)
@@ -175,9 +169,9 @@ class AsyncClient:
                 self._tasks[subscriber] = SubscriberTask(subscriber, self._get_connection)
 
     async def _run(self, operation: calls.Operation[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
-        return await operation(
-            self._get_connection(), self._timeout_s if timeout is None else parse_timeout(timeout)
-        )
+        connection = self._get_connection()
+        timeout_s = self._timeout_s if timeout is None else parse_timeout(timeout)
+        return await operation(connection, timeout_s)
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -196,8 +190,8 @@ class AsyncClient:
         only with own=True. The node cannot see this process's current span, so pass `trace` to
         propagate it.
         """
-        sent = await self._run(calls.broadcast(payload, topic, headers, trace), timeout)
-        return ClientReceipt(*sent)
+        result = await self._run(calls.broadcast(payload, topic, headers, trace), timeout)
+        return ClientReceipt(*result)
 
     async def broadcast_many(
         self,
@@ -210,15 +204,10 @@ class AsyncClient:
     ) -> ClientReceipt:
         """Publish several messages to one topic, in order, more cheaply than with `broadcast`.
 
-        All sizes are checked before anything is sent. If the call fails partway, the first messages
-        may already have been sent; the error says what is known.
-
-        The receipt has the first message's ID, and its `covered` waits for all of the messages.
-        `covered` raises LocalProtocolError if sending took more than 1,024 calls to the node. Each
-        call carries up to 64 KiB or 1,024 messages, or a single larger message.
+        See `Client.broadcast_many` for partial failures and the limits of the receipt.
         """
-        sent = await self._run(calls.broadcast_many(payloads, topic, headers, trace), timeout)
-        return ClientReceipt(*sent)
+        result = await self._run(calls.broadcast_many(payloads, topic, headers, trace), timeout)
+        return ClientReceipt(*result)
 
     def subscribe(
         self,
@@ -234,26 +223,7 @@ class AsyncClient:
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> AsyncSubscription:
-        """Subscribe to `topic`.
-
-        Takes the same arguments as `Node.subscribe`, except for `gap_timeout`. The differences are
-        listed below.
-
-        Args:
-            own: also receive this client's broadcasts. Broadcasts from others on the same node are
-                always received. This client's earlier broadcasts may also be received with `since`,
-                with ack="manual", or after a reconnect.
-            buffer, buffer_bytes: limit the buffer in this process. The node buffers 16,384 messages
-                or 8 MiB for the client, so a larger burst can lose messages. If the node has a
-                store, using when_full="wait" on all of the client's subscriptions prevents that;
-                "wait" ignores both limits.
-            order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
-            when_full: with "wait", the subscription continues if the store evicts unread messages,
-                as it does after a lost connection.
-            since: applies only once, not again after the node restarts.
-            name: nodes that share a state directory each keep their own durable subscriptions.
-            on_gap: also called after a reconnect. Without it, a lost connection is only logged.
-        """
+        """Subscribe to `topic`. Takes the same arguments as `Client.subscribe`."""
         check_on_gap(on_gap, in_thread=False)
         options = SubscribeOptions.parse(
             topic=topic,
@@ -266,9 +236,8 @@ class AsyncClient:
             ack=ack,
             name=name,
         )
-        return AsyncSubscription(
-            self._get_connection, Feed(options, reports_gaps=on_gap is not None), on_gap
-        )
+        queue = Feed(options, reports_gaps=on_gap is not None)
+        return AsyncSubscription(self._get_connection, queue, on_gap)
 
     @overload
     def subscriber(

@@ -44,6 +44,7 @@ class AsyncioDriver(ClientDriver):
         task = self.loop.create_task(start())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        # Retrieve the exception, so that asyncio does not log it if the task is never awaited.
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
         return task
 

@@ -57,7 +57,7 @@ class Client:
             been executed in whole or in part.
         TimedOut: no response arrived in time. The call may have been executed.
         NotAllowed: this user does not have permission to make the call.
-        LocalProtocolError: the client already has 32 subscriptions, or did until very recently.
+        LocalProtocolError: the client already has 32 subscriptions, counting those just closed.
     """
 
     def __init__(
@@ -86,9 +86,8 @@ class Client:
         if not connection.driver.is_reentrant_call:
             return connection
         # A signal handler or finalizer interrupted this thread while it was using the connection.
-        self._reentrant_client = self._reentrant_client or Client(
-            self._directory, timeout=self._timeout_s
-        )
+        if self._reentrant_client is None:
+            self._reentrant_client = Client(self._directory, timeout=self._timeout_s)
         return self._reentrant_client._get_connection()
 
     def _connect(self) -> "ThreadConnection":
@@ -96,9 +95,8 @@ class Client:
         for other_pid in [key for key in list(self._connections) if key != pid]:
             if (inherited := self._connections.pop(other_pid, None)) is not None:
                 inherited.driver.disown()
-        created = self._connection_class(
-            self._directory, parse_timeout(self._timeout_s), self._previous
-        )
+        timeout_s = parse_timeout(self._timeout_s)
+        created = self._connection_class(self._directory, timeout_s, self._previous)
         connection = self._previous = self._connections.setdefault(pid, created)
         hosts.reset_after_fork()
         return connection
@@ -128,12 +126,12 @@ class Client:
         hosts.child_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
-            workers, connection.subscribers = tuple(connection.subscribers.values()), {}
-            for worker in workers:
+            stopping, connection.subscribers = tuple(connection.subscribers.values()), {}
+            for worker in stopping:
                 worker.stop()
             try:
                 if not connection.driver.is_reentrant_call:
-                    hosts.join(workers)
+                    hosts.join(stopping)
                     connection.driver.run(connection.close())
             finally:
                 if self._connections.get(os.getpid()) is connection:
@@ -387,9 +385,8 @@ class Client:
         The local node may reply too. See `Node.request_all`.
         """
         timeout_s = parse_timeout(self._timeout_s if timeout is None else timeout)
-        return self._iter_replies(
-            self._calls.ReplyStream(payload, handler, among, headers), timeout_s
-        )
+        replies = self._calls.ReplyStream(payload, handler, among, headers)
+        return self._iter_replies(replies, timeout_s)
 
     def _iter_replies(self, replies: "ReplyStream", timeout_s: float) -> "Iterator[Reply]":
         connection = self._get_connection()

@@ -6,10 +6,10 @@ Each function validates its arguments in the caller's thread and returns an `Ope
 
 import base64
 import json
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from plumtree_quic.api.results import Reply
+from plumtree_quic.api.results import Coverage, Reply
 from plumtree_quic.client.arguments import (
     parse_headers,
     parse_member_ids,
@@ -17,15 +17,16 @@ from plumtree_quic.client.arguments import (
     parse_topic,
 )
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.frames import partial_send_error, split_batches, unpack_error
+from plumtree_quic.client.frames import MAX_BATCH_BYTES, unpack_error
 from plumtree_quic.client.session import ClientCall, Session
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost
 from plumtree_quic.ids import MessageId, NodeId
 
 if TYPE_CHECKING:
     from plumtree_quic.api.members import Member
-    from plumtree_quic.api.results import Coverage
     from plumtree_quic.observe.health import Health
+
+_MAX_BATCH_MESSAGES = 1_024
 
 _T = TypeVar("_T")
 _Headers = Mapping[str, str] | None
@@ -33,7 +34,7 @@ _Headers = Mapping[str, str] | None
 Operation = Callable[[Connection, float], Coroutine[Any, Any, _T]]
 """An async function that takes the connection and a timeout."""
 PublishResult = tuple[MessageId, Connection, dict[Session, list[int]]]
-"""The first message's ID, the connection, and the publish call numbers of each session."""
+"""The first message's ID, the connection, and the IDs of the publish calls made on each session."""
 
 
 def _single_call(fields: dict[str, Any], payload: Any, parse: Callable[..., _T]) -> Operation[_T]:
@@ -85,8 +86,8 @@ def broadcast_many(
         deadline = connection.driver.now() + timeout_s
         (await connection.get_session(deadline)).check_size(max(map(len, checked)))
         first, sent = None, 0
-        numbers: dict[Session, list[int]] = {}
-        for batch in split_batches(checked):
+        call_ids: dict[Session, list[int]] = {}
+        for batch in _split_batches(checked):
             remaining_s = max(0.0, deadline - connection.driver.now())
             fields["sizes"] = [len(payload) for payload in batch]
             try:
@@ -94,40 +95,50 @@ def broadcast_many(
             except PlumtreeError as error:
                 if not sent:
                     raise
-                raise partial_send_error(error, sent, len(checked))
+                text = f"{sent} of {len(checked)} messages were sent before this error: {error}"
+                # A LinkError would imply that nothing was sent.
+                raise ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)
             sent += len(batch)
-            numbers.setdefault(call.session, []).append(call.number)
+            call_ids.setdefault(call.session, []).append(call.number)
             first = first or _message_id(call)
         assert first is not None
-        return first, connection, numbers
+        return first, connection, call_ids
 
     return operation
 
 
-def covered(numbers: dict[Session, list[int]], enough: float) -> "Operation[Coverage]":
-    """See `ClientReceipt.covered`. Only the session that sent a message can query it."""
-    from plumtree_quic.api.results import Coverage
+def _split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    """Split the payloads of `broadcast_many` into batches, one per call."""
+    first = size = 0
+    for index, payload in enumerate(payloads):
+        size += len(payload)
+        if index > first and (size > MAX_BATCH_BYTES or index - first == _MAX_BATCH_MESSAGES):
+            yield payloads[first:index]
+            first, size = index, len(payload)
+    yield payloads[first:]
 
+
+def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Coverage]":
+    """See `ClientReceipt.covered`. Only the session that sent a message can query it."""
+    # "count" is a number of members, and "part" is a fraction of them.
     fields = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
 
     async def operation(connection: Connection, timeout_s: float) -> Coverage:
         deadline = connection.driver.now() + timeout_s
         counts: list[int] = []
         missing: list[NodeId] = []
-        for session, sent in numbers.items():
+        for session, publish_ids in call_ids.items():
             remaining_s = max(0.0, round(deadline - connection.driver.now(), 3))
-            call = session.start(
-                fields | {"publish": sent[0], "through": sent[-1], "timeout": remaining_s}
-            )
+            query = {"publish": publish_ids[0], "through": publish_ids[-1], "timeout": remaining_s}
+            call = session.start(fields | query)
             try:
                 response, body = (await connection.wait_call(call, deadline)).response
             except (LinkError, ReplyLost):
                 if session.is_open:
                     raise
                 # The original error would describe this query rather than the message.
-                raise ReplyLost(
-                    "the node that accepted the message has stopped, so its coverage is unknown"
-                )
+                text = "the node that accepted the message has stopped, so its coverage is unknown"
+                raise ReplyLost(text)
             counts.append(response["count"])
             missing += map(NodeId, json.loads(body))
         return Coverage(min(counts), tuple(dict.fromkeys(missing)))
@@ -139,9 +150,8 @@ def request(node_id: object, payload: object, handler: str, headers: _Headers) -
     """See `Client.request`."""
     target = getattr(node_id, "node_id", node_id)
     fields = {"op": "request", "node_id": target, "handler": handler}
-    return _single_call(
-        fields | {"headers": parse_headers(headers)}, payload, lambda _, reply: reply
-    )
+    fields["headers"] = parse_headers(headers)
+    return _single_call(fields, payload, lambda _, reply: reply)
 
 
 def _routed_fields(op: str, handler: str, among: object, headers: _Headers) -> dict[str, Any]:

@@ -1,4 +1,8 @@
-"""Keeps a client connected to a local node, and restores its subscriptions after a reconnect."""
+"""Keeps a client connected to a local node, and restores its subscriptions after a reconnect.
+
+A `Session` is one socket connection to one node, and starts with a hello from that node. Each
+subscription is a long-running call on a session, and fills a `SubscriptionQueue`.
+"""
 
 import contextlib
 import logging
@@ -21,16 +25,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Initial and maximum reconnect backoff.
-_BACKOFF_S, _BACKOFF_MAX_S = 0.02, 0.5
+# Reconnect backoff.
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 # A node that sends no hello within this time is stopped or blocked, so try another one.
 _HELLO_TIMEOUT_S = 5.0
 # A starting node creates its files before it grants group access, so permission errors are retried
 # for this long. A client that has connected before retries until its call times out, because
 # systemd makes the directory inaccessible throughout a node's startup.
 _PERMISSION_RETRY_S = 0.25
-# The node enforces each call's timeout, and its error is more specific than ours, so allow it this
-# much extra time.
+# The node enforces each call's timeout and reports a more specific error, so the client waits this
+# much longer.
 _GRACE_S = 0.5
 # How long the store may take to write an acknowledgment.
 _ACK_TIMEOUT_S = 30.0
@@ -62,14 +66,12 @@ class Connection:
         # The newest session. Sessions with draining nodes stay open to finish calls and acks.
         self._session: Session | None = None
         self._waiters: WaiterSet = set()
+        # Each subscription's queue, and its `subscribe` call if it has one.
         self._feeds: dict[Feed, ClientCall | None] = {}
-        self._callers = 0
+        self._waiting_callers = 0
         self._untried: list[Path] = []
-        self._next_attempt_at, self._hello_deadline, self._backoff_s = (
-            -math.inf,
-            math.inf,
-            _BACKOFF_S,
-        )
+        self._next_attempt_at, self._hello_deadline = -math.inf, math.inf
+        self._backoff_s = _MIN_BACKOFF_S
         self._last_error = "no response"
         # When every socket started denying permission, and one of those sockets.
         self._denied: tuple[float, Path] | None = None
@@ -78,9 +80,8 @@ class Connection:
         """Wait for in-flight acknowledgments, then `abort`."""
         deadline = self.driver.now() + _CLOSE_TIMEOUT_S
         try:
-            for call in [
-                pending for session in self.driver.sockets for pending in session.calls.values()
-            ]:
+            calls = [call for session in self.driver.sockets for call in session.calls.values()]
+            for call in calls:
                 while call.op == "ack" and not call.is_done and self.driver.now() < deadline:
                     await self.driver.wait(call.waiters, deadline)
         finally:
@@ -88,8 +89,8 @@ class Connection:
 
     def abort(self) -> None:
         """Close all subscriptions and disconnect."""
-        for feed in tuple(self._feeds):
-            self.close_feed(feed)
+        for queue in tuple(self._feeds):
+            self.close_feed(queue)
         self.disconnect()
 
     def disconnect(self) -> None:
@@ -111,32 +112,28 @@ class Connection:
         """
         if (session := self._usable_session()) is not None:
             return session
-        if not self._callers and not self._feeds:
-            self._next_attempt_at, self._backoff_s, self._denied = -math.inf, _BACKOFF_S, None
-        self._callers += 1
+        if not self._waiting_callers and not self._feeds:
+            self._next_attempt_at, self._backoff_s, self._denied = -math.inf, _MIN_BACKOFF_S, None
+        self._waiting_callers += 1
         try:
             while self.is_open:
                 due_at, now = self.try_connect(), self.driver.now()
                 if (session := self._usable_session()) is not None:
                     return session
-                is_denied = (
-                    self._denied is not None and now >= self._denied[0] + _PERMISSION_RETRY_S
-                )
-                if now >= deadline or (
-                    is_denied and not self._has_connected and deadline < math.inf
-                ):
+                is_denied = self._denied and now >= self._denied[0] + _PERMISSION_RETRY_S
+                is_retrying = self._has_connected or deadline == math.inf
+                if now >= deadline or (is_denied and not is_retrying):
                     break
                 await self.driver.wait(self._waiters, min(due_at, deadline))
         finally:
-            self._callers -= 1
+            self._waiting_callers -= 1
         raise self._unreachable_error()
 
     def _usable_session(self) -> Session | None:
         session = self._session
-        is_usable = (
-            session is not None and session.is_open and session.has_hello and not session.is_leaving
-        )
-        return session if is_usable else None
+        if session is not None and session.is_open and session.has_hello and not session.is_leaving:
+            return session
+        return None
 
     def _unreachable_error(self) -> LinkError:
         if not self.is_open:
@@ -164,7 +161,7 @@ class Connection:
             if now < self._next_attempt_at:
                 return self._next_attempt_at
             self._next_attempt_at = now + self._backoff_s
-            self._backoff_s = min(2 * self._backoff_s, _BACKOFF_MAX_S)
+            self._backoff_s = min(2 * self._backoff_s, _MAX_BACKOFF_S)
             connected = {other.path for other in self.driver.sockets}
             self._untried = [path for path in sockets_in(self._directory) if path not in connected]
             # A random choice spreads clients across the nodes.
@@ -180,27 +177,26 @@ class Connection:
                 is_denied = is_denied and isinstance(error, PermissionError)
                 self._denied = (denied_at, session.path) if is_denied else None
             else:
-                self._session, self._hello_deadline, self._denied = (
-                    session,
-                    now + _HELLO_TIMEOUT_S,
-                    None,
-                )
+                self._session, self._denied = session, None
+                self._hello_deadline = now + _HELLO_TIMEOUT_S
                 return self._hello_deadline
         return self._next_attempt_at
 
     def _on_session_change(self, session: Session) -> None:
         if session.is_open:
-            self._has_connected, self._untried, self._backoff_s = True, [], _BACKOFF_S
-            for feed in tuple(self._feeds):
-                self._subscribe(session, feed)
+            self._has_connected, self._untried, self._backoff_s = True, [], _MIN_BACKOFF_S
+            for queue in tuple(self._feeds):
+                self._subscribe(session, queue)
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
             self._last_error = session.reason
-            lost = [feed for feed, call in self._feeds.items() if call and call.session is session]
-            for feed in lost:
-                self._feeds[feed] = None
-            for feed in self._feeds:
-                feed.discard(lambda message: _ack_session(message) is session)
+            lost = [
+                queue for queue, call in self._feeds.items() if call and call.session is session
+            ]
+            for queue in lost:
+                self._feeds[queue] = None
+            for queue in self._feeds:
+                queue.discard(lambda message: _ack_session(message) is session)
             if lost and self.is_open:
                 text = "lost the connection to %s; %d subscriptions may miss messages until a node "
                 self._warn("client.lost", text + "is back", session.path, len(lost))
@@ -208,8 +204,8 @@ class Connection:
 
     def _wake_all(self) -> None:
         wake(self._waiters)
-        for feed in self._feeds:
-            wake(feed.waiters)
+        for queue in self._feeds:
+            wake(queue.waiters)
 
     def _warn(self, event: str, text: str, *values: object) -> None:
         self.driver.log(partial(logger.warning, text, *values, extra={"event": event}))
@@ -221,7 +217,7 @@ class Connection:
                 if self._feeds:
                     await self.get_session(self.driver.now() + self.timeout_s)
             except LinkError as error:
-                if self.is_open and not all(feed.has_started for feed in self._feeds):
+                if self.is_open and not all(queue.has_started for queue in self._feeds):
                     self._warn("client.waits", "a subscription is waiting for a node: %s", error)
                 while self.is_open and self._feeds and (due_at := self.try_connect()) < math.inf:
                     await self.driver.wait(self._waiters, due_at)
@@ -255,14 +251,12 @@ class Connection:
             while not (call.is_done or call.items):
                 if driver.now() < deadline:
                     await driver.wait(call.waiters, deadline)
-                elif call.end_position:
+                elif call.end_position:  # the call has left the send queue
                     text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
                 else:
-                    text = (
-                        f"the node at {session.path} is not accepting more calls; nothing was sent"
-                    )
-                    session.cancel(call, LinkError(text))
+                    text = f"the node at {session.path} is not accepting more calls"
+                    session.cancel(call, LinkError(f"{text}; nothing was sent"))
         except BaseException:
             session.cancel(call)
             raise
@@ -272,82 +266,80 @@ class Connection:
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def add_feed(self, feed: "Feed") -> None:
-        """Subscribe `feed` now, or as soon as a node is available."""
+    def add_feed(self, queue: "Feed") -> None:
+        """Start the subscription that fills `queue`, now or as soon as a node is available."""
         if not self.is_open:
-            feed.close()
-        elif feed.is_open and feed not in self._feeds:
-            self._feeds[feed], feed.log = None, self.driver.log
+            queue.close()
+        elif queue.is_open and queue not in self._feeds:
+            self._feeds[queue], queue.log = None, self.driver.log
             if (session := self._usable_session()) is not None:
-                self._subscribe(session, feed)
+                self._subscribe(session, queue)
             wake(self._waiters)
 
-    async def open_feed(self, feed: "Feed") -> None:
-        """Subscribe `feed`, and wait until the node has accepted the subscription."""
-        if feed in self._feeds or feed.check_closed():
+    async def open_feed(self, queue: "Feed") -> None:
+        """Start the subscription that fills `queue`, and wait until the node has accepted it."""
+        if queue in self._feeds or queue.check_closed():
             return
         deadline = self.driver.now() + self.timeout_s
         try:
-            while feed.is_open:
+            while queue.is_open:
                 await self.get_session(deadline)
-                self.add_feed(feed)
-                if (call := self._feeds.get(feed)) is not None:
+                self.add_feed(queue)
+                if (call := self._feeds.get(queue)) is not None:
                     with contextlib.suppress(CallNotStarted):
                         await self.wait_call(call, deadline)
                         return
-            feed.check_closed()  # raises the error that closed the feed
+            queue.check_closed()  # raises the error that closed the queue
         except BaseException:
-            if (call := self._feeds.pop(feed, None)) is not None:
+            if (call := self._feeds.pop(queue, None)) is not None:
                 call.session.cancel(call)
             raise
 
-    def _subscribe(self, session: Session, feed: "Feed") -> None:
-        if (old_call := self._feeds[feed]) is not None:
+    def _subscribe(self, session: Session, queue: "Feed") -> None:
+        if (old_call := self._feeds[queue]) is not None:
             # The old node is leaving. Ignore its messages, but don't cancel: acks must still work.
             old_call.on_change = lambda call: call.items.clear()
-        if feed.has_started:
-            feed.interrupt()
+        if queue.has_started:
+            queue.interrupt()
         try:
-            call = session.start({"op": "subscribe", **feed.fields()})
+            call = session.start({"op": "subscribe", **queue.fields()})
         except PlumtreeError as error:
-            self.close_feed(feed, error)
+            self.close_feed(queue, error)
             return
-        self._feeds[feed], call.on_change = call, partial(self._deliver, feed)
-        feed.unsubscribe, feed.grant_credit = (
-            partial(session.cancel, call),
-            partial(session.grant_credit, call),
-        )
+        self._feeds[queue], call.on_change = call, partial(self._deliver, queue)
+        queue.unsubscribe = partial(session.cancel, call)
+        queue.grant_credit = partial(session.grant_credit, call)
 
-    def _deliver(self, feed: "Feed", call: ClientCall) -> None:
+    def _deliver(self, queue: "Feed", call: ClientCall) -> None:
         if call.error is None:
-            feed.put_frames(call.items, partial(_Ack, self, call))
+            queue.put_frames(call.items, partial(_Ack, self, call))
         elif isinstance(call.error, CallNotStarted) or not call.session.is_open:
             self._wake_all()
         else:
-            self.close_feed(feed, call.error)
-        if not feed.is_open:
-            self._feeds.pop(feed, None)
+            self.close_feed(queue, call.error)
+        if not queue.is_open:
+            self._feeds.pop(queue, None)
 
-    async def wait_readable(self, feed: "Feed", deadline: float) -> bool:
-        """Wait until `feed` has an item or closes. Return False on timeout or disconnect."""
+    async def wait_readable(self, queue: "Feed", deadline: float) -> bool:
+        """Wait until `queue` has an item or closes. Return False on timeout or disconnect."""
         is_expired = False
-        while not feed.pending and feed.is_open:
+        while not queue.pending and queue.is_open:
             if is_expired or not self.is_open:
                 return False
             # Even a timeout of 0 reads the socket once.
             is_expired = self.driver.now() >= deadline
-            await self.driver.wait(feed.waiters, min(deadline, self.try_connect()))
+            await self.driver.wait(queue.waiters, min(deadline, self.try_connect()))
         return True
 
-    def close_feed(self, feed: "Feed", error: PlumtreeError | None = None) -> None:
+    def close_feed(self, queue: "Feed", error: PlumtreeError | None = None) -> None:
         """Close a subscription."""
-        self._feeds.pop(feed, None)
-        feed.close(error)
+        self._feeds.pop(queue, None)
+        queue.close(error)
 
-    def close_feed_soon(self, feed: "Feed") -> None:
+    def close_feed_soon(self, queue: "Feed") -> None:
         """Close a subscription from any thread, or from a finalizer."""
-        if feed.is_open:
-            self.driver.call_soon(partial(self.close_feed, feed))
+        if queue.is_open:
+            self.driver.call_soon(partial(self.close_feed, queue))
 
 
 def _ack_session(message: "Message") -> Session | None:
@@ -357,7 +349,7 @@ def _ack_session(message: "Message") -> Session | None:
 
 
 class _Ack:
-    """Implements one message's `ack`. As on a node, repeated calls send nothing more."""
+    """Implements one message's `ack`, which is sent only once."""
 
     __slots__ = ("_call", "_connection", "_cursor", "_subscription")
 
@@ -373,6 +365,7 @@ class _Ack:
     def _start(self) -> Coroutine[Any, Any, None]:
         # Start the call synchronously, so that it is sent before the subscription is canceled.
         if self._call is None:
+            # "place" is the cursor that the node sent with the message.
             fields = {"op": "ack", "subscription": self._subscription.number, "place": self._cursor}
             self._call = self._subscription.session.start(fields)
         return self._wait(self._call)

@@ -11,7 +11,7 @@ from plumtree_quic.ids import NodeId
 
 
 class _DraftMessage(Draft, Message):
-    __slots__ = ()
+    __slots__ = ()  # a mutable `Message`, which is faster to fill in than a frozen one
 
 
 def decode_message(

@@ -1,7 +1,8 @@
 """Socket I/O for client sessions. Subclasses implement waiting, with asyncio or with threads.
 
-A client's coroutines await only `ClientDriver.wait`, and only one of them runs at a time, so the
-blocking and asyncio clients share the same code.
+A session is one socket connection to a node. A client's coroutines await only `ClientDriver.wait`,
+and only one of them runs at a time, so the blocking and asyncio clients share the same code. A step
+is a coroutine's execution between two waits.
 """
 
 # Not `socket`, which gevent replaces with a class that is bound to one thread.

@@ -1,4 +1,7 @@
-"""The client-side buffer of one subscription, with its overflow policy and flow control."""
+"""The client-side queue of one subscription, with its overflow policy and flow control.
+
+A gap is a point in the queue where messages may have been missed.
+"""
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -22,25 +25,25 @@ OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 """Called at each point where messages may have been missed."""
 
 WINDOW_BYTES = 1 << 20
-"""The flow-control window of a store-backed subscription. The node holds back the rest."""
+"""The flow-control window of a store-backed subscription: the most unread bytes in transit."""
 MESSAGE_OVERHEAD_BYTES = 100
-"""What each message counts against the window on top of its payload; see docs/clients.md."""
+"""The bytes that each message uses of the window, besides its payload; see docs/clients.md."""
 
 
 class Feed:
-    """The message queue between a connection and the application.
+    """Messages that have arrived from the node, and that the application has yet to read.
 
     Args:
-        options: the subscription's options.
         reports_gaps: whether the application has an `on_gap`, and so can survive an overflow.
         starts_with_gap: whether messages may have been missed before the first one.
 
     Attributes:
-        dropped: the number of messages dropped because the buffer was full.
+        dropped: the number of messages dropped because the queue was full.
         unsubscribe: cancels the subscription on the node.
         grant_credit: allows the node to send this many more bytes.
-        log: runs a logging function at a safe point.
+        log: calls a function that logs, once a logging handler can safely use the client.
         has_started: whether a node has ever accepted the subscription.
+        is_open: whether more messages may arrive.
     """
 
     def __init__(
@@ -50,7 +53,7 @@ class Feed:
         self.unsubscribe: Callable[[], None] = _do_nothing
         self.grant_credit: Callable[[int], None] = _do_nothing
         self.log: Callable[[Callable[[], object]], object] = lambda write: write()
-        self.has_started = False
+        self.has_started, self.is_open = False, True
         self.waiters: WaiterSet = set()
         self._options = options
         self._since_ms = options.since_ms
@@ -60,7 +63,6 @@ class Feed:
         self._bytes = 0
         self._pending_credit = 0
         self._error: PlumtreeError | None = None
-        self._is_closed = False
         self._is_interrupted = starts_with_gap
         self._drops = DropLog(options.topic)
 
@@ -94,13 +96,8 @@ class Feed:
         """The number of queued messages and gaps."""
         return len(self._queue)
 
-    @property
-    def is_open(self) -> bool:
-        """Whether more messages may arrive."""
-        return not self._is_closed
-
     def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
-        """Drain `frames` into the queue. `make_ack` builds a message's `ack` from its cursor."""
+        """Drain `frames` into the queue. `make_ack` builds an `ack` from a cursor ("place")."""
         messages = []
         while frames:
             fields, payload = frames.popleft()
@@ -110,10 +107,15 @@ class Feed:
         self.put(messages)
 
     def put(self, messages: "Sequence[Message | None]") -> None:
-        """Queue messages; None marks a gap."""
-        if self._is_closed:
+        """Queue messages (None is a gap). Any call means that the subscription was accepted."""
+        if not self.is_open:
             return
-        self.resume()
+        # The history requested with `since` has been either read or lost.
+        self._since_ms, self.has_started = None, True
+        if self._is_interrupted:
+            # Any earlier, and the state that `on_gap` reloads could predate the subscription.
+            self._is_interrupted = False
+            self._add_gap()
         for message in messages:
             if message is None:
                 self._add_gap()
@@ -157,14 +159,12 @@ class Feed:
             self._add_gap()
         else:
             self.dropped += 1
-            self.close(
-                LocalProtocolError(
-                    "this subscription was closed because it fell more than "
-                    f"{self._options.buffer} messages or {self._options.buffer_bytes} bytes "
-                    "behind; read faster, subscribe with a larger buffer= or buffer_bytes=, or "
-                    "pass on_gap= to continue"
-                )
+            text = (
+                f"this subscription was closed because it fell more than {self._options.buffer} "
+                f"messages or {self._options.buffer_bytes} bytes behind; read faster, subscribe "
+                "with a larger buffer= or buffer_bytes=, or pass on_gap= to continue"
             )
+            self.close(LocalProtocolError(text))
         return self.is_open
 
     def _log_dropped(self) -> None:
@@ -182,23 +182,10 @@ class Feed:
         self._bytes = sum(len(item.payload) for item in self._queue if item is not None)
 
     def interrupt(self) -> None:
-        """Record that the session was lost."""
+        """Record that the connection to the node was lost, so that the next `put` queues a gap."""
         self.unsubscribe = self.grant_credit = _do_nothing
         self._pending_credit = 0
         self._is_interrupted = True
-
-    def resume(self) -> None:
-        """Record that the node accepted the subscription, and queue a gap if it was interrupted.
-
-        The gap must not be reported earlier, or the state that `on_gap` reloads could predate the
-        subscription.
-        """
-        # The history requested with `since` has been either read or lost.
-        self._since_ms, self.has_started = None, True
-        if self._is_interrupted:
-            self._is_interrupted = False
-            self._add_gap()
-        wake(self.waiters)
 
     def _add_gap(self) -> None:
         if self._reports_gaps and not (self._queue and self._queue[-1] is None):
@@ -206,16 +193,16 @@ class Feed:
 
     def close(self, error: PlumtreeError | None = None) -> None:
         """Stop accepting messages. Those already queued can still be read."""
-        if not self._is_closed:
-            self._is_closed, self._error = True, error
+        if self.is_open:
+            self.is_open, self._error = False, error
             self.unsubscribe()
             wake(self.waiters)
 
     def check_closed(self) -> bool:
-        """Return whether the feed is closed, or raise the error that closed it."""
+        """Return whether the queue is closed, or raise the error that closed it."""
         if self._error is not None:
             raise self._error.with_traceback(None)
-        return self._is_closed
+        return not self.is_open
 
     def pop(self) -> "Message | None":
         """Remove and return the next message, or None for a gap."""

@@ -12,14 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from plumtree_quic import errors
 from plumtree_quic.errors import ConfigError, PlumtreeError
+from plumtree_quic.system import MAX_SOCKET_PATH_BYTES
 
 if TYPE_CHECKING:
     # Importing asyncio loads ssl before gevent can patch it, so the blocking client avoids it.
     import asyncio
-from collections.abc import Iterator, Sequence
-
-from plumtree_quic.errors import LinkError, ReplyLost
-from plumtree_quic.system import MAX_SOCKET_PATH_BYTES
 
 VERSION = 1
 SOCKET_NAME = "node.sock"
@@ -28,7 +25,9 @@ MAX_HEADER_BYTES = 65_536
 READ_BYTES = 256 << 10
 """The size of one read from an asyncio stream."""
 RECV_BYTES = 64 << 10
-"""The size of one `recv`. Larger buffers come from mmap, which costs more than a small call."""
+"""The size of one `recv`. A larger buffer would be allocated with mmap, which is slow."""
+MAX_BATCH_BYTES = 64 << 10
+"""The payload limit of one publish call. The node sends no more at once, so more wastes memory."""
 HIGH_WATER_BYTES = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
 LARGE_FRAME_BYTES = 1 << 20
@@ -74,17 +73,13 @@ def pack(fields: Mapping[str, Any], body: bytes = b"") -> bytes:
 
 
 class FrameParser:
-    """Splits a byte stream into frames.
-
-    Attributes:
-        last_size: the size of the most recent frame.
-    """
+    """Splits a byte stream into frames. `last_size` is the size of the most recent one."""
 
     last_size = 0
 
-    def __init__(self, body_bytes_max: int, header_bytes_max: int = MAX_HEADER_BYTES) -> None:
-        self.body_bytes_max = body_bytes_max
-        self._header_bytes_max = header_bytes_max
+    def __init__(self, max_body_bytes: int, max_header_bytes: int = MAX_HEADER_BYTES) -> None:
+        self.body_bytes_max = max_body_bytes
+        self._header_bytes_max = max_header_bytes
         self._buffer = bytearray()
         # Where the next frame starts in the buffer.
         self._position = 0
@@ -135,10 +130,10 @@ class FrameReader(FrameParser):
     def __init__(
         self,
         reader: "asyncio.StreamReader",
-        body_bytes_max: int,
-        header_bytes_max: int = MAX_HEADER_BYTES,
+        max_body_bytes: int,
+        max_header_bytes: int = MAX_HEADER_BYTES,
     ) -> None:
-        super().__init__(body_bytes_max, header_bytes_max)
+        super().__init__(max_body_bytes, max_header_bytes)
         self._reader = reader
 
     async def next(self) -> ClientFrame:
@@ -239,32 +234,7 @@ def unpack_error(packed: list[Any]) -> PlumtreeError:
     if isinstance(kind, type) and issubclass(kind, PlumtreeError):
         try:
             # JSON has no tuples.
-            return kind(
-                *(tuple(value) if isinstance(value, list) else value for value in arguments)
-            )
+            return kind(*(tuple(item) if isinstance(item, list) else item for item in arguments))
         except TypeError:  # a newer version may use different arguments
             pass
     return PlumtreeError(" ".join(map(str, arguments)))
-
-
-MAX_BATCH_BYTES = 64 << 10
-"""The payload limit of one publish call. It fills one bundle, so more would only cost memory."""
-_MAX_BATCH_MESSAGES = 1_024
-
-
-def split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Split the payloads of `broadcast_many` into batches, one per call."""
-    first = size = 0
-    for index, payload in enumerate(payloads):
-        size += len(payload)
-        if index > first and (size > MAX_BATCH_BYTES or index - first == _MAX_BATCH_MESSAGES):
-            yield payloads[first:index]
-            first, size = index, len(payload)
-    yield payloads[first:]
-
-
-def partial_send_error(error: PlumtreeError, sent: int, count: int) -> PlumtreeError:
-    """Wrap the error from a later batch to say how many messages had already been sent."""
-    text = f"{sent} of {count} messages were sent before this error: {error}"
-    # A LinkError would imply that nothing was sent.
-    return ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)

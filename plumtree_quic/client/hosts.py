@@ -1,10 +1,15 @@
-"""Manages the blocking client's background threads across fork and exit, gevent and uWSGI."""
+"""The blocking client's worker threads, and how they survive a fork.
+
+A `Worker` runs a subscriber or reads the socket. All workers pause before a fork or exit, and a
+forked child starts its own. Gunicorn, gevent and uWSGI each need special handling; their worker
+processes are unrelated to `Worker`.
+"""
 
 import _thread
 import atexit
 
-# Fork hooks run in reverse order. Import this first, so that our hook runs before its hook locks
-# all thread pools.
+# Pre-fork hooks run in reverse order of registration. Import this first, so that `_pause` runs
+# before the hook of `concurrent.futures` locks all thread pools.
 import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
@@ -67,7 +72,7 @@ class Worker:
         self._step = step
         self._wake = wake
         self._thread: threading.Thread | None = None
-        # Holds a token while no thread is running. A fork or signal could leave a real lock held.
+        # Non-empty while no thread is running. Not a lock, which a fork or signal could leave held.
         self._idle_token = [True]
         _workers.add(self)
 
@@ -91,7 +96,7 @@ class Worker:
             raise
 
     def start_or_retry(self) -> None:
-        """Start the thread. On failure, log the error and add this worker to `unstarted`."""
+        """Start the thread. On failure, log the error and retry on the next client call."""
         try:
             self.start()
         except RuntimeError as error:
@@ -124,7 +129,7 @@ class Worker:
 
 
 def retry_unstarted() -> None:
-    """Retry starting the workers in `unstarted`."""
+    """Retry starting the workers whose thread failed to start."""
     for worker in tuple(unstarted):
         worker.start_or_retry()
 
@@ -139,9 +144,8 @@ def join(workers: Collection[Worker]) -> None:
         worker._wake()
     for worker in workers:
         # `Thread.join` cannot wait for a native thread once gevent has patched the process.
-        while (
-            not worker._idle_token and worker is not current_worker.get() and worker not in _pausing
-        ):
+        can_wait = worker is not current_worker.get()
+        while can_wait and not worker._idle_token and worker not in _pausing:
             if time.monotonic() >= deadline:
                 text = "%s did not finish in time; continuing without it"
                 logger.warning(text, worker.name, extra={"event": "subscriber.unfinished"})
@@ -180,7 +184,7 @@ def _resume() -> None:
 
 
 def reset_after_fork() -> None:
-    """If this is a newly forked child, forget the parent's threads and start the subscribers."""
+    """In a newly forked child, forget the parent's threads and start the subscribers."""
     global _pid
     if _pid != os.getpid():
         _pid = os.getpid()
@@ -231,7 +235,7 @@ def check_threads() -> None:
 
 
 class _UwsgiModule(ModuleType):
-    """Keeps our hook in `uwsgi.post_fork_hook` when the application sets its own."""
+    """Chains this module's hook after any `uwsgi.post_fork_hook` that the application sets."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         def hook() -> None:

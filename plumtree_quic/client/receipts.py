@@ -44,25 +44,14 @@ class ClientReceipt:
 
 
 class BlockingClientReceipt:
-    """Confirms that the node accepted a broadcast from a `Client`.
+    """Like `ClientReceipt`, but for a broadcast from a blocking `Client`."""
 
-    Attributes:
-        id: the message's ID; for `broadcast_many`, the first message's.
-    """
-
-    def __init__(self, client: object, sent: calls.PublishResult) -> None:
-        self.id, self._connection, self._numbers = sent
+    def __init__(self, client: object, result: calls.PublishResult) -> None:
+        self.id, self._connection, self._numbers = result
         self._client = client  # keeps the client from being garbage collected and disconnecting
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> "Coverage":
-        """Wait until enough members confirm the message. See `Receipt.covered`.
-
-        Raises:
-            NotCovered: too few members confirmed within `timeout` seconds; see its `missing`.
-            ReplyLost: the connection that sent the message was lost, so its coverage is unknown.
-            LocalProtocolError: the client has since made 1,024 more publish calls. A large
-                `broadcast_many` counts as several.
-        """
+        """Wait until enough members confirm the message. See `ClientReceipt.covered`."""
         operation, driver = calls.covered(self._numbers, enough), self._connection.driver
         assert isinstance(driver, ThreadDriver)
         return driver.run(operation(self._connection, parse_timeout(timeout)))

@@ -1,4 +1,8 @@
-"""The client side of the Unix socket protocol for one session with a node, without I/O."""
+"""The client side of one connection (session) to a node's Unix socket, without I/O.
+
+The node starts with a hello that announces its limits. The client then makes numbered calls, and
+each in-flight call occupies one of a limited number of slots on the node.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -21,8 +25,8 @@ from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, Plumtr
 _MAX_BODY_BYTES = 256 << 20
 # The limits of nodes older than 0.3.0, which do not announce them.
 _MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
-# At its limits a node stops reading everything, including `ack` and `cancel`. Each kind of
-# long-running call therefore gets only a share of the limits, and excess calls queue here.
+# A node that reaches its limits stops reading the socket, even for `ack` and `cancel`. Each kind of
+# long-running call therefore gets only this fraction of the limits, and excess calls are queued.
 _SHARES = {"request": 0.75, "publish": 0.2}
 _KINDS = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
@@ -66,11 +70,8 @@ class ClientCall:
         self.session = session
         self.number = number
         self.op: str = fields["op"]
-        self.group = (
-            _KINDS.get(self.op, ""),
-            len(frame) > LARGE_FRAME_BYTES,
-            str(fields.get("handler")),
-        )
+        is_large = len(frame) > LARGE_FRAME_BYTES
+        self.group = _KINDS.get(self.op, ""), is_large, str(fields.get("handler"))
         self.frame = frame
         self.size = len(frame)
         self.items: deque[ClientFrame] = deque()
@@ -101,7 +102,7 @@ class Session:
 
     Attributes:
         is_leaving: the node rejects new calls, but still serves subscriptions and acks.
-        reason: why the session closed.
+        close_reason: why the session closed.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class Session:
 
     def start(self, fields: dict[str, Any], payload: bytes = b"") -> ClientCall:
         """Start a call. Raises ConfigError or MessageTooLarge."""
-        if "sizes" not in fields:
+        if "sizes" not in fields:  # otherwise this is a batch, whose payloads were checked already
             self.check_size(len(payload))
         self._last_number += 1
         try:
@@ -141,8 +142,8 @@ class Session:
             raise ConfigError(f"an argument has the wrong type: {error}")
         if len(frame) - len(payload) > MAX_HEADER_BYTES:
             raise ConfigError(
-                f"the topics and other arguments are too long: nothing was sent; the limit is "
-                f"{MAX_HEADER_BYTES:,} bytes per call"
+                f"the topics and other arguments exceed the limit of {MAX_HEADER_BYTES:,} bytes "
+                "per call; nothing was sent"
             )
         call = ClientCall(self, self._last_number, fields, frame)
         if not self.is_open:
@@ -162,17 +163,17 @@ class Session:
                 self._write(group.waiting.popleft().frame)
                 call.frame, call.end_position = b"", self._bytes_sent + len(self.outgoing)
 
-    def _has_slot(self, own_group: _CallGroup, call: ClientCall) -> bool:
+    def _has_slot(self, call_group: _CallGroup, call: ClientCall) -> bool:
         kind, is_large, _ = call.group
         if not kind:
             return True
-        calls_max, bytes_max = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
-        # A group's own calls count 1.5 times, so a slow handler leaves slots for the others.
-        calls, size = own_group.calls / 2, own_group.bytes / 2
+        max_calls, max_bytes = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
+        # The call's own group counts 1.5 times, so a slow handler leaves slots for other handlers.
+        calls, size = call_group.calls / 2, call_group.bytes / 2
         for key, group in self._groups.items():
             if key[:2] == (kind, is_large):
                 calls, size = calls + group.calls, size + group.bytes
-        fits = not calls or (calls + 1 <= calls_max and size + call.size <= bytes_max)
+        fits = not calls or (calls + 1 <= max_calls and size + call.size <= max_bytes)
         return fits and len(self.outgoing) <= HIGH_WATER_BYTES
 
     def cancel(self, call: ClientCall, error: PlumtreeError | None = None) -> None:
@@ -222,22 +223,20 @@ class Session:
             self.close(str(error))
 
     def _on_hello(self, fields: dict[str, Any]) -> None:
-        if fields.get("version") != VERSION:
-            raise ValueError(
-                f"the node uses protocol version {fields.get('version')}, not {VERSION}"
-            )
+        if (version := fields.get("version")) != VERSION:
+            raise ValueError(f"the node uses protocol version {version}, not {VERSION}")
         self._payload_bytes_max = fields["payload_bytes_max"]
-        calls_max = fields.get("calls_max", _MAX_CALLS)
-        bytes_max = fields.get("call_bytes_max", _MAX_CALL_BYTES)
+        max_calls = fields.get("calls_max", _MAX_CALLS)
+        max_bytes = fields.get("call_bytes_max", _MAX_CALL_BYTES)
         self._limits = {
-            kind: (calls_max * share, bytes_max * share) for kind, share in _SHARES.items()
+            kind: (max_calls * share, max_bytes * share) for kind, share in _SHARES.items()
         }
         self.has_hello = True
         self._on_change(self)
 
     def _on_outcome(self, call: ClientCall, fields: dict[str, Any], body: bytes) -> None:
         error: PlumtreeError | None = None
-        if fields.get("later"):
+        if fields.get("later"):  # the node is draining: try again later, or on another node
             self.is_leaving = True
             error = CallNotStarted(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:
@@ -267,23 +266,20 @@ class Session:
     def close(self, reason: str, *, knows_bytes_sent: bool = True) -> None:
         """Close the session and fail its calls.
 
-        Pass `knows_bytes_sent=False` if `on_sent` may have missed a write. Every call then fails as
-        one that may have run.
+        Pass `knows_bytes_sent=False` if `on_sent` may have missed a write. Every call then fails
+        with ReplyLost, since the node may have executed it.
         """
         self.is_open, self.reason = False, reason
-        error_text = (
-            f"the node at {self.path} disconnected during this call, and may have executed it"
-        )
+        text = f"the node at {self.path} disconnected during this call, and may have executed it"
         for call in tuple(self.calls.values()):
             # A node ignores an incomplete frame.
             may_have_run = 0 < call.end_position <= self._bytes_sent or not knows_bytes_sent
-            self._finish(call, ReplyLost(error_text) if may_have_run else self._unsent_error())
+            self._finish(call, ReplyLost(text) if may_have_run else self._unsent_error())
         self.calls.clear()
         self._groups.clear()
         self.outgoing = bytearray()
         self._on_change(self)
 
     def _unsent_error(self) -> CallNotStarted:
-        return CallNotStarted(
-            f"the connection to {self.path} was closed ({self.reason}); nothing was sent"
-        )
+        text = f"the connection to {self.path} was closed ({self.reason}); nothing was sent"
+        return CallNotStarted(text)

@@ -20,7 +20,7 @@ _LOG_INTERVAL_S = 60.0
 
 
 class Subscriber:
-    """A function registered with `subscriber`. Raises ConfigError for invalid arguments.
+    """A function registered with a client's `subscriber` method. Invalid ones raise ConfigError.
 
     Each call runs in a copy of `context`.
     """
@@ -36,7 +36,7 @@ class Subscriber:
         self._logged_at = -math.inf
 
     def new_feed(self) -> Feed:
-        """Return a feed for the next subscription. `since` applies only until one has started."""
+        """Return a queue for the next subscription. `since` applies only until one has started."""
         options = self._options if self._feed is None else self._feed.options
         self._feed = Feed(options, reports_gaps=self.on_gap is not None, starts_with_gap=True)
         return self._feed
@@ -46,9 +46,5 @@ class Subscriber:
         now = time.monotonic()
         if now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
-            logger.warning(
-                "subscriber %s cannot subscribe: %s. Retrying.",
-                self.label,
-                error,
-                extra={"event": "subscriber.behind"},
-            )
+            text = "subscriber %s cannot subscribe: %s. Retrying."
+            logger.warning(text, self.label, error, extra={"event": "subscriber.behind"})

@@ -27,10 +27,12 @@ class AsyncSubscription:
     no later message is missed. The subscription survives node restarts.
     """
 
-    def __init__(self, connect: Callable[[], Connection], feed: Feed, on_gap: OnGap | None) -> None:
+    def __init__(
+        self, connect: Callable[[], Connection], queue: Feed, on_gap: OnGap | None
+    ) -> None:
         self._connect = connect
         self._connection: Connection | None = None
-        self._feed = feed
+        self._feed = queue
         self._on_gap = on_gap
 
     async def __aenter__(self) -> Self:
@@ -57,13 +59,13 @@ class AsyncSubscription:
         return self
 
     async def __anext__(self) -> "Message":
-        feed = self._feed
+        queue = self._feed
         while True:
-            while not feed.pending:
-                if feed.check_closed():
+            while not queue.pending:
+                if queue.check_closed():
                     raise StopAsyncIteration
-                await (await self._subscribe()).wait_readable(feed, math.inf)
-            if (message := feed.pop()) is not None:
+                await (await self._subscribe()).wait_readable(queue, math.inf)
+            if (message := queue.pop()) is not None:
                 return message
             assert self._on_gap is not None
             if inspect.isawaitable(result := self._on_gap()):
@@ -109,15 +111,15 @@ class ClientSubscription:
         self._close_count: int | None = client.close_count
         self._subscribe(Feed(options, reports_gaps=on_gap is not None))
 
-    def _subscribe(self, feed: Feed) -> None:
+    def _subscribe(self, queue: Feed) -> None:
         connection = self._client._get_connection()
         if self._close_count == self._client.close_count:
-            connection.driver.run(connection.open_feed(feed))
-            weakref.finalize(self, connection.close_feed_soon, feed).atexit = False
+            connection.driver.run(connection.open_feed(queue))
+            weakref.finalize(self, connection.close_feed_soon, queue).atexit = False
             connection.start_reader()
         else:
-            feed.close()
-        self._connection, self._feed, self._pid = connection, feed, os.getpid()
+            queue.close()
+        self._connection, self._feed, self._pid = connection, queue, os.getpid()
 
     @property
     def dropped(self) -> int:
@@ -172,15 +174,12 @@ class ClientSubscription:
         """Return the next message, or None once closed. `on_gap` runs in the calling thread."""
         if self._pid != os.getpid():
             # This is a forked child. Earlier messages belong to the parent.
-            reports_gaps = self._on_gap is not None
-            self._subscribe(
-                Feed(self._feed.options, reports_gaps=reports_gaps, starts_with_gap=True)
-            )
+            options, reports_gaps = self._feed.options, self._on_gap is not None
+            self._subscribe(Feed(options, reports_gaps=reports_gaps, starts_with_gap=True))
         deadline = time.monotonic() + timeout_s
         while True:
-            has_item, message = self._connection.driver.run(
-                self._connection.next(self._feed, deadline)
-            )
+            connection = self._connection
+            has_item, message = connection.driver.run(connection.next(self._feed, deadline))
             if not has_item and self._feed.is_open:
                 raise TimedOut(f"no message arrived within {timeout_s:g} s")
             if not has_item or message is not None:

@@ -13,11 +13,7 @@ if TYPE_CHECKING:
 
 
 class ThreadConnection(Connection):
-    """A thread-safe connection.
-
-    Attributes:
-        subscribers: the worker of each subscriber.
-    """
+    """A thread-safe connection. `subscriber_workers` maps each subscriber to its worker thread."""
 
     driver: ThreadDriver
 
@@ -27,7 +23,7 @@ class ThreadConnection(Connection):
         self._reader: Worker | None = None
 
     def start_reader(self) -> None:
-        """Start the background thread that fills the feeds while the application is busy."""
+        """Start the background thread that fills the subscription queues."""
         self.driver.call_soon(self._make_reader)
         if self._reader is not None:
             self._reader.start_or_retry()
@@ -41,11 +37,11 @@ class ThreadConnection(Connection):
             self.driver.run(self.keep_connected(), worker.is_interrupted)
             worker.stop()
 
-    async def next(self, feed: "Feed", deadline: float) -> "tuple[bool, Message | None]":
-        """Wait for an item until `deadline`, and return (has_item, item). Raises `feed`'s error."""
-        if not feed.pending:
-            await self.wait_readable(feed, deadline)
-        if feed.pending:
-            return True, feed.pop()
-        feed.check_closed()
+    async def next(self, queue: "Feed", deadline: float) -> "tuple[bool, Message | None]":
+        """Return (True, message or None for a gap), or (False, None) on timeout or close."""
+        if not queue.pending:
+            await self.wait_readable(queue, deadline)
+        if queue.pending:
+            return True, queue.pop()
+        queue.check_closed()  # raises the error that closed the queue, if any
         return False, None

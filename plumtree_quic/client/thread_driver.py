@@ -22,9 +22,10 @@ from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
 _T = TypeVar("_T")
 
-# A signal handler can suspend the leader indefinitely, so followers poll too. These are the
-# intervals for the handler itself, for callers with a deadline, and for callers without one.
-_SIGNAL_POLL_S, _FOLLOWER_POLL_S, _IDLE_POLL_S = 0.001, 0.05, 1.0
+# A signal handler can suspend the leader indefinitely, so followers poll too, at these intervals.
+_SIGNAL_POLL_S = 0.001  # the signal handler itself
+_FOLLOWER_POLL_S = 0.05  # callers with a deadline; multiplied by the number of followers
+_IDLE_POLL_S = 1.0  # callers without a deadline
 
 
 class Interrupted(Exception):
@@ -66,8 +67,8 @@ class ThreadDriver(ClientDriver):
     """A driver that runs in its callers' threads or greenlets, and has no thread of its own.
 
     It looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates with
-    gevent no matter when gevent patches them. A greenlet never switches while it holds the native
-    lock.
+    gevent no matter when gevent patches them. `_lock` is a native lock, which is safe because a
+    greenlet never switches while holding it.
     """
 
     def __init__(self) -> None:
@@ -134,7 +135,7 @@ class ThreadDriver(ClientDriver):
             raise
         finally:
             if self._callbacks:
-                self.call_soon(_do_nothing)
+                self.call_soon(lambda: None)  # runs the pending callbacks
             self._write_logs()
 
     def _unusable_error(self) -> LocalProtocolError:
@@ -179,13 +180,10 @@ class ThreadDriver(ClientDriver):
 
     def _read_all(self, sleeper: _Sleeper) -> None:
         # While there is a leader, a pending wakeup is meant for it and must not be consumed.
-        if (
-            self._leader is None
-            and self._wakeup_pair
-            and self._wakeup_pair[0].fileno() in sleeper.ready
-        ):
+        pair = self._wakeup_pair
+        if self._leader is None and pair and pair[0].fileno() in sleeper.ready:
             with contextlib.suppress(BlockingIOError):
-                self._wakeup_pair[0].recv(4096)
+                pair[0].recv(4096)
         if sleeper.ready or not sleeper.is_woken:
             for session in tuple(self.sockets):
                 self.read(session)
@@ -209,9 +207,9 @@ class ThreadDriver(ClientDriver):
             while self._closing:
                 self._closing.pop().close()
             if self._followers and not will_lead:
-                next(iter(self._followers))()
+                next(iter(self._followers))()  # wakes a follower to take over as the leader
         elif self._poll_set_changed:
-            self._leader()
+            self._leader()  # wakes the leader to rebuild its poll set
         self._poll_set_changed = False
 
     def _reset(self) -> None:
@@ -286,7 +284,3 @@ class ThreadDriver(ClientDriver):
 
     def _all_sockets(self) -> list[_socket.socket]:
         return [*self.sockets.values(), *self._wakeup_pair, *self._closing]
-
-
-def _do_nothing() -> None:
-    pass

@@ -26,9 +26,8 @@ class SubscriberThread:
         self._subscriber = subscriber
         self._retry_at = -math.inf
         self._feed = subscriber.new_feed()
-        self._worker = Worker(
-            f"subscriber {subscriber.label}", self._step, connection.driver.wake_all
-        )
+        name = f"subscriber {subscriber.label}"
+        self._worker = Worker(name, self._step, connection.driver.wake_all)
         self._context = subscriber.context.copy()
         self._context.run(hosts.current_worker.set, self._worker)
 
@@ -44,7 +43,10 @@ class SubscriberThread:
         # Subscribe now, so that the node sees the subscription before the client's next call.
         connection.driver.call_soon(partial(connection.add_feed, self._feed))
         try:
-            worker.start() if can_raise else worker.start_or_retry()
+            if can_raise:
+                worker.start()
+            else:
+                worker.start_or_retry()
         except RuntimeError:
             worker.stop()
             connection.close_feed_soon(self._feed)
