@@ -42,7 +42,7 @@ _MemberRef = Node | BlockingNode | NodeId | str
 
 START_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.01
-MAX_NODES = 26
+MAX_NODES = 26  # one per letter
 
 
 def _name_of(member: _MemberRef) -> str:
@@ -133,19 +133,16 @@ class _Harness:
     def _allocate_addresses(
         self, name: str
     ) -> tuple[RelayAddresses | SimulatedAddresses, list[str]]:
-        excluded = {name, *self.relay.crashed()}
-        seeds = [
-            address for other, address in self.relay.addresses.items() if other not in excluded
-        ]
+        excluded, addresses = {name, *self.relay.crashed()}, self.relay.addresses
+        seeds = [address for other, address in addresses.items() if other not in excluded]
         return self.relay.add(name), seeds
 
     def names(self, members: Sequence[_MemberRef]) -> frozenset[str]:
         """Return the names of these members."""
         known, names = self.relay.addresses, frozenset(map(_name_of, members))
         for unknown in names.difference(known):
-            raise ConfigError(
-                f"{unknown!r} is not in this cluster, whose members are {', '.join(known)}"
-            )
+            choices = ", ".join(known)
+            raise ConfigError(f"{unknown!r} is not in this cluster, whose members are {choices}")
         return names
 
     def crash(self, name: str) -> None:
@@ -245,9 +242,8 @@ class _Net(Sequence[_N], Generic[_N]):
         store: MessageStore | None = None,
     ) -> _N:
         """Create another member without starting it: ``async with net.node("d") as d``."""
-        return self._wrap(
-            self._harness.call(lambda: self._harness.make_node(name, config, delegate, store))
-        )
+        node = self._harness.call(lambda: self._harness.make_node(name, config, delegate, store))
+        return self._wrap(node)
 
     def env(self, name: str) -> dict[str, str]:
         """Return the PLUMTREE_* variables for a service that creates its own node.
@@ -309,9 +305,8 @@ class cluster:  # noqa: N801 - it is used like a function
     def __init__(self, count: int = 1, *, config: PlumtreeConfig | None = None) -> None:
         self._count = check_count("count", count, 0, "nodes")
         if self._count > MAX_NODES:
-            raise invalid_argument(
-                "count", count, f"at most {MAX_NODES} nodes, because they share a thread"
-            )
+            expected = f"at most {MAX_NODES} nodes, because they share a thread"
+            raise invalid_argument("count", count, expected)
         self._config = config
 
     async def __aenter__(self) -> Net:

@@ -15,8 +15,8 @@ from plumtree_quic.node.node import (
 def skip_baseline(node: Node) -> None:
     """Make a freshly started node skip asking its peers which messages predate it.
 
-    Nodes that start together would wait half a second for that baseline, and a new test cluster has
-    no earlier messages.
+    That starting point is the node's baseline. Nodes that start together would wait half a second
+    for it, and a new test cluster has no earlier messages.
     """
     driver = driver_of(node)
     assert driver is not None
@@ -25,19 +25,17 @@ def skip_baseline(node: Node) -> None:
 
 def membership_differences(nodes: Collection[Node], crashed: Collection[str]) -> list[str]:
     """List the nodes that are missing members or links, or still see a crashed member as alive."""
-    seen = {
+    alive_by_node = {
         node: {member.node_id for member in node.members() if member.state is MemberState.ALIVE}
         for node in nodes
     }
-    expected = {node.id for node in nodes}.union(*seen.values())
+    all_members = {node.id for node in nodes}.union(*alive_by_node.values())
     differences = []
-    for node, members in seen.items():
-        undetected = sorted(member.name for member in members if member.name in crashed)
+    for node, members in alive_by_node.items():
+        undetected = ", ".join(sorted(member.name for member in members if member.name in crashed))
         if undetected:
-            differences.append(
-                f"{node.id.name} has not detected the crash of {', '.join(undetected)}"
-            )
-        if missing := expected - members:
+            differences.append(f"{node.id.name} has not detected the crash of {undetected}")
+        if missing := all_members - members:
             names = ", ".join(sorted(member.name for member in missing))
             differences.append(f"{node.id.name} does not see {names}")
         differences += [f"{node.id.name}: {reason}" for reason in unsettled_except(node, crashed)]
@@ -51,9 +49,8 @@ def record_differences(nodes: Collection[Node]) -> list[str]:
         f"{node.id.name} does not know the handlers of {member.node_id.name}"
         for node in nodes
         for member in node.members()
-        if member.node_id in announced
-        and (member.meta, member.handlers)
-        != (announced[member.node_id].meta, announced[member.node_id].handlers)
+        if (data := announced.get(member.node_id)) is not None
+        and (member.meta, member.handlers) != (data.meta, data.handlers)
     ]
 
 
@@ -68,10 +65,8 @@ def message_differences(nodes: Collection[Node]) -> list[str]:
             differences.append(f"{node.id.name} has messages to send")
         if not persistence.is_committed(persistence.last_pending_ticket):
             differences.append(f"the store of {node.id.name} has messages to write")
-        differences += [
-            f"{subscriber} of {node.id.name} has not returned"
-            for subscriber in busy_subscribers(node)
-        ]
+        for subscriber in busy_subscribers(node):
+            differences.append(f"{subscriber} of {node.id.name} has not returned")
         if len(nodes) > 1 and not driver.core.broadcasts.baseline.is_set:
             differences.append(f"{node.id.name} is still waiting for its join baseline")
         hashes.add(driver.core.broadcasts.seen_hashes)

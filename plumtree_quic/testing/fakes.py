@@ -19,7 +19,7 @@ from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.convergence import message_differences, record_differences, skip_baseline
 from plumtree_quic.testing.sim_transport import World
 
-MAX_NODES = 26
+MAX_NODES = 26  # one per letter
 DELIVERY_TIMEOUT_S = 10.0
 """How long a broadcast waits for subscribers."""
 # Poll this many times without sleeping, then at POLL_INTERVAL_S.
@@ -97,9 +97,8 @@ async def _wait_for_records(nodes: Sequence[Node]) -> None:
 async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
     """Wait until all nodes have the same messages, and their subscribers have returned."""
     if current_call.get() is None:  # a subscriber that broadcasts would wait for itself
-        await _wait_converged(
-            lambda: message_differences(_running(nodes)), "the message was sent, but"
-        )
+        prefix = "the message was sent, but"
+        await _wait_converged(lambda: message_differences(_running(nodes)), prefix)
 
 
 def _running(nodes: Sequence[Node]) -> list[Node]:

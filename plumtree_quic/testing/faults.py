@@ -49,11 +49,7 @@ class Fault:
 
 
 class Faults:
-    """The active faults of one network.
-
-    Attributes:
-        on_change: called after a fault is added or removed, in the calling thread.
-    """
+    """The active faults of one network. `on_change` runs in the thread that changes them."""
 
     def __init__(self) -> None:
         self._active: tuple[Fault, ...] = ()

@@ -39,14 +39,11 @@ HANDSHAKE_TIMEOUT_S = NetSettings().handshake_s
 
 @attrs.define(eq=False)
 class _Handle:
-    """A scheduled callback."""
-
     callback: Callable[..., object]
     args: tuple[Any, ...]
     is_canceled: bool = False
 
     def cancel(self) -> None:
-        """Cancel the callback."""
         self.is_canceled = True
 
 
@@ -140,9 +137,9 @@ class _Socket:
 
 @attrs.define(eq=False)
 class _Process:
-    """One node's simulated process, as seen by its endpoint.
+    """One node's simulated process; implements `sim.endpoint.Process`.
 
-    `window` is the limit on a lane's bytes in flight.
+    `window` is the flow-control window of each QUIC stream, in bytes.
     """
 
     world: "World"
@@ -219,13 +216,7 @@ class _Path(Network):
 class World:
     """A simulated network and its processes, on the running event loop.
 
-    Args:
-        seed: seeds all random number generators.
-        conditions: the network conditions in the absence of faults.
-
-    Attributes:
-        sockets: the bound sockets, by address.
-        clock: wraps the event loop.
+    `seed` seeds all random number generators, and `conditions` apply in the absence of faults.
     """
 
     def __init__(self, seed: object, conditions: NetworkConditions) -> None:
@@ -278,9 +269,10 @@ class World:
         if one.is_disconnected or other.is_disconnected:
             return 1.0, 0.0
         source, target = (self._nodes.get(process.socket.address) for process in (one, other))
-        if source is None or target is None or source[1] is not target[1]:
+        if source is None or target is None:
             return 0.0, 0.0
-        return source[1].path(source[0], target[0])
+        (source_name, faults), (target_name, target_faults) = source, target
+        return faults.path(source_name, target_name) if faults is target_faults else (0.0, 0.0)
 
     # --- processes ------------------------------------------------------------------------------
 
@@ -298,7 +290,9 @@ class World:
                 "a SqliteStore writes in real time: use a MemoryStore for simulated nodes"
             )
         key = self._authority.issue(keys.node_id)
-        ring = SimCertificateCache(self._authority, key, wall_ms, max_message_age_s(config, store))
+        cert_cache = SimCertificateCache(
+            self._authority, key, wall_ms, max_message_age_s(config, store)
+        )
         sockets: list[_Socket] = []
 
         def open_socket(host: str, port: int, on_datagrams: DatagramCallback) -> _Socket:
@@ -310,9 +304,8 @@ class World:
             is_disconnected = socket.address in self._disconnected
             process = _Process(self, me, key, socket, config.lane_window, is_disconnected)
             socket.process = process
-            process.endpoint = SimEndpoint(
-                process, socket.address, self.clock.time, *args, **kwargs
-            )
+            address, now = socket.address, self.clock.time
+            process.endpoint = SimEndpoint(process, address, now, *args, **kwargs)
             return process.endpoint
 
         settings |= {"make_endpoint": make_endpoint, "store": store}
@@ -325,7 +318,7 @@ class World:
         )
         # Packets are not simulated, so skip engine detection.
         config = attrs.evolve(config, engine="aioquic")
-        return Driver(Keys(keys.node_id, key, ring), config, **settings)
+        return Driver(Keys(keys.node_id, key, cert_cache), config, **settings)
 
     def _bind(self, address: Address, on_datagrams: DatagramCallback) -> _Socket:
         host, port = address
@@ -350,14 +343,8 @@ class World:
         if path is None or other is None or not path.is_intact:
             self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
             return
-        self.clock.after(
-            path.handshake_s(process.id, other.id),
-            self._complete_handshake,
-            process,
-            other,
-            link,
-            path,
-        )
+        handshake_s = path.handshake_s(process.id, other.id)
+        self.clock.after(handshake_s, self._complete_handshake, process, other, link, path)
 
     def _complete_handshake(
         self, process: _Process, other: _Process, link: SimLink, path: _Path

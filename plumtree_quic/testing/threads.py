@@ -11,7 +11,7 @@ import attrs
 _T = TypeVar("_T")
 
 # How long, in real time, the loop waits for a thread before continuing without it. From then on,
-# the order is up to the OS scheduler.
+# the order of that thread's callbacks is up to the OS scheduler.
 SLOW_AFTER_S = 1.0
 # A job that runs this long, in real time, is considered stuck.
 STUCK_AFTER_S = 60.0
@@ -23,8 +23,7 @@ class Job:
 
     Attributes:
         label: the function's name.
-        awaited: the event loop tasks that the function is blocked on.
-        is_done: whether the function has returned.
+        blocked_on: the event loop tasks that the function is waiting for.
         is_slow: whether the loop waits for the function only when it has nothing else to do.
     """
 
@@ -55,11 +54,7 @@ thread_state = ThreadState()
 
 @attrs.define(eq=False)
 class JobTracker:
-    """Tracks one loop's executor jobs.
-
-    Attributes:
-        is_collecting: whether the loop is blocked in `collect`.
-    """
+    """Tracks one loop's executor jobs. `is_collecting` is true while `collect` blocks the loop."""
 
     is_collecting: bool = False
     # In order of submission.
@@ -104,29 +99,31 @@ class JobTracker:
         If `is_idle`, the loop has nothing else to do, so wait for slow jobs too.
         """
         order = {job: number for number, job in enumerate(self._jobs)}
-        awaited: set[Job | None] = {
-            pending_job for pending_job in self.busy() if not pending_job.is_slow
-        }
-        calls: list[_ThreadCallback] = []
+        pending_jobs: set[Job | None] = {job for job in self.busy() if not job.is_slow}
+        callbacks: list[_ThreadCallback] = []
         self.is_collecting = True
         try:
-            while awaited and (call := self._next(SLOW_AFTER_S)):
-                calls.append(call)
-                awaited.discard(call.job)
-            for pending_job in awaited:
-                if pending_job is not None:
-                    pending_job.is_slow = True
-            if is_idle and not calls and self.busy() and (call := self._next(STUCK_AFTER_S)):
-                calls.append(call)
+            while pending_jobs and (callback := self._next(SLOW_AFTER_S)):
+                callbacks.append(callback)
+                pending_jobs.discard(callback.job)
+            for job in filter(None, pending_jobs):
+                job.is_slow = True
+            if (
+                is_idle
+                and not callbacks
+                and self.busy()
+                and (callback := self._next(STUCK_AFTER_S))
+            ):
+                callbacks.append(callback)
         finally:
             self.is_collecting = False
-        while call := self._next(0.0):
-            calls.append(call)
-        for call in calls:
-            if call.is_result:
-                self._jobs.pop(call.job, None)  # type: ignore[arg-type]
-        calls.sort(key=lambda call: order.get(call.job, len(order)))  # type: ignore[arg-type]
-        return [call.handle for call in calls]
+        while callback := self._next(0.0):
+            callbacks.append(callback)
+        for callback in callbacks:
+            if callback.is_result:
+                self._jobs.pop(callback.job, None)  # type: ignore[arg-type]
+        callbacks.sort(key=lambda callback: order.get(callback.job, len(order)))  # type: ignore[arg-type]
+        return [callback.handle for callback in callbacks]
 
     def _next(self, timeout_s: float) -> "_ThreadCallback | None":
         try:

@@ -64,9 +64,8 @@ class _Selector(selectors.DefaultSelector):
             return ready
         if is_idle and (busy := loop.jobs.busy()):
             labels = ", ".join(job.label for job in busy)
-            loop.abort_test(
-                f"{labels} has been running in a thread for {STUCK_AFTER_S:g} s of real time"
-            )
+            reason = f"{labels} has been running in a thread for {STUCK_AFTER_S:g} s of real time"
+            loop.abort_test(reason)
         else:
             loop.advance(timeout)
         return ready
@@ -82,7 +81,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         jobs: tracks the executor jobs.
         world: the simulated network for the nodes on this loop.
         main: the test's task.
-        reason: why the test was canceled, or "" if it was not.
+        abort_reason: why the test was canceled, or "" if it was not.
     """
 
     world: World
@@ -136,9 +135,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def collect_thread_callbacks(self, *, is_idle: bool) -> bool:
         """Schedule the callbacks queued by threads, and return whether there were any."""
-        calls = self.jobs.collect(is_idle=is_idle)
-        self._ready.extend(calls)  # type: ignore[attr-defined]
-        return bool(calls)
+        handles = self.jobs.collect(is_idle=is_idle)
+        self._ready.extend(handles)  # type: ignore[attr-defined]
+        return bool(handles)
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., _T], *args: Any
@@ -156,7 +155,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule `callback`. The calling job counts as blocked on any task that results."""
+        """Schedule `callback`. If it creates a task, the calling job counts as blocked on it."""
         if threading.get_ident() == self._thread and not self.jobs.is_collecting:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():
