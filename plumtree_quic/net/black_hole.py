@@ -1,8 +1,8 @@
 """MTU black hole recovery: replaces a link whose large packets no longer arrive.
 
-The qh3 engine cannot reduce its packet size, so a second link is dialed with small packets. A
-stalled or unreachable peer looks the same as a black hole, so the stuck link gets one more probe
-before it is closed.
+The qh3 engine cannot reduce the packet size of a link (a QUIC connection), so a second link is
+dialed with small packets. A stalled or unreachable peer looks the same as a black hole, so the
+stuck link gets one more probe before it is closed.
 """
 
 from collections.abc import Callable
@@ -21,40 +21,37 @@ PROBE_TIMEOUT_S = 0.3
 
 @attrs.define(eq=False)
 class BlackHoleDetector:
-    """Dials replacements for stuck links and decides which of the two to keep.
+    """Dials a replacement for a stuck link and decides which of the two to keep."""
 
-    Args:
-        dirty: the endpoint's set of links with data to send.
-        avoid_large_packets: makes later links to a peer start with small packets.
-    """
-
-    _dirty: dict[Link, None]
+    _dirty: dict[Link, None]  # the endpoint's set of links with data to send
     _avoid_large_packets: Callable[[NodeId, float], None]
-    # Maps each replacement to its stuck link.
-    _stuck: WeakKeyDictionary[Link, Link] = attrs.field(factory=WeakKeyDictionary)
+    _stuck_by_replacement: WeakKeyDictionary[Link, Link] = attrs.field(factory=WeakKeyDictionary)
     # When the next replacement may be dialed for each stuck link.
     _redial_at: WeakKeyDictionary[Link, float] = attrs.field(factory=WeakKeyDictionary)
 
-    def __contains__(self, link: Link) -> bool:
-        return link in self._stuck
+    def is_replacement(self, link: Link) -> bool:
+        """Whether `link` was dialed to replace a stuck link, and has not done so yet."""
+        return link in self._stuck_by_replacement
 
     def dial_replacement(self, stuck: Link, dial: Callable[..., Link], now: float) -> None:
         """Dial a replacement for `stuck` that uses small packets. `dial` is `Endpoint.dial`."""
         if now >= self._redial_at.get(stuck, now):
             self._redial_at[stuck] = now + REDIAL_INTERVAL_S
             link = dial(stuck.address, stuck.peer, now, small_packets=True)
-            self._stuck[link] = stuck
+            self._stuck_by_replacement[link] = stuck
 
-    def may_take_over(
+    def may_proceed(
         self, link: Link, close_link: Callable[[Link, int, str, float], None], now: float
     ) -> bool:
-        """Return whether `link`, which has reached the peer, replaces its stuck link.
+        """Return whether a new link may continue its setup. Only replacements are held back.
 
-        Since the peer is reachable, the stuck link is probed once more, and the caller must call
-        again at `link.recheck_at`. If the probe is still unacknowledged then, the stuck link is
-        closed with `close_link` and its queued data is lost.
+        A replacement proves that the peer is reachable, so the stuck link is probed once more, and
+        the caller must call again at `link.resume_hello_at`. If the probe is still unacknowledged
+        then, the stuck link is closed with `close_link` and its queued data is lost.
         """
-        stuck = self._stuck[link]
+        stuck = self._stuck_by_replacement.get(link)
+        if stuck is None:
+            return True
         if stuck.state is LinkState.UP and not stuck.engine.is_black_holed:
             link.recheck_at = float("inf")
             link.close(CloseCode.GOING_AWAY, "not needed", now)
@@ -64,7 +61,7 @@ class BlackHoleDetector:
             self._dirty[stuck] = None
             link.recheck_at = now + PROBE_TIMEOUT_S
             return False
-        del self._stuck[link]
+        del self._stuck_by_replacement[link]
         link.recheck_at = float("inf")
         self._avoid_large_packets(link.peer, now)
         close_link(stuck, CloseCode.GOING_AWAY, "large packets do not arrive", now)

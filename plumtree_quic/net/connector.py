@@ -1,8 +1,6 @@
-"""Creates outgoing and incoming links, each with the packet engine that suits its path."""
+"""Creates links (QUIC connections), each with the QUIC engine that suits its network path."""
 
 from collections.abc import Callable
-
-import attrs
 
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.ids import NodeId
@@ -14,44 +12,39 @@ from plumtree_quic.net.link import Link
 from plumtree_quic.net.settings import NetSettings
 
 
-@attrs.define(eq=False)
 class Connector:
-    """Creates the links of one endpoint.
+    """Creates the links of one endpoint. `make_policy` takes the expected peer, or None for any."""
 
-    Args:
-        policy: returns the handshake policy for an expected identity (None for any).
-    """
-
-    _settings: NetSettings
-    _policy: Callable[[NodeId | None], HandshakePolicy]
-    _delegate: EndpointDelegate
-    _engine_settings: EngineSettings = attrs.field(init=False)
-    _selector: EngineSelector | None = None
-
-    def __attrs_post_init__(self) -> None:
-        settings = self._settings
+    def __init__(
+        self,
+        settings: NetSettings,
+        make_policy: Callable[[NodeId | None], HandshakePolicy],
+        delegate: EndpointDelegate,
+    ) -> None:
+        self._settings, self._make_policy, self._delegate = settings, make_policy, delegate
         self._engine_settings = EngineSettings(
             idle_timeout_s=settings.idle_s,
-            # 1.5 times the lane window: QUIC raises its limit in steps of half a window, and it
-            # must not block a sender that still has lane credit.
+            # 1.5 times the application's window per stream: QUIC raises its limit in steps of half
+            # a window, and must not block a sender that the application would let continue.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             link_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             inspect_only=settings.inspect_only,
         )
+        self._selector: EngineSelector | None = None
         if settings.engine != "aioquic":
             self._selector = EngineSelector(
                 settings.engine, loopback=settings.loopback, packet_bytes=settings.packet_bytes
             )
 
     def dial(
-        self, address: Address, expected: NodeId | None, now: float, *, small_packets: bool = False
+        self, address: Address, peer: NodeId | None, now: float, *, small_packets: bool = False
     ) -> Link:
-        """Start a handshake with `address`, accepting only `expected` (any identity if None).
+        """Start a handshake with `address`, accepting only `peer` (any identity if None).
 
         Set `small_packets` if the path is known to drop large packets.
         """
-        policy = self._policy(expected)
-        choose = self._chooser(now, expected, small_packets=small_packets)
+        policy = self._make_policy(peer)
+        choose = self._chooser(now, peer, small_packets=small_packets)
         engine = engines.dial(policy, settings=self._engine_settings, choose=choose)
         engine.connect(address, now)
         return Link(engine, self._settings, policy, address, now, dialed=True)
@@ -61,10 +54,9 @@ class Connector:
         address: Address,
         original_cid: bytes,
         retry_cid: bytes,
-        now: float,
-        *,
         rtt_s: float,
         packet_bytes: int,
+        now: float,
     ) -> Link:
         """Create the server side of a link for a dialer whose address has been validated.
 
@@ -74,7 +66,7 @@ class Connector:
             rtt_s: the RTT measured by the Retry.
             packet_bytes: the size of the datagram that triggered the Retry.
         """
-        policy = self._policy(None)
+        policy = self._make_policy(None)
         engine = engines.accept(
             policy,
             settings=self._engine_settings,
@@ -87,7 +79,7 @@ class Connector:
     def _chooser(
         self,
         now: float,
-        expected: NodeId | None = None,
+        dialed_peer: NodeId | None = None,
         *,
         small_packets: bool = False,
         rtt_s: float = 0.0,
@@ -105,16 +97,14 @@ class Connector:
             peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int, speaks_wire_1_2: bool
         ) -> PathSettings:
             # The handshake only proves an identity, which several processes may share.
-            peer = expected or peer
+            peer = dialed_peer or peer
             record = self._delegate.peer_record(peer)
-            same_zone = record is None or record.zone == self._delegate.local_record().zone
+            confirmed_bytes = min(max(confirmed_bytes, packet_bytes), self._settings.packet_bytes)
             return selector.choose(
                 peer,
                 rtt_s=max(handshake_rtt_s, rtt_s),
-                confirmed_bytes=min(
-                    max(confirmed_bytes, packet_bytes), self._settings.packet_bytes
-                ),
-                same_zone=same_zone,
+                confirmed_bytes=confirmed_bytes,
+                same_zone=record is None or record.zone == self._delegate.local_record().zone,
                 small_packets=small_packets,
                 speaks_wire_1_2=speaks_wire_1_2,
                 now=now,

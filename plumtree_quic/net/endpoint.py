@@ -1,6 +1,7 @@
 """The QUIC endpoint: all the links of one node, multiplexed on one UDP address.
 
-The endpoint is sans-I/O: the caller supplies packets and the current time, and collects packets and
+A link is a QUIC connection to one peer, and starts with an exchange of Hello frames. The endpoint
+is sans-I/O: its caller, the driver, supplies packets and the current time, and collects packets and
 events. An exception in a connection drops that connection and does not propagate. `PeerLinks`
 chooses among a peer's links, `Reconnector` schedules dials, and `Revalidator` rechecks
 certificates.
@@ -47,7 +48,7 @@ logger = logging.getLogger("plumtree_quic")
 # Internal errors beyond this number are counted but not logged.
 MAX_TRACEBACKS = 10
 # A link's events are held until `PeerLinks` has chosen between it and an older link. If more than
-# this many accumulate, all of them are released.
+# this many accumulate, they are passed to the driver early.
 MAX_HELD_EVENTS = 64
 _PAYLOAD = itemgetter(0)
 
@@ -57,7 +58,7 @@ class Endpoint:
 
     Args:
         credentials: returns this node's current credentials; called for every handshake.
-        me: this node's ID. Defaults to the identity in its certificate.
+        local_id: this node's ID. Defaults to the identity in its certificate.
         features: this node's feature flags, for the Hello.
         wall_clock: returns the current time; used only for certificate validity.
         allow_own_identity: whether to accept another process with this node's identity, so that the
@@ -81,14 +82,16 @@ class Endpoint:
         self._links: dict[Link, None] = {}
         # Links with data to send. Shared with `PeerLinks`, so never rebind it.
         self._dirty: dict[Link, None] = {}
-        self._fed_links: dict[Link, None] = {}
-        self._last_fed_at = 0.0
+        # Links with unprocessed events from received packets, and when the last packet arrived.
+        self._links_with_input: dict[Link, None] = {}
+        self._last_input_at = 0.0
         self._timers = Timers()
         self._events: list[Event] = []
         self._outgoing: list[tuple[bytes, Address]] = []
         self._closing = False
         self.counters = Counters()
         me = me or credentials().node_id
+        # Whether release 0.1.0 can parse this node's ID.
         self._has_legacy_id = me.is_plain
         self._delegate = delegate
         self._revalidator = Revalidator(
@@ -103,10 +106,10 @@ class Endpoint:
         self._peer_links = PeerLinks(me, self.counters, wants_link, emit, self._dirty, on_link_up)
         # Cached here because every packet needs them.
         self._by_peer = self._peer_links.by_peer
-        self._receive_bytes_max = settings.receive_bytes_max
+        self._max_receive_bytes = settings.receive_bytes_max
         self._black_holes = BlackHoleDetector(self._dirty, self._connector.avoid_large_packets)
         self._hello = HelloExchange(credentials, settings, features, delegate, wants_link)
-        # Bytes (sent, received) per lane by links that no longer exist.
+        # The bytes (sent, received) on each lane of the links that no longer exist.
         self._traffic = dict.fromkeys(Lane, (0, 0))
 
     # --- links ----------------------------------------------------------------------------------
@@ -143,7 +146,7 @@ class Endpoint:
     ) -> Link:
         """Make a single connection attempt; see `Connector.dial` for the arguments."""
         self._check_clock(now)
-        # Strip a ReturnAddress from an older link: its local address may no longer exist.
+        # Reduce a `ReturnAddress` to a plain tuple: its local address may no longer exist.
         address = (address[0], address[1])
         link = self._connector.dial(address, peer, now, small_packets=small_packets)
         self.counters.dialled += 1
@@ -210,9 +213,8 @@ class Endpoint:
             if violation is None:
                 continue
             kind, code, reason = violation
-            self._emit_security_event(
-                kind, peer=link.authenticated_id, address=join_address(*link.address)
-            )
+            address = join_address(*link.address)
+            self._emit_security_event(kind, peer=link.authenticated_id, address=address)
             self._events[:] = [
                 event
                 for event in self._events
@@ -273,11 +275,11 @@ class Endpoint:
         for data, address in datagrams:
             if type(data) is bytes:
                 self.receive(data, address, now)
-            elif not self._feed_batch(data, address, now):
+            elif not self._receive_batch(data, address, now):
                 for datagram in data.split():
                     self.receive(datagram, address, now)
 
-    def _feed_batch(self, batch: DatagramBatch, address: Address, now: float) -> bool:
+    def _receive_batch(self, batch: DatagramBatch, address: Address, now: float) -> bool:
         """Pass a GRO batch to its link. Return False if it must be split up instead."""
         data = batch.data
         link = self._by_cid.get(data[1:9])
@@ -285,14 +287,14 @@ class Endpoint:
             link is None
             or link.state is not LinkState.UP
             or link.address != address
-            or data[0] & 0xC0 != 0x40
-            or batch.segment_size > self._receive_bytes_max
+            or data[0] & 0xC0 != 0x40  # not a short header
+            or batch.segment_size > self._max_receive_bytes
         ):
             return False
-        self._dirty[link] = self._fed_links[link] = None
-        self._last_fed_at = now
+        self._dirty[link] = self._links_with_input[link] = None
+        self._last_input_at = now
         try:
-            # If the engine stops partway, it discards the repeated packets as duplicates.
+            # If the engine stops partway, the batch is replayed and duplicates are discarded.
             if not link.engine.receive_batch(data, batch.segment_size, now):
                 return False
         except Exception:
@@ -305,14 +307,14 @@ class Endpoint:
         """Process one UDP payload. Never raises, whatever it contains."""
         self.counters.datagrams_in += 1
         self.counters.bytes_in += len(data)
-        header = classify(data, self._receive_bytes_max)
+        header = classify(data, self._max_receive_bytes)
         if header.kind is DatagramType.DROP:
             self.counters.filtered += 1
             return
         link = self._by_cid.get(header.destination_cid)
         if link is not None:
             if link.dialed or header.kind is not DatagramType.RETRY:
-                self._feed(link, data, address, now)
+                self._receive_on_link(link, data, address, now)
             return
         if header.kind is DatagramType.INITIAL and not self._closing:
             try:
@@ -338,19 +340,13 @@ class Endpoint:
             return
         original_cid, rtt_s, packet_bytes = admitted
         self._check_clock(now)
-        link = self._connector.accept(
-            address,
-            original_cid,
-            header.destination_cid,
-            now,
-            rtt_s=rtt_s,
-            packet_bytes=packet_bytes,
-        )
+        retry_cid = header.destination_cid
+        link = self._connector.accept(address, original_cid, retry_cid, rtt_s, packet_bytes, now)
         self.counters.accepted += 1
         self._add_link(link)
-        self._by_cid[header.destination_cid] = link
-        link.connection_ids.add(header.destination_cid)
-        self._feed(link, data, address, now)
+        self._by_cid[retry_cid] = link
+        link.connection_ids.add(retry_cid)
+        self._receive_on_link(link, data, address, now)
 
     def _add_link(self, link: Link) -> None:
         self._links[link] = None
@@ -359,37 +355,34 @@ class Endpoint:
         self._refresh_cids(link)
         self._dirty[link] = None
 
-    def _feed(self, link: Link, data: bytes, address: Address, now: float) -> None:
+    def _receive_on_link(self, link: Link, data: bytes, address: Address, now: float) -> None:
         self._dirty[link] = None
         try:
             changes = link.engine.address_changes
             link.receive(data, address, now)
             if link.engine.address_changes > changes:
                 self.counters.moved += 1
-                self._emit_security_event(
-                    "link.address_changed",
-                    peer=link.authenticated_id,
-                    address=join_address(*address),
-                )
+                peer, new_address = link.authenticated_id, join_address(*address)
+                self._emit_security_event("link.address_changed", peer=peer, address=new_address)
         except Exception:
             self._abort(link, now)
             return
         if link.state is LinkState.UP:
-            # Datagrams arrive in bursts, so `_process_fed_links` handles their events together.
-            self._fed_links[link] = None
-            self._last_fed_at = now
+            # Datagrams arrive in bursts, so `_process_input` handles their events together.
+            self._links_with_input[link] = None
+            self._last_input_at = now
         else:
             self._process_events(link, now)
 
-    def _process_fed_links(self) -> None:
-        links, self._fed_links = self._fed_links, {}
+    def _process_input(self) -> None:
+        links, self._links_with_input = self._links_with_input, {}
         for link in links:
             if link in self._links:
-                self._process_events(link, self._last_fed_at)
+                self._process_events(link, self._last_input_at)
 
     def transmit(self, now: float) -> list[tuple[bytes, Address]]:
         """Return the outgoing packets of all links, each with its destination address."""
-        self._process_fed_links()
+        self._process_input()
         out, self._outgoing = self._outgoing, []
         arm = self._timers.arm
         while self._dirty:
@@ -426,29 +419,25 @@ class Endpoint:
         return deadline
 
     def reschedule_timers(self) -> None:
-        """Make `next_deadline` exact. Without this call it may be too early."""
+        """Make `next_deadline` exact. Without this call, it may return too early a time."""
         self._timers.reschedule()
 
     def advance(self, now: float) -> None:
         """Handle all timers that are due at `now`."""
-        self._process_fed_links()
+        self._process_input()
         self._check_clock(now)
         self._timers.reschedule()
         while (link := self._timers.pop(now)) is not None:
             self._dirty[link] = None
             try:
                 link.advance(now)
-                if (
-                    link.engine.is_black_holed
-                    and self._is_active(link)
-                    and not self._settings.loopback
-                ):
-                    # Loopback has no MTU black holes.
+                # Loopback has no MTU black holes.
+                is_black_holed = link.engine.is_black_holed and not self._settings.loopback
+                if is_black_holed and self._is_active(link):
                     self._black_holes.dial_replacement(link, self.dial, now)
                 if link.recheck_at <= now:
-                    (self._on_hello if link.hello is not None else self._on_handshake_completed)(
-                        link, now
-                    )
+                    resume = self._on_handshake_completed if link.hello is None else self._on_hello
+                    resume(link, now)
             except Exception:
                 self._abort(link, now)
                 continue
@@ -464,7 +453,7 @@ class Endpoint:
 
     def poll(self) -> list[Event]:
         """Return and clear the pending events."""
-        self._process_fed_links()
+        self._process_input()
         events = self._events[:]
         self._events.clear()
         return events
@@ -495,7 +484,7 @@ class Endpoint:
                 link.held_events += events
             if link.wanted_by_peer_changed:
                 link.wanted_by_peer_changed = False
-                self._on_wanted(link, now)
+                self._on_peer_interest_changed(link, now)
         if group is not None:
             if group.active is link:
                 self._events += link.writable_events()
@@ -507,41 +496,36 @@ class Endpoint:
     def _on_handshake_completed(self, link: Link, now: float) -> None:
         """Start the Hello exchange.
 
-        The dialer goes first, so that the acceptor's Hello can include its record of that specific
-        process. With peers older than wire version 1.2, the acceptor goes first.
+        The dialer goes first: processes may share a certificate, and the acceptor's Hello includes
+        its record of the one that dialed. Before wire version 1.2, the acceptor goes first.
         """
         if not link.engine.speaks_wire_1_2:
             if not self._has_legacy_id:
                 link.close(CloseCode.VERSION, "instances need wire 1.2", now)
                 return
             link.legacy_filter = self._delegate.filter_for_legacy
-        elif link in self._black_holes and not self._black_holes.may_take_over(
-            link, self._close_link, now
-        ):
+        elif not self._black_holes.may_proceed(link, self._close_link, now):
             return
         if link.dialed == link.engine.dialer_hello_first:
             link.send_hello(self._hello.build(link))
 
     def _refresh_cids(self, link: Link) -> None:
         current = link.engine.connection_ids
-        known = link.connection_ids
+        routed = link.connection_ids
         for cid in current:
-            if cid not in known:
-                known.add(cid)
+            if cid not in routed:
+                routed.add(cid)
                 self._by_cid[cid] = link
-        if len(known) > len(current) + 2:
-            live = set(current)
-            for cid in [old_cid for old_cid in known if old_cid not in live]:
-                known.discard(cid)
+        if len(routed) > len(current) + 2:
+            for cid in routed.difference(current):
+                routed.discard(cid)
                 if self._by_cid.get(cid) is link:
                     del self._by_cid[cid]
 
     def _on_hello(self, link: Link, now: float) -> None:
         if not self._hello.accept(link, now):
             return
-        if link in self._black_holes and not self._black_holes.may_take_over(
-            link, self._close_link, now
-        ):
+        if not self._black_holes.may_proceed(link, self._close_link, now):
             return
         if link.dialed != link.engine.dialer_hello_first:
             link.send_hello(self._hello.build(link))
@@ -551,7 +535,7 @@ class Endpoint:
         self._reconnector.on_link_up(link)
         self._peer_links.add(link, now)
 
-    def _on_wanted(self, link: Link, now: float) -> None:
+    def _on_peer_interest_changed(self, link: Link, now: float) -> None:
         peer = link.peer
         if not link.wanted_by_peer and peer not in self._reconnector:
             group = self._by_peer.get(peer)
@@ -583,18 +567,16 @@ class Endpoint:
         link.ended = True
         self._acceptor.clear_half_open(link)
         if link.close_code == CloseCode.LIMIT_EXCEEDED and not link.closed_by_peer:
-            self._emit_security_event(
-                "limit.hit", peer=link.authenticated_id, what=link.close_reason
-            )
+            limit = link.close_reason
+            self._emit_security_event("limit.hit", peer=link.authenticated_id, what=limit)
         if not link.was_established:
             self._on_setup_failed(link, now)
-            return
-        if self._peer_links.remove(link, now):
+        elif self._peer_links.remove(link, now):
             self._reconnector.on_link_down(link, now)
 
     def _on_setup_failed(self, link: Link, now: float) -> None:
         self._rejections.record(link, now)
-        if not link.dialed or link in self._black_holes:
+        if not link.dialed or self._black_holes.is_replacement(link):
             return
         if link.policy.expected not in self._by_peer:
             self._events.append(self._rejections.dial_failed(link))
@@ -630,11 +612,8 @@ class Endpoint:
     def _log_error(self) -> None:
         self.counters.hard_dropped += 1
         if self.counters.hard_dropped <= MAX_TRACEBACKS:
-            logger.warning(
-                "a connection was dropped after an internal error",
-                exc_info=True,
-                extra={"event": "net.error"},
-            )
+            message = "a connection was dropped after an internal error"
+            logger.warning(message, exc_info=True, extra={"event": "net.error"})
 
     def _emit_security_event(self, kind: str, **fields: object) -> None:
         self._events.append(SecurityEvent(kind, fields))

@@ -29,8 +29,7 @@ def add_length_prefix(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Return the parts of a frame body, prefixed with their total length."""
     if len(parts) == 1:
         return (varint(len(parts[0])) + parts[0],)
-    first = parts[0]
-    return (varint(sum(map(len, parts))) + first, *parts[1:])
+    return (varint(sum(map(len, parts))) + parts[0], *parts[1:])
 
 
 def pop_bytes(parts: deque[bytes], queued: int, limit: int) -> bytes:
@@ -53,8 +52,8 @@ def pop_bytes(parts: deque[bytes], queued: int, limit: int) -> bytes:
 class FrameReader:
     """Splits a lane's byte stream into frame bodies, buffering at most one incomplete frame."""
 
-    def __init__(self, frame_bytes_max: int) -> None:
-        self._max = frame_bytes_max
+    def __init__(self, max_frame_bytes: int) -> None:
+        self._max_frame_bytes = max_frame_bytes
         self._buffer = bytearray()
 
     @property
@@ -81,24 +80,24 @@ class FrameReader:
         bodies: list[tuple[bytes, int]] = []
         offset, end = 0, len(data)
         while offset < end:
-            size_bytes = 1 << (data[offset] >> 6)
-            start = offset + size_bytes
+            prefix_bytes = 1 << (data[offset] >> 6)
+            start = offset + prefix_bytes
             if start > end:
                 break
-            size = int.from_bytes(data[offset:start], "big") & ((1 << (8 * size_bytes - 2)) - 1)
-            if not 0 < size <= self._max:
+            size = int.from_bytes(data[offset:start], "big") & ((1 << (8 * prefix_bytes - 2)) - 1)
+            if not 0 < size <= self._max_frame_bytes:
                 raise WireError("a frame's length is out of range")
             if start + size > end:
                 break
-            bodies.append((data[start : start + size], size_bytes + size))
+            bodies.append((data[start : start + size], prefix_bytes + size))
             offset = start + size
         if offset < end:
             self._buffer += data[offset:]
         return bodies
 
     def _can_parse(self, buffer: bytearray) -> bool:
-        size_bytes = 1 << (buffer[0] >> 6)
-        if len(buffer) < size_bytes:
+        prefix_bytes = 1 << (buffer[0] >> 6)
+        if len(buffer) < prefix_bytes:
             return False
-        size = int.from_bytes(buffer[:size_bytes], "big") & ((1 << (8 * size_bytes - 2)) - 1)
-        return size > self._max or len(buffer) >= size_bytes + size
+        size = int.from_bytes(buffer[:prefix_bytes], "big") & ((1 << (8 * prefix_bytes - 2)) - 1)
+        return size > self._max_frame_bytes or len(buffer) >= prefix_bytes + size

@@ -1,4 +1,7 @@
-"""The Hello exchange: builds the first frame of a new link and validates the peer's."""
+"""The Hello exchange: builds the first frame of a new connection and validates the peer's.
+
+A Hello carries the sender's wire versions, features, cluster name and signed member record.
+"""
 
 import os
 from collections.abc import Callable
@@ -16,13 +19,7 @@ from plumtree_quic.security.credentials import Credentials
 
 @attrs.define(eq=False)
 class HelloExchange:
-    """Builds and validates Hello frames.
-
-    Args:
-        credentials: returns this node's credentials. Both sides must have the same cluster name.
-        features: this node's feature flags. Both sides must agree on message signing.
-        is_wanted: whether this node wants a link to a peer.
-    """
+    """Builds and validates Hello frames. Both sides must agree on cluster name and signing."""
 
     _credentials: Callable[[], Credentials]
     _settings: NetSettings
@@ -65,11 +62,11 @@ class HelloExchange:
         if hello.cluster != self._credentials().cluster:
             link.close(CloseCode.WRONG_CLUSTER, "another cluster", now)
             return False
-        peer, expected = hello.record.node_id, link.policy.expected
+        peer, dialed_peer = hello.record.node_id, link.policy.expected
         if peer.identity != link.engine.peer_id:
             link.close(CloseCode.IDENTITY_MISMATCH, "record of another identity", now)
             return False
-        if expected is not None and peer != expected:
+        if dialed_peer is not None and peer != dialed_peer:
             link.close(CloseCode.IDENTITY_MISMATCH, "another process is here", now)
             return False
         link.set_peer(peer)

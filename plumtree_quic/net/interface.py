@@ -1,7 +1,8 @@
 """The transport interface used by the driver: protocols, events and counters.
 
-A link is a QUIC connection to one peer, and a lane is one of its prioritized streams. `Link`,
-`Endpoint` and `UdpSocket` implement the protocols; the simulator has its own implementations.
+A link is a QUIC connection to one peer. A lane is one of its prioritized streams, and the Hello is
+its first frame. The driver connects the protocol core to I/O. `Link`, `Endpoint` and `UdpSocket`
+implement these protocols, as does the simulator.
 """
 
 # ruff: noqa: D102 - the members are documented on the implementing classes.
@@ -22,27 +23,19 @@ from plumtree_quic.messages.signed import Record
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.settings import NetSettings
 
+# Receives the datagrams read from a socket. The driver passes them to `Endpoint.receive_all`, then
+# runs any work that is due. An empty list only wakes the driver.
 DatagramCallback = Callable[[list[tuple[Any, Address]]], None]
-"""Driver callback for the datagrams read from a socket.
-
-The driver passes them to `Endpoint.receive_all` and runs any work that is due. An empty list only
-wakes the driver.
-"""
 
 
 class EngineProtocol(Protocol):
-    """The part of a link's packet engine that the driver uses."""
+    """The part of a link's QUIC implementation that the driver uses; see `Engine`."""
 
     @property
-    def name(self) -> str:
-        """The name of the packet engine."""
-
+    def name(self) -> str: ...
     @property
-    def key_exchange(self) -> str:
-        """The negotiated TLS key exchange group."""
-
-    def acknowledge_now(self) -> None:
-        """Send an ACK with the next packet instead of delaying it."""
+    def key_exchange(self) -> str: ...
+    def acknowledge_now(self) -> None: ...
 
 
 class LinkProtocol(Protocol):
@@ -106,7 +99,7 @@ class EndpointProtocol(Protocol):
 
 
 class EndpointDelegate(Protocol):
-    """Supplies the endpoint with member records, and decides which peers may connect."""
+    """Supplies the endpoint with signed member records, and decides which peers may connect."""
 
     def local_record(self) -> Record:
         """Return this node's own record, for the Hello."""
@@ -115,7 +108,7 @@ class EndpointDelegate(Protocol):
         """Return the latest known record of a peer, for the Hello."""
 
     def is_wanted(self, peer: NodeId) -> bool:
-        """Return whether this node wants a link to a peer not passed to `maintain_link`."""
+        """Return whether to keep a link to `peer` even without a `maintain_link` call for it."""
 
     def admit(self, peer: NodeId, key_id: bytes) -> bool:
         """Return whether this identity and certificate may connect."""
@@ -127,7 +120,7 @@ class EndpointDelegate(Protocol):
         """Return the verified part of `hello`, and the reason to reject the link ("" to accept)."""
 
     def filter_for_legacy(self, frame: Frame) -> Frame | None:
-        """Convert a frame for a 0.1.0 peer, or return None to drop it."""
+        """Convert a frame for a peer that runs release 0.1.0, or return None to drop it."""
 
 
 class EndpointFactory(Protocol):
@@ -222,7 +215,7 @@ class FrameReceived:
 
 @attrs.frozen
 class DatagramReceived:
-    """A probe or its ack arrived. Datagrams may be reordered or lost."""
+    """A SWIM ping or ack arrived. Datagrams may be reordered or lost."""
 
     link: "LinkProtocol"
     peer: NodeId
@@ -276,14 +269,14 @@ class Counters:
     bytes_in: int = 0
     bytes_out: int = 0
     filtered: int = 0  # datagrams dropped before they reached a connection
-    retries: int = 0  # Retry packets sent
-    bad_tokens: int = 0
+    retries: int = 0  # QUIC Retry packets sent
+    bad_tokens: int = 0  # invalid Retry tokens
     over_budget: int = 0  # incoming connections refused by a limit
     accepted: int = 0
     dialled: int = 0
     rejected: int = 0  # peers that failed our certificate check
     greeted: int = 0  # completed Hello exchanges
     moved: int = 0  # peer address changes
-    hard_dropped: int = 0  # internal errors
-    replaced: int = 0
+    hard_dropped: int = 0  # connections dropped after an internal error
+    replaced: int = 0  # links replaced by a newer one
     links_over_pair: int = 0  # links closed by the per-peer limit

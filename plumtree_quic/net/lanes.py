@@ -1,7 +1,8 @@
 """Lanes: the prioritized streams of a link, with credit-based flow control.
 
-Each side sends frames on one unidirectional QUIC stream per lane. The receiver reports the bytes it
-has consumed in `Credit` frames, so a slow receiver applies backpressure to the sender.
+A link is a QUIC connection to one peer. Each side sends frames on one unidirectional stream per
+lane, starting with a Hello on the control lane. The receiver reports the bytes it has consumed in
+`Credit` frames, so a slow receiver applies backpressure to the sender.
 """
 
 from collections import deque
@@ -13,16 +14,12 @@ from plumtree_quic import wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages import LANE_OF, Frame
 from plumtree_quic.messages.link import Credit, Hello, Lane
+from plumtree_quic.net import framing
 from plumtree_quic.net.engine import Engine
-from plumtree_quic.net.framing import (
-    FRAME_BYTES_MAX_BY_LANE,
-    FrameReader,
-    add_length_prefix,
-    pop_bytes,
-)
+from plumtree_quic.net.framing import FrameReader, add_length_prefix, pop_bytes
 
-# Slightly more than two maximum-size frames: credit is granted after half a window, and an
-# incomplete frame must fit in the other half.
+# The window of the control, graft and IHAVE lanes: just over two maximum-size frames. Credit is
+# granted after half a window, and an incomplete frame must fit in the other half.
 SMALL_LANE_WINDOW = 139_264
 # Window sizes are not negotiated, so credit is granted after half of the smallest window.
 CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
@@ -30,9 +27,9 @@ CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
 MAX_WINDOW_BYTES = 2 << 20
 MAX_CONTROL_BACKLOG_BYTES = 1 << 20
 MAX_BACKLOG_BYTES = 4 << 20
-# Limit on data received before the Hello. With 64 KiB of handshake data, this bounds a half-open
-# connection at 192 KiB. A well-behaved peer sends at most an initial congestion window before its
-# Hello is acknowledged.
+# Limit on data received before the Hello. With 64 KiB of handshake data, this caps the memory of a
+# half-open connection at 192 KiB. A well-behaved peer sends at most an initial congestion window
+# before its Hello is acknowledged.
 MAX_PRE_HELLO_BYTES = 131_072
 
 
@@ -44,7 +41,7 @@ class _SendingLane:
         queue: frame parts not yet passed to the engine.
         queued: the total size of `queue`.
         sent: cumulative bytes passed to the engine.
-        consumed: how many of those the peer has reported as consumed.
+        consumed: cumulative bytes that the peer has reported as consumed.
         blocked: whether a sender is waiting for credit.
     """
 
@@ -75,18 +72,15 @@ class SendingLanes:
     def __init__(self, engine: Engine, lane_window: int, *, dialed: bool) -> None:
         self.engine = engine
         self._encoder = wire.LinkEncoder()
-        large = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT, Lane.BULK)
-        large_window = min(lane_window, MAX_WINDOW_BYTES)
+        large_lanes = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT, Lane.BULK)
+        windows = dict.fromkeys(large_lanes, min(lane_window, MAX_WINDOW_BYTES))
+        # Unidirectional stream IDs start at 2 for the client and at 3 for the server.
         first_stream = 2 if dialed else 3
         self._lanes = [
-            _SendingLane(
-                lane=lane,
-                stream_id=first_stream + 4 * lane,
-                window=large_window if lane in large else SMALL_LANE_WINDOW,
-            )
+            _SendingLane(lane, first_stream + 4 * lane, windows.get(lane, SMALL_LANE_WINDOW))
             for lane in Lane
         ]
-        self._in_flight_max = MAX_CONTROL_BACKLOG_BYTES + sum(out.window for out in self._lanes)
+        self._max_in_flight = MAX_CONTROL_BACKLOG_BYTES + sum(out.window for out in self._lanes)
         self.is_blocked = False
         self.queued = 0
         self.over_limit = ""
@@ -118,7 +112,7 @@ class SendingLanes:
         unacknowledged = control.sent - self.engine.acknowledged_bytes(control.stream_id)
         if unacknowledged > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
-        elif self.engine.unacknowledged_bytes() > self._in_flight_max:
+        elif self.engine.unacknowledged_bytes() > self._max_in_flight:
             # The peer granted credit for bytes that it never acknowledged.
             self.over_limit = "unacknowledged"
 
@@ -185,10 +179,8 @@ class SendingLanes:
 
     def is_drained(self) -> bool:
         """Whether all data is acknowledged, except frames still queued on the control lane."""
-        return (
-            self.queued == self._lanes[Lane.CONTROL].queued
-            and not self.engine.unacknowledged_bytes()
-        )
+        control = self._lanes[Lane.CONTROL]
+        return self.queued == control.queued and not self.engine.unacknowledged_bytes()
 
     def traffic(self) -> Iterable[tuple[Lane, int, int]]:
         """Return (lane, bytes sent, bytes queued) for each lane."""
@@ -223,14 +215,12 @@ class _ReceivingLane:
     Attributes:
         consumed: cumulative bytes of complete frames.
         granted: the value of `consumed` last reported to the peer.
-        held: whether credit is being withheld.
     """
 
     lane: Lane
     reader: FrameReader
     consumed: int = 0
     granted: int = 0
-    held: bool = False
 
 
 class ReceivingLanes:
@@ -245,7 +235,7 @@ class ReceivingLanes:
         self._decoder = wire.LinkDecoder()
         self._stream_type = 3 if dialed else 2
         self._lanes: dict[int, _ReceivingLane] = {}
-        self._held: dict[Lane, bool] = {}
+        self._withheld: set[Lane] = set()
         # True if a Credit frame may be due on some lane.
         self._is_credit_due = False
         self._pre_hello: dict[int, bytearray] = {}
@@ -293,18 +283,16 @@ class ReceivingLanes:
             raise WireError("an unknown lane")
         if any(other.lane is lane for other in self._lanes.values()):
             raise WireError("a lane was opened twice")
-        entry = _ReceivingLane(
-            lane, FrameReader(FRAME_BYTES_MAX_BY_LANE[lane]), held=self._held.get(lane, False)
-        )
-        self._lanes[stream_id] = entry
+        reader = FrameReader(framing.FRAME_BYTES_MAX_BY_LANE[lane])
+        entry = self._lanes[stream_id] = _ReceivingLane(lane, reader)
         return entry, data[1:]
 
     def withhold_credit(self, lane: Lane, held: bool) -> None:
         """Stop granting credit for `lane` if `held` is true; otherwise resume."""
-        for entry in self._lanes.values():
-            if entry.lane is lane:
-                entry.held = held
-        self._held[lane] = held
+        if held:
+            self._withheld.add(lane)
+        else:
+            self._withheld.discard(lane)
         self._is_credit_due = True
 
     def next_credit(self) -> Credit | None:
@@ -315,7 +303,7 @@ class ReceivingLanes:
         due = [
             entry
             for entry in self._lanes.values()
-            if not entry.held
+            if entry.lane not in self._withheld
             and entry.lane is not Lane.CONTROL
             and entry.consumed - entry.granted >= CREDIT_STEP_BYTES
         ]

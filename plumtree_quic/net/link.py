@@ -1,16 +1,17 @@
 """A link: one mutually authenticated QUIC connection to a peer.
 
-A link decodes its engine's events into frames, and sends frames as datagrams or on lanes (one QUIC
-stream per priority). It does no I/O and reads no clock. If a peer has several links, `PeerLinks`
-chooses the active one.
+A link decodes the events of its engine (the QUIC implementation) into frames, and sends frames as
+datagrams or on lanes (one QUIC stream per priority). It does no I/O and reads no clock. If a peer
+has several links, `PeerLinks` chooses the active one.
 
 States::
 
     DIALING --> AWAITING_HELLO --> UP --> DRAINING --> CLOSING --> CLOSED
         \\______________\\____________\\___________________/^
 
-The dialer completes the handshake before the acceptor has verified its certificate. A link is
-therefore up only once the peer's Hello has arrived, and until then it sends only its own Hello.
+The dialer completes the handshake before the acceptor has verified the dialer's certificate. A link
+is therefore up only once the peer's first frame, the Hello, has arrived. Until then, the link sends
+nothing but its own Hello.
 """
 
 import contextlib
@@ -48,7 +49,7 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 
 MAX_QUEUED_DATAGRAMS = 256
-# Limit on Credit and Goodbye frames that change nothing. A well-behaved peer sends none.
+# Limit on Credit frames that grant nothing and on repeated Goodbyes. A correct peer sends none.
 MAX_REDUNDANT_FRAMES = 64
 PEER_ACTIVE_INTERVAL_S = 0.1
 # Minimum timeout of the liveness check that runs when a newer link could replace this one.
@@ -102,7 +103,7 @@ class Link:
     Attributes:
         advertised_wanted: whether this node has told the peer that it wants a link.
         alert: the TLS alert with which the peer rejected the handshake, or None.
-        announced: whether events go straight to the driver instead of `held_events`.
+        announced: whether the driver knows of the link, so that its events are no longer held.
         close_code, close_reason, closed_by_peer: how the link ended.
         connection_ids: the IDs that the endpoint routes to this link.
         context: reserved for the driver's own state.
@@ -111,15 +112,13 @@ class Link:
         held_events: events buffered until the endpoint chooses between this link and an older one.
         hello: the peer's Hello, once received.
         initial_host: the peer's host when the link was created.
-        legacy_filter: converts a frame for a 0.1.0 peer, or returns None to drop it. Unset for
-            newer peers.
+        legacy_filter: converts or drops frames for a peer on release 0.1.0; otherwise None.
         link_id: identifies the link in this node's Hello.
         liveness_confirmed, liveness_timed_out: the result of `check_liveness`.
         policy: the handshake policy, including the credentials this node had at the time.
-        recheck_at: when the endpoint must resume a paused Hello exchange; set by
-            `BlackHoleDetector`.
+        resume_hello_at: when to resume a Hello exchange that `BlackHoleDetector` has paused.
         replaces: the `link_id` of the link that this one replaces.
-        timer: when the link's timer fires; set by `Timers`.
+        timer_at: when the link's timer fires; set by `Timers`.
         version: the negotiated wire version, (major, minor).
         wanted_by_peer: whether the peer wants a link to this node.
         wanted_by_peer_changed: whether the endpoint has yet to handle a new LinkWanted frame.
@@ -197,7 +196,7 @@ class Link:
 
     @property
     def authenticated_id(self) -> NodeId | None:
-        """The peer's node ID: None before the handshake, and only its identity until its Hello."""
+        """The peer's node ID (None before the handshake, without instance name until its Hello)."""
         return self._peer or self.engine.peer_id
 
     @property
@@ -230,7 +229,7 @@ class Link:
             self._sending.add(message)
 
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None:
-        """Queue a probe or its ack. It is dropped if it has not been sent by `expires_at`."""
+        """Queue a SWIM ping or ack. It is dropped if it has not been sent by `expires_at`."""
         if self.state is not LinkState.UP:
             return
         data = wire.encode((self.legacy_filter and self.legacy_filter(message)) or message)
@@ -240,11 +239,8 @@ class Link:
 
     def traffic(self) -> dict[Lane, tuple[int, int, int]]:
         """Return the frame bytes (sent, received, queued) of each lane."""
-        received = self._receiving.received()
-        return {
-            lane: (sent, received.get(lane, 0), queued)
-            for lane, sent, queued in self._sending.traffic()
-        }
+        received, outgoing = self._receiving.received(), self._sending.traffic()
+        return {lane: (sent, received.get(lane, 0), queued) for lane, sent, queued in outgoing}
 
     @property
     def last_ack_at(self) -> float:
@@ -280,8 +276,8 @@ class Link:
         self._update_expiry(now)
         self._last_seen_at = now
         assert self.hello is not None
-        largest = min(self._settings.packet_bytes, self.hello.datagram_bytes_max)
-        self._mtu.start(largest, self.address[0], now)
+        max_size = min(self._settings.packet_bytes, self.hello.datagram_bytes_max)
+        self._mtu.start(max_size, self.address[0], now)
 
     def send_wanted(self, wanted: bool) -> None:
         """Tell the peer whether this node wants a link to it."""
@@ -305,8 +301,8 @@ class Link:
     def check_liveness(self, now: float) -> None:
         """Ping the peer, and later set `liveness_confirmed` or `liveness_timed_out`.
 
-        The timeout is three PTOs (probe timeouts). Without an RTT sample it is the handshake
-        timeout, because on a slow path every handshake packet is declared lost.
+        The timeout is three PTOs (probe timeouts). On a slow path there may be no RTT sample,
+        because every handshake packet was declared lost; the handshake timeout applies then.
         """
         if self._liveness_deadline is None:
             path = self.engine.path()
@@ -369,7 +365,10 @@ class Link:
             elif isinstance(event, DatagramFrameReceived):
                 self._on_datagram(event.data, events)
             elif isinstance(event, PingAcknowledged):
-                self._on_ping_acknowledged(event.uid)
+                if event.uid == _LIVENESS_UID:
+                    self._confirm_liveness()
+                else:
+                    self._mtu.on_acknowledged(event.uid)
             elif isinstance(event, HandshakeCompleted):
                 handshake_done = True
                 engine = event.engine
@@ -381,17 +380,15 @@ class Link:
             elif isinstance(event, StreamReset):
                 self.close(CloseCode.PROTOCOL_ERROR, "a lane was reset", now)
         if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
-            # The reason is already known, but the event only follows the closing period.
+            # The close reason is known now, although its event only follows the closing period.
             if engine.close_event is not None:
                 self._record_close(engine.close_event)
             self._start_closing(now)
         if self.state in (LinkState.UP, LinkState.DRAINING):
             self._track_acks(events, now)
         # Ignore the Hello if a protocol violation right after it has closed the link.
-        hello_received = (
-            self.hello is not None and not had_hello and self.state is LinkState.AWAITING_HELLO
-        )
-        return events, hello_received, handshake_done
+        is_awaiting_hello = not had_hello and self.state is LinkState.AWAITING_HELLO
+        return events, is_awaiting_hello and self.hello is not None, handshake_done
 
     def _track_acks(self, events: list[Event], now: float) -> None:
         """Treat new ACKs as proof of liveness. Other packets could be replays."""
@@ -443,11 +440,9 @@ class Link:
     @property
     def has_datagram_ready(self) -> bool:
         """Whether a datagram is queued and the engine can accept it."""
-        return (
-            bool(self._datagrams)
-            and self.state is LinkState.UP
-            and not self.engine.pending_datagrams()
-        )
+        if not self._datagrams:
+            return False
+        return self.state is LinkState.UP and not self.engine.pending_datagrams()
 
     def writable_events(self) -> list[Event]:
         """Return a Writable event for each blocked lane that is writable again."""
@@ -532,7 +527,7 @@ class Link:
         peer = self.peer
         for lane, message in self._receiving.read(event.stream_id, event.data):
             if lane is Lane.BULK:
-                # The sender waits for this ACK before it sends the next piece.
+                # The sender waits for this ACK before it sends the next piece of a large payload.
                 self.engine.acknowledge_now()
             elif lane is Lane.CONTROL and self._on_control(message):
                 continue
@@ -564,7 +559,7 @@ class Link:
         return False
 
     def _count_redundant_frame(self) -> None:
-        """Enforce a limit on redundant frames, which never reach the driver's quota."""
+        """Enforce a limit on redundant frames, which the driver's per-peer quota never sees."""
         self._redundant_frames += 1
         if self._redundant_frames > MAX_REDUNDANT_FRAMES:
             raise WireError("frames that say nothing")
@@ -578,12 +573,6 @@ class Link:
             if message is not None:
                 events.append(DatagramReceived(self, self.peer, message))
 
-    def _on_ping_acknowledged(self, uid: int) -> None:
-        if uid == _LIVENESS_UID:
-            self._confirm_liveness()
-        else:
-            self._mtu.on_acknowledged(uid)
-
     def _confirm_liveness(self) -> None:
         self.liveness_confirmed = True
         self._liveness_deadline = None
@@ -595,8 +584,6 @@ class Link:
         self.state = state
 
     def _start_closing(self, now: float) -> None:
-        if self.state is LinkState.CLOSED:
-            return
         self._set_state(LinkState.CLOSING)
         self._deadline = now + self._settings.close_s
 
@@ -610,7 +597,7 @@ class Link:
             self.close_code = code
             self.close_reason = self.close_reason or event.reason_phrase
             self.closed_by_peer = not closed_locally and self.engine.failure is None
-        if 0x100 <= code < 0x200 and not closed_locally:
+        if 0x100 <= code < 0x200 and not closed_locally:  # CRYPTO_ERROR: 0x100 + a TLS alert
             self.alert = code - 0x100
 
     def _finish_draining(self, now: float) -> None:

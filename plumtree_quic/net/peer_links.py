@@ -1,7 +1,7 @@
 """Duplicate link resolution: chooses the active link when a peer has several.
 
-Two nodes briefly have several links after a simultaneous dial, after a restart, and while one link
-replaces another. Both sides must choose the same one.
+Two nodes briefly have several links (QUIC connections) after a simultaneous dial, after a restart,
+and while one link replaces another. Both sides must choose the same one.
 """
 
 from collections.abc import Callable
@@ -12,11 +12,9 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
+# Limit on a peer's links besides the active one; replacement links are exempt. All the addresses of
+# a DNS name may belong to one node, which then receives up to 16 dials at once.
 MAX_PEER_LINKS = 32
-"""Limit on a peer's links in addition to the active one. Replacement links are exempt.
-
-A DNS name with many addresses can resolve to a single node, which then receives 16 dials at once.
-"""
 
 
 @attrs.define
@@ -47,12 +45,9 @@ class PeerLinks:
         emit: receives events for the driver.
         dirty: the endpoint's set of links with data to send.
         on_link_up: called with each link that becomes active, and the current time.
-
-    Attributes:
-        by_peer: the links of each connected peer.
     """
 
-    _me: NodeId
+    _local_id: NodeId
     _counters: Counters
     _is_wanted: Callable[[NodeId], bool]
     _emit: Callable[[Event], None]
@@ -63,7 +58,7 @@ class PeerLinks:
     def add(self, link: Link, now: float) -> None:
         """Add a newly established link, and resolve any conflict with the active one.
 
-        - A newer epoch wins immediately, because the peer has restarted.
+        - A newer epoch (process start time) wins immediately, because the peer has restarted.
         - A link whose `replaces` names the active link replaces it.
         - Otherwise the active link is pinged. If the liveness check times out, the new link wins.
           If it succeeds, this was a simultaneous dial and `_rank` breaks the tie.
@@ -78,12 +73,11 @@ class PeerLinks:
         old_epoch, new_epoch = older.hello.record.epoch, hello.record.epoch
         replaces = link.replaces or hello.replaces
         if new_epoch > old_epoch:
+            code, reason = CloseCode.DUPLICATE_LINK, "peer restarted"
             for stale in group.links():
-                stale.close(CloseCode.DUPLICATE_LINK, "peer restarted", now)
+                stale.close(code, reason, now)
                 self._dirty[stale] = None
-            self._emit(
-                LinkDown(older, link.peer, CloseCode.DUPLICATE_LINK, "peer restarted", False)
-            )
+            self._emit(LinkDown(older, link.peer, code, reason, by_peer=False))
             self._add_first(link, now)
         elif new_epoch < old_epoch:
             # Drain instead of closing, so that our Hello still arrives. It tells the old process
@@ -138,9 +132,8 @@ class PeerLinks:
         for other in group.links()[1:]:
             other.close(CloseCode.GOING_AWAY, "pair is down", now)
             self._dirty[other] = None
-        self._emit(
-            LinkDown(link, link.peer, link.close_code, link.close_reason, link.closed_by_peer)
-        )
+        code, reason = link.close_code, link.close_reason
+        self._emit(LinkDown(link, link.peer, code, reason, link.closed_by_peer))
         return True
 
     def _rank(self, link: Link) -> tuple[bool, bytes]:
@@ -151,8 +144,8 @@ class PeerLinks:
         """
         assert link.hello is not None
         if link.dialed:
-            return (self._me > link.peer, link.link_id)
-        return (link.peer > self._me, link.hello.link_id)
+            return (self._local_id > link.peer, link.link_id)
+        return (link.peer > self._local_id, link.hello.link_id)
 
     def _add_first(self, link: Link, now: float) -> None:
         self.by_peer[link.peer] = LinkGroup(link)
@@ -166,15 +159,14 @@ class PeerLinks:
         group.draining.append(older)
         link.inherit_waiters(older)
         self._counters.replaced += 1
-        self._dirty[older] = None
-        self._dirty[link] = None
+        self._dirty[older] = self._dirty[link] = None
         assert link.hello is not None
         self._emit(LinkReplaced(link, link.peer, link.hello))
         self._release_events(link)
         self._on_link_up(link, now)
         is_wanted = self._is_wanted(link.peer)
         if is_wanted != link.advertised_wanted:
-            # The value changed after our Hello, and the update went out on the old link.
+            # `is_wanted` changed after our Hello, and the update went out on the old link.
             link.send_wanted(is_wanted)
         if group.candidates:
             link.check_liveness(now)
@@ -185,9 +177,7 @@ class PeerLinks:
         Data queued on the old link is lost, so the driver sees LinkDown followed by LinkUp.
         """
         older = group.active
-        link = next(
-            (candidate for candidate in group.candidates if candidate.state is LinkState.UP), None
-        )
+        link = next((other for other in group.candidates if other.state is LinkState.UP), None)
         if link is None:
             return
         group.candidates.remove(link)

@@ -4,14 +4,14 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PROBES_PER_SIZE = 2
 MAX_LARGE_LOSSES = 3
-# Delays between probe attempts; the last one repeats. After a fallback to the base size, only the
-# last two are used (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
+# Delays between probe attempts; the last one repeats. A fallback to the base size resumes at the
+# last two delays (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
 # Common path MTUs, including IP and UDP headers: Ethernet, cloud overlay networks (1,450 and 1,460)
 # and tunnels (1,400 and 1,420).
 COMMON_MTUS = (1_500, 1_450, 1_400)
 IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 8
-# A probe's PING ID encodes its size. Lower IDs are reserved for the link.
+# A probe's PING ID encodes its size. IDs below this one are reserved for other PINGs.
 _FIRST_UID = 1_000
 
 
@@ -28,16 +28,16 @@ class MtuDiscovery:
         self.engine = engine
         self.current_size = HANDSHAKE_PACKET_BYTES
         self.probe_at = float("inf")
-        self._largest = 0
+        self._max_size = 0
         self._attempts = 0
         # IDs of unacknowledged probes.
-        self._pending: set[int] = set()
-        self._losses_before = 0
+        self._pending_uids: set[int] = set()
+        self._baseline_losses = 0
 
-    def start(self, largest: int, host: str, now: float) -> None:
-        """Start the search. `largest` is the maximum packet size that both sides accept."""
-        self._largest = largest
-        if largest > HANDSHAKE_PACKET_BYTES:
+    def start(self, max_size: int, host: str, now: float) -> None:
+        """Start the search. `max_size` is the largest packet size that both sides accept."""
+        self._max_size = max_size
+        if max_size > HANDSHAKE_PACKET_BYTES:
             self.probe(host, now)
 
     def probe(self, host: str, now: float) -> None:
@@ -45,39 +45,39 @@ class MtuDiscovery:
 
         Later attempts also probe the common MTUs above the current size.
         """
-        sizes = [self._largest]
+        sizes = [self._max_size]
         if self._attempts:
             ip_bytes = IPV6_HEADER_BYTES if ":" in host else IPV4_HEADER_BYTES
             headers = UDP_HEADER_BYTES + ip_bytes
-            sizes += [mtu - headers for mtu in COMMON_MTUS if mtu - headers < self._largest]
+            sizes += [mtu - headers for mtu in COMMON_MTUS if mtu - headers < self._max_size]
         self.probe_at = now + PROBE_INTERVALS_S[min(self._attempts, len(PROBE_INTERVALS_S) - 1)]
         self._attempts += 1
-        self._pending.clear()
+        self._pending_uids.clear()
         for size in sizes:
             if size > self.current_size:
                 for uid in _probe_uids(size):
-                    self._pending.add(uid)
+                    self._pending_uids.add(uid)
                     self.engine.probe_packet_size(size, uid)
 
     def on_acknowledged(self, uid: int) -> None:
         """Handle the ACK of PING `uid`. A size is confirmed once all its probes have arrived."""
-        if uid not in self._pending:
+        if uid not in self._pending_uids:
             return
-        self._pending.discard(uid)
+        self._pending_uids.discard(uid)
         size = (uid - _FIRST_UID) // PROBES_PER_SIZE
-        if size > self.current_size and self._pending.isdisjoint(_probe_uids(size)):
+        if size > self.current_size and self._pending_uids.isdisjoint(_probe_uids(size)):
             self.current_size = size
-            self._losses_before = self.engine.large_losses
+            self._baseline_losses = self.engine.large_losses
             self.engine.set_packet_size(size)
-            if size == self._largest:
+            if size == self._max_size:
                 self.probe_at = float("inf")
                 self._attempts = 0
 
     def check_losses(self, now: float) -> None:
         """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
-        self._losses_before = min(self._losses_before, losses)
-        if losses - self._losses_before >= MAX_LARGE_LOSSES:
+        self._baseline_losses = min(self._baseline_losses, losses)
+        if losses - self._baseline_losses >= MAX_LARGE_LOSSES:
             self.current_size = HANDSHAKE_PACKET_BYTES
             self.engine.set_packet_size(HANDSHAKE_PACKET_BYTES)
             self._attempts = len(PROBE_INTERVALS_S) - 1

@@ -12,24 +12,18 @@ from plumtree_quic.net.rejections import is_cert_rejected, is_rejection
 from plumtree_quic.net.settings import NetSettings
 
 FIRST_REDIAL_S = (0.05, 0.5)
-# Both sides redial a lost link. The larger NodeId waits longer, to avoid simultaneous dials.
+# Both sides redial a lost link. To avoid simultaneous dials, the node with the larger ID waits
+# longer, by a random time from these ranges. The second applies to the initial dial.
 LARGER_ID_DELAY_S = (0.5, 1.0)
 LARGER_ID_FIRST_DELAY_S = (0.05, 0.15)
 
 
 @attrs.define
 class DesiredLink:
-    """A peer to stay connected to.
-
-    Attributes:
-        addresses: the peer's addresses, tried round-robin.
-        failures: failed dials since the last working link.
-        dial_at: when to dial next.
-        pending_dial: the link being dialed, if any.
-    """
+    """A peer to stay connected to. Its addresses are tried round-robin."""
 
     addresses: tuple[Address, ...]
-    failures: int = 0
+    failures: int = 0  # failed dials since the last working link
     dial_at: float = 0.0
     pending_dial: Link | None = None
 
@@ -38,14 +32,11 @@ class DesiredLink:
 class Reconnector:
     """Tracks the desired links and schedules their dials.
 
-    Args:
-        is_wanted: whether this node wants a link to a peer that was not passed to `add`.
-
-    Attributes:
-        next_dial_at: no dial is due before this time; None if none is scheduled.
+    `is_wanted` reports whether this node wants a link to a peer that was not passed to `add`. No
+    dial is due before `next_dial_at`, which is None if none is scheduled.
     """
 
-    _me: NodeId
+    _local_id: NodeId
     _settings: NetSettings
     _rng: Random
     _is_wanted: Callable[[NodeId], bool]
@@ -53,6 +44,7 @@ class Reconnector:
     next_dial_at: float | None = None
 
     def __contains__(self, peer: NodeId) -> bool:
+        """Whether a link to `peer` is being maintained."""
         return peer in self._desired
 
     def wants_link(self, peer: NodeId) -> bool:
@@ -70,8 +62,7 @@ class Reconnector:
         desired = self._desired[peer] = DesiredLink(tuple(addresses))
         if not is_connected:
             # Both sides usually discover each other at the same time.
-            is_larger = self._me > peer
-            delay_s = self._rng.uniform(*LARGER_ID_FIRST_DELAY_S) if is_larger else 0.0
+            delay_s = self._rng.uniform(*LARGER_ID_FIRST_DELAY_S) if self._local_id > peer else 0.0
             self._schedule_dial(desired, now + delay_s)
         return True
 
@@ -117,7 +108,7 @@ class Reconnector:
         if desired is None:
             return
         if is_rejection(link.close_code):
-            # The dialer's side comes up before the acceptor has validated its Hello.
+            # Count this as a failed dial: the link came up here before the peer rejected it.
             delay_s = self._back_off(desired)
         else:
             desired.failures = 0
@@ -146,7 +137,7 @@ class Reconnector:
     def _schedule_redial(
         self, peer: NodeId, desired: DesiredLink, delay_s: float, now: float
     ) -> None:
-        if self._me > peer:
+        if self._local_id > peer:
             delay_s += self._rng.uniform(*LARGER_ID_DELAY_S)
         self._schedule_dial(desired, now + delay_s)
 

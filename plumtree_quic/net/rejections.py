@@ -1,7 +1,8 @@
 """Counts failed handshakes by reason and explains them to the log and the application.
 
-Unauthenticated peers can trigger rejections at will, so the security log is limited to ten lines
-per minute for each kind of event. The counters are not limited.
+A handshake here includes the exchange of Hello frames that follows TLS. Unauthenticated peers can
+trigger rejections at will, so the security log is limited to ten lines per minute for each kind of
+event. The counters are not limited.
 """
 
 from collections.abc import Callable
@@ -19,30 +20,25 @@ from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNSUPPORTED_KEY, Alert
 
 LINES_PER_MINUTE = 10
+# Close reasons that peers compare verbatim, so they must not be reworded.
 SIGNING_MISMATCH = "one side signs, the other not"
-"""The close reason when only one of two nodes signs its messages."""
 TOO_MANY_INSTANCES = "too many instances"
-"""The close reason when the peer's identity exceeds the instance limit."""
 
 # TLS alerts that mean the peer rejected our certificate. Redialing soon will not help.
 _CERTIFICATE_ALERTS = frozenset((*range(42, 50), 116))
 # Close codes that mean the two nodes cannot connect until their configuration changes.
-_INCOMPATIBLE_CODES = frozenset(
-    (
-        CloseCode.CERT_EXPIRED,
-        CloseCode.CERT_REVOKED,
-        CloseCode.IDENTITY_MISMATCH,
-        CloseCode.WRONG_CLUSTER,
-        CloseCode.VERSION,
-    )
-)
-# Close codes after which an immediate redial would fail in the same way.
-_REJECTION_CODES = _INCOMPATIBLE_CODES | {
-    CloseCode.PROTOCOL_ERROR,
-    CloseCode.LIMIT_EXCEEDED,
-    CloseCode.OVERLOADED,
+_INCOMPATIBLE_CODES = {
+    CloseCode.CERT_EXPIRED,
+    CloseCode.CERT_REVOKED,
+    CloseCode.IDENTITY_MISMATCH,
+    CloseCode.WRONG_CLUSTER,
+    CloseCode.VERSION,
 }
-# The rejection reason for each step of the certificate check.
+# Other close codes after which an immediate redial would fail in the same way.
+_BACKOFF_CODES = {CloseCode.PROTOCOL_ERROR, CloseCode.LIMIT_EXCEEDED, CloseCode.OVERLOADED}
+# The rejection reason for each step of the certificate check (`CHECKS`). These are metric labels:
+# "not_asked" means that the server requested no client certificate, and "key_not_held" that the
+# peer's signature was invalid.
 _REASON_BY_STEP = {
     1: "malformed",
     2: "protocol",
@@ -64,27 +60,16 @@ _REASON_BY_CLOSE_CODE = {
     CloseCode.IDENTITY_MISMATCH: "identity_mismatch",
     CloseCode.OVERLOADED: "overloaded",
 }
+# `Endpoint.stats` reports each as refused_REASON. Only "by_peer" is not a local rejection.
 REJECTION_REASONS = (*_REASON_BY_STEP.values(), *_REASON_BY_CLOSE_CODE.values(), "by_peer")
-"""The reasons for a failed handshake, which `Endpoint.stats` reports as refused_REASON.
-
-"by_peer" means that the peer rejected this node; all others are local rejections.
-"""
 _ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
 
 @attrs.define(eq=False)
 class Rejections:
-    """Counts and explains failed handshakes.
+    """Reports failed handshakes through `emit`, and counts them by reason in `counts`."""
 
-    Args:
-        counters: `rejected` counts the peers that failed our certificate check.
-        emit: receives events for the driver.
-
-    Attributes:
-        counts: failed handshakes by reason.
-    """
-
-    _me: NodeId
+    _local_id: NodeId
     _credentials: Callable[[], Credentials]
     _handshake_s: float
     _counters: Counters
@@ -111,16 +96,15 @@ class Rejections:
                 self._log_rejection(link, {"reason": link.close_reason})
         elif link.alert is not None or link.close_code in _REASON_BY_CLOSE_CODE:
             self.counts["by_peer"] += 1
-            if link.alert is not None and link.engine.peer_id == self._me:
-                # An older release, which rejects any peer with its own identity.
+            if link.alert is not None and link.engine.peer_id == self._local_id:
+                # The peer runs an older release, which rejects any node that shares its identity.
                 self._log_conflict(link, now)
 
     def log_limit(self, address: Address, limit: str, now: float) -> None:
         """Log that a connection from `address` was refused because of `limit`."""
         if self._may_log("limit.hit", now):
-            self._emit(
-                SecurityEvent("limit.hit", {"address": join_address(*address), "what": limit})
-            )
+            fields: dict[str, object] = {"address": join_address(*address), "what": limit}
+            self._emit(SecurityEvent("limit.hit", fields))
 
     def _log_conflict(self, link: Link, now: float) -> None:
         if self._may_log("identity.conflict", now):
@@ -128,19 +112,14 @@ class Rejections:
             self._emit(SecurityEvent("identity.conflict", {"address": address}))
 
     def _log_rejection(self, link: Link, details: dict[str, object]) -> None:
-        fields = {
-            **details,
-            "address": join_address(*link.address),
-            "dialled": link.dialed,
-            **_describe(link.engine.peer_certificates),
-        }
+        address, certificate = join_address(*link.address), _describe(link.engine.peer_certificates)
+        fields = {**details, "address": address, "dialled": link.dialed, **certificate}
         self._emit(SecurityEvent("handshake.rejected", fields))
 
     def _may_log(self, kind: str, now: float) -> bool:
         """Return whether the rate limit allows another line of this kind, and count it if so."""
-        recent = self._logged_at[kind] = [
-            logged_at for logged_at in self._logged_at.get(kind, ()) if logged_at > now - 60.0
-        ]
+        recent = [time for time in self._logged_at.get(kind, ()) if time > now - 60.0]
+        self._logged_at[kind] = recent
         if len(recent) >= LINES_PER_MINUTE:
             return False
         recent.append(now)
@@ -148,10 +127,8 @@ class Rejections:
 
     def dial_failed(self, link: Link) -> DialFailed:
         """Return the DialFailed event for `link`."""
-        expected, error = link.policy.expected, self._explain(link)
-        return DialFailed(
-            link.address, expected, error, is_cert_rejected(link), _is_incompatible(link)
-        )
+        peer, error = link.policy.expected, self._explain(link)
+        return DialFailed(link.address, peer, error, is_cert_rejected(link), _is_incompatible(link))
 
     def _explain(self, link: Link) -> PlumtreeError:
         address = join_address(*link.address)
@@ -166,12 +143,12 @@ class Rejections:
                 f"rejected {address} at step {failure.step} of the certificate check: "
                 f"{failure.reason} ({hint})"
             )
-        if link.alert is not None and link.engine.peer_id == self._me:
+        if link.alert is not None and link.engine.peer_id == self._local_id:
             return IdentityError(
                 f"{address} rejected this node because both use the same identity; give every "
                 "node its own certificate"
             )
-        if link.alert is not None and self._me.instance and not link.engine.speaks_wire_1_2:
+        if link.alert is not None and self._local_id.instance and not link.engine.speaks_wire_1_2:
             return IdentityError(
                 f"{address} rejected this node with TLS alert {link.alert}: it does not support "
                 "instance names; upgrade the older node"
@@ -188,11 +165,9 @@ class Rejections:
                     f"{address} is not in cluster {self._credentials().cluster!r}; "
                     "give both nodes the same cluster name"
                 )
+            case CloseCode.VERSION if link.close_reason == SIGNING_MISMATCH:
+                return LinkError(f"{address}: {SIGNING_MISMATCH}; give all nodes the same `sign`")
             case CloseCode.VERSION:
-                if link.close_reason == SIGNING_MISMATCH:
-                    return LinkError(
-                        f"{address}: {SIGNING_MISMATCH}; give all nodes the same `sign`"
-                    )
                 return LinkError(f"{address}: {link.close_reason}; upgrade the older node")
             case CloseCode.OVERLOADED if link.close_reason == TOO_MANY_INSTANCES:
                 return LinkError(
@@ -227,7 +202,7 @@ def is_cert_rejected(link: Link) -> bool:
 
 def is_rejection(code: int) -> bool:
     """Whether an immediate redial would fail with the same close code."""
-    return code in _REJECTION_CODES
+    return code in _INCOMPATIBLE_CODES or code in _BACKOFF_CODES
 
 
 def _is_incompatible(link: Link) -> bool:

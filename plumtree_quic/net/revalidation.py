@@ -1,8 +1,8 @@
 """Revalidates established links when credentials, policies or the wall clock change.
 
-A link can last for weeks, during which certificates are renewed, revoked or moved to another CA,
-and clocks are corrected. Links established with older credentials are replaced a few at a time, and
-keep carrying traffic until then.
+A link (a QUIC connection) can last for weeks, during which certificates are renewed, revoked or
+moved to another CA, and clocks are corrected. Links established with older credentials are replaced
+a few at a time, and keep carrying traffic until then.
 """
 
 import datetime
@@ -19,23 +19,18 @@ from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
 
+# How long a link may stay open once its peer's certificate no longer chains to a trust anchor.
+# An estimate of the time needed to replace the link.
 UNTRUSTED_GRACE_S = 10.0
-"""How long a link may stay open once its peer's certificate no longer chains to a trust anchor.
-
-This leaves time to replace the link. The value is an estimate.
-"""
 # The fraction of links that may be replaced concurrently (at least one).
 CONCURRENT_FRACTION = 0.05
-# If both sides renew their certificates at once, the larger NodeId lets the smaller dial first.
+# The node with the larger ID waits this long, so that simultaneous renewals cause only one dial.
 LARGER_ID_DELAY_S = (0.5, 1.0)
 RECHECK_INTERVAL_S = 0.05
 BACKOFF_S = (1.0, 30.0)
-
+# Smaller clock steps count as routine time synchronization. Certificate validity is only enforced
+# to the minute anyway.
 CLOCK_JUMP_S = 60.0
-"""Clock steps up to this size are treated as routine time synchronization.
-
-Certificate validity is only enforced to the minute anyway.
-"""
 CLOCK_CHECK_INTERVAL_S = 1.0
 
 
@@ -52,7 +47,7 @@ class _Replacement:
 class Revalidator:
     """Decides which links must be closed or replaced. See `Endpoint` for the arguments."""
 
-    _me: NodeId
+    _local_id: NodeId
     _credentials: Callable[[], Credentials]
     _rng: Random
     _wall_clock: Callable[[], datetime.datetime]
@@ -62,24 +57,19 @@ class Revalidator:
     # The monotonic and wall clock readings at the last check.
     _clocks: tuple[float, datetime.datetime] | None = None
 
-    def policy(self, expected: NodeId | None) -> HandshakePolicy:
-        """Return the policy for a new handshake with `expected`, or with any peer if None."""
+    def policy(self, peer: NodeId | None) -> HandshakePolicy:
+        """Return the policy for a new handshake with `peer`, or with any peer if None."""
         return HandshakePolicy(
             self._credentials(),
-            expected,
+            peer,
             self._delegate.admit,
             self._delegate.is_revoked,
             self._wall_clock,
             self._allow_own_identity,
         )
 
-    # --- the wall clock -------------------------------------------------------------------------
-
     def check_clock(self, now: float) -> SecurityEvent | None:
-        """Return an event if the wall clock has jumped since the last check.
-
-        The clock is read at most once per second.
-        """
+        """Return an event if the wall clock has jumped. Checks at most once per second."""
         previous = self._clocks
         if previous is not None and now < previous[0] + CLOCK_CHECK_INTERVAL_S:
             return None
@@ -91,8 +81,6 @@ class Revalidator:
         if abs(jumped_s) <= CLOCK_JUMP_S:
             return None
         return SecurityEvent("clock.jump", {"by_s": round(jumped_s), "now": wall.isoformat()})
-
-    # --- certificates and policies --------------------------------------------------------------
 
     def find_violation(self, link: Link) -> tuple[str, int, str] | None:
         """Return (event kind, close code, reason) if `link` must be closed, otherwise None."""
@@ -106,16 +94,16 @@ class Revalidator:
 
     def is_outdated(self, link: Link) -> bool:
         """Whether our credentials have changed or the peer's certificate is no longer trusted."""
-        return self._has_old_credentials(link) or self._find_path(link) is None
+        return self._has_old_credentials(link) or self._trusted_path(link) is None
 
     def _has_old_credentials(self, link: Link) -> bool:
         return link.policy.credentials.link_generation != self._credentials().link_generation
 
     def _cert_path(self, link: Link) -> Sequence[x509.Certificate]:
         """Return the peer's certificates, including our trust anchor if they chain to one."""
-        return self._find_path(link) or link.engine.peer_certificates
+        return self._trusted_path(link) or link.engine.peer_certificates
 
-    def _find_path(self, link: Link) -> Sequence[x509.Certificate] | None:
+    def _trusted_path(self, link: Link) -> Sequence[x509.Certificate] | None:
         if not link.engine.peer_certificates:
             return None
         leaf, *chain = link.engine.peer_certificates
@@ -123,8 +111,6 @@ class Revalidator:
             return check_chain(leaf, chain, self._credentials().anchors, self._wall_clock())
         except CheckFailed:
             return None
-
-    # --- replacing outdated links ---------------------------------------------------------------
 
     def on_credentials_changed(self, links: Iterable[Link], now: float) -> None:
         """Schedule replacements for the outdated links among `links`."""
@@ -139,8 +125,8 @@ class Revalidator:
 
     def _schedule(self, link: Link, now: float) -> None:
         peer = link.peer
-        delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._me > peer else 0.0
-        close_at = now + UNTRUSTED_GRACE_S if self._find_path(link) is None else None
+        delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._local_id > peer else 0.0
+        close_at = now + UNTRUSTED_GRACE_S if self._trusted_path(link) is None else None
         previous = self._outdated.get(peer)
         if close_at is not None and previous is not None and previous.close_at is not None:
             # Another change of credentials does not extend the grace period.
@@ -148,9 +134,8 @@ class Revalidator:
         self._outdated[peer] = _Replacement(now + delay_s, close_at)
 
     def next_deadline(self) -> float | None:
-        """Return the time at which `due` must next be called, or None."""
+        """Return the time at which `select_due` must next be called, or None."""
         if not self._outdated:
-            # Fast path: this runs on every loop iteration, and credentials rarely change.
             return None
         return min(
             plan.dial_at if plan.close_at is None else min(plan.dial_at, plan.close_at)

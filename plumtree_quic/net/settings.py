@@ -1,4 +1,7 @@
-"""Transport limits and timeouts."""
+"""Transport limits and timeouts.
+
+A link is a QUIC connection, a lane is one of its streams, and the Hello is its first frame.
+"""
 
 import attrs
 
@@ -24,15 +27,15 @@ class NetSettings:
         idle_s: a link is closed after this long without a new acknowledgment.
         ping_s: a keepalive PING is sent after this long without a new acknowledgment.
         drain_s: how long a replaced link may take to deliver its queued frames.
-        half_open_max: limit on incoming connections that have not completed the Hello exchange. One
-            address may use half of them, or all of them on loopback, where nodes share an address.
-        links_per_address_max: limit on incoming connections per address, except on loopback.
-        links_max: incoming connections are refused once the endpoint has this many.
-        datagram_bytes_max: the largest UDP payload to send or accept. With None, the endpoint sends
-            up to 1,452 (an Ethernet frame minus IPv6 and UDP headers), or 16,000 on loopback.
+        max_half_open: limit on incoming connections that have not completed the Hello exchange. One
+            address may use half of that limit, or all of it on loopback.
+        max_links_per_address: limit on incoming connections per address, except on loopback.
+        max_links: incoming connections are refused once the endpoint has this many.
+        max_datagram_bytes: the largest UDP payload to send or accept. With None, the endpoint sends
+            up to 1,452 (the Ethernet MTU minus IPv6 and UDP headers), or 16,000 on loopback.
         engine: the packet engine used after the handshake: "aioquic", "qh3" (its Rust core), or
             "auto" (qh3 on low-latency paths within a zone).
-        redial_s: the initial and maximum reconnect backoff.
+        redial_backoff_s: the initial and maximum reconnect backoff.
         rejected_backoff_s: the minimum backoff after a peer rejected this node's certificate.
         versions: the wire versions this node supports.
         inspect_only: dial peers only to read their Hello, without sending one.

@@ -1,4 +1,4 @@
-"""A timer heap for the links of an endpoint."""
+"""A timer heap for the links (QUIC connections) of an endpoint."""
 
 import heapq
 
@@ -8,8 +8,8 @@ from plumtree_quic.net.link import Link
 class Timers:
     """One timer per link. A timer may fire early, but never late.
 
-    Every packet pushes a link's deadline back. Updating the heap that often would be expensive, so
-    `reschedule` updates a timer lazily, when it is the next to fire.
+    Every packet postpones a link's deadline. Updating the heap that often would be expensive, so
+    `reschedule` updates a timer lazily, once it reaches the top of the heap.
     """
 
     def __init__(self) -> None:

@@ -40,8 +40,9 @@ MAX_SEGMENTED_BYTES = 65_000
 # Errors that mean GSO is unavailable on this path: the device has no checksum offload, or the
 # segments exceed the MTU.
 _GSO_ERRNOS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
-# The exceptions other than OSError are raised for malformed addresses.
+# Malformed addresses raise ValueError, TypeError or OverflowError.
 _SEND_ERRORS = (OSError, ValueError, TypeError, OverflowError)
+_Datagrams = list[tuple[bytes, Address]]
 
 
 @attrs.define
@@ -63,11 +64,9 @@ class DatagramBatch:
 class ReturnAddress(tuple[str, int]):
     """A sender's address, together with the local address that it sent to.
 
-    Replies must come from that local address, because a dialer drops packets from any other (RFC
-    9000, section 9). Instances compare equal to the plain tuple, so links need no special handling.
-
-    Attributes:
-        source: the control messages that set the source address.
+    Replies must come from that local address, because a client drops packets from any other (RFC
+    9000, section 9). `source` holds the control messages that select it. Instances compare equal to
+    the plain (host, port) tuple, so other code needs no special handling.
     """
 
     source: tuple[Ancillary, ...]
@@ -88,7 +87,7 @@ class UdpSocket:
         self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
         self._is_ipv6 = sock.family is socket.AF_INET6
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
-        # per datagram would fragment the heap, adding a tenth to the memory of a full message
+        # per datagram would fragment the heap, which costs 10% more memory with a full message
         # cache.
         self._read_buffer = memoryview(bytearray(_DATAGRAM_BYTES))
         self.dropped = 0
@@ -103,16 +102,11 @@ class UdpSocket:
 
     @classmethod
     def bind(cls, host: str, port: int, on_datagrams: DatagramCallback) -> "UdpSocket":
-        """Bind a socket.
+        """Bind to `host` (empty for all interfaces) and `port` (0 for an ephemeral one).
 
-        Args:
-            host: an IP address, or empty for all IPv4 and IPv6 interfaces.
-            port: the port, or 0 for an ephemeral one.
-            on_datagrams: receives the incoming datagrams, each as bytes, or several as a
-                `DatagramBatch` if `delivers_batches` is set.
-
-        Raises:
-            LinkError: the address is in use, is not local, or requires privileges.
+        `on_datagrams` receives each datagram as bytes, or several as a `DatagramBatch` if
+        `delivers_batches` is set. Raises LinkError if the address is in use, is not local, or
+        requires privileges.
         """
         return cls(open_socket(host, port), on_datagrams)
 
@@ -126,17 +120,15 @@ class UdpSocket:
         """Whether only this machine can reach the socket."""
         return ipaddress.ip_address(self.address[0]).is_loopback
 
-    def send(self, datagrams: list[tuple[bytes, Address]]) -> None:
+    def send(self, datagrams: _Datagrams) -> None:
         """Send `datagrams`. If the socket would block, queue up to 1,024 and drop the rest."""
         if not self._is_wildcard:
             self._send(datagrams, ())
             return
-        for source, group in groupby(
-            datagrams, lambda datagram: getattr(datagram[1], "source", ())
-        ):
+        for source, group in groupby(datagrams, lambda item: getattr(item[1], "source", ())):
             self._send(list(group), source)
 
-    def _send(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
+    def _send(self, datagrams: _Datagrams, source: tuple[Ancillary, ...]) -> None:
         if self._is_ipv6:
             datagrams = [(data, _as_ipv6(address)) for data, address in datagrams]
         if self._unsent:
@@ -166,7 +158,7 @@ class UdpSocket:
                 self.dropped += batch_size
             index += batch_size
 
-    def _batch_size(self, datagrams: list[tuple[bytes, Address]], index: int) -> int:
+    def _batch_size(self, datagrams: _Datagrams, index: int) -> int:
         """Return how many datagrams, starting at `index`, can be sent in one GSO call.
 
         They must share one address and one size, except that the last may be shorter.
@@ -183,9 +175,7 @@ class UdpSocket:
             count += 1
         return count
 
-    def _send_batch(
-        self, batch: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]
-    ) -> None:
+    def _send_batch(self, batch: _Datagrams, source: tuple[Ancillary, ...]) -> None:
         data, address = batch[0]
         segment = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
         self._socket.sendmsg([payload for payload, _ in batch], (segment, *source), 0, address)
@@ -197,9 +187,7 @@ class UdpSocket:
             self._loop.remove_writer(self._socket.fileno())
             self._socket.close()
 
-    def _enqueue(
-        self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]
-    ) -> None:
+    def _enqueue(self, datagrams: _Datagrams, source: tuple[Ancillary, ...]) -> None:
         capacity = MAX_UNSENT - len(self._unsent)
         self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
         self.dropped += max(0, len(datagrams) - capacity)
@@ -335,10 +323,8 @@ def _describe_bind_error(error: OSError, host: str, port: int) -> str:
         case errno.EADDRNOTAVAIL:
             return f"{address} is not an address of this machine; listen on a local address"
         case errno.EACCES:
-            return (
-                f"no permission to bind {address}: ports below 1024 are privileged; "
-                "use a higher port"
-            )
+            hint = "ports below 1024 are privileged; use a higher port"
+            return f"no permission to bind {address}: {hint}"
     return f"cannot bind {address}: {error.strerror or error}; give an IP address to listen on"
 
 
@@ -348,5 +334,5 @@ def loopback_bytes(address: Address) -> int:
     Some hosts configure the loopback interface with an Ethernet-sized MTU.
     """
     header_bytes = IPV6_HEADER_BYTES if ":" in address[0] else IPV4_HEADER_BYTES
-    payload_max = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
-    return max(HANDSHAKE_PACKET_BYTES, min(payload_max or LOOPBACK_BYTES, LOOPBACK_BYTES))
+    max_payload = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
+    return max(HANDSHAKE_PACKET_BYTES, min(max_payload or LOOPBACK_BYTES, LOOPBACK_BYTES))

@@ -594,7 +594,7 @@ def test_repeated_connects_leak_nothing(count):
     assert len(a.ups) == len(b.ups) == len(a.downs) == len(b.downs) == count
     net.run(30.0)
     assert a.tables() == b.tables() == EMPTY
-    assert not a.endpoint._fed_links
+    assert not a.endpoint._links_with_input
     assert a.endpoint.next_deadline() is None
 
 

@@ -832,7 +832,7 @@ def test_credit_without_acks_cannot_grow_the_send_buffer(monkeypatch):
             break
     assert a.downs[0].code == CloseCode.LIMIT_EXCEEDED
     assert link.close_reason == "unacknowledged"
-    assert link.engine.unacknowledged_bytes() <= link._sending._in_flight_max + 20_100
+    assert link.engine.unacknowledged_bytes() <= link._sending._max_in_flight + 20_100
 
 
 # --- datagrams ---

@@ -26,14 +26,12 @@ MAX_ADDRESSES = 4_096
 
 
 class AcceptBudget:
-    """Rate limits Retry packets and handshakes, both overall and per address.
-
-    The per-address table is bounded by LRU eviction.
-    """
+    """Rate limits Retry packets overall, and handshakes both overall and per address."""
 
     def __init__(self) -> None:
         self._retries = TokenBucket(RETRIES_PER_S, RETRIES_PER_S)
         self._socket = TokenBucket(SOCKET_HANDSHAKES_PER_S, SOCKET_BURST)
+        # Bounded by LRU eviction.
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def may_retry(self, now: float) -> bool:
@@ -86,11 +84,11 @@ class Acceptor:
         )
 
     def admit(
-        self, header: DatagramHeader, address: Address, links: int, now: float
+        self, header: DatagramHeader, address: Address, link_count: int, now: float
     ) -> tuple[bytes, float, int] | None:
         """Decide whether to accept an Initial packet that carries a token.
 
-        `links` is the endpoint's number of connections, incoming and outgoing.
+        `link_count` is the endpoint's number of connections, incoming and outgoing.
 
         Returns:
             The original Destination Connection ID, the RTT of the Retry in seconds, and the size of
@@ -101,7 +99,7 @@ class Acceptor:
         if original_cid is None:
             self._counters.bad_tokens += 1
             return None
-        limit = self._find_limit(address, links, now)
+        limit = self._find_limit(address, link_count, now)
         if limit is not None:
             self._counters.over_budget += 1
             self._on_limit(address, limit, now)
@@ -109,7 +107,7 @@ class Acceptor:
         tokens.spend(header.token, now)
         return original_cid, tokens.rtt_s, tokens.packet_bytes
 
-    def _find_limit(self, address: Address, links: int, now: float) -> str | None:
+    def _find_limit(self, address: Address, link_count: int, now: float) -> str | None:
         """Return the name of the limit that another connection from `address` would exceed."""
         settings = self._settings
         # On loopback all nodes share one address, so per-address limits do not apply.
@@ -117,16 +115,16 @@ class Acceptor:
         if len(self._half_open) >= settings.half_open_max:
             return "half-open connections"
         if not loopback:
-            from_host = sum(link.initial_host == address[0] for link in self._half_open)
-            if from_host >= settings.half_open_max // 2:
+            half_open_from_host = sum(link.initial_host == address[0] for link in self._half_open)
+            if half_open_from_host >= settings.half_open_max // 2:
                 # Reserve the other half for other hosts.
                 return "half-open connections per address"
-        if links >= settings.links_max:
+        if link_count >= settings.links_max:
             return "links"
         if self._per_host.get(address[0], 0) >= settings.links_per_address_max and not loopback:
             return "links per address"
-        # Checked last because it spends budget, and every datagram of a rejected ClientHello gets
-        # here.
+        # Checked last because it uses up the budget, and every datagram of a refused ClientHello
+        # repeats these checks.
         if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
             return "handshakes per second"
         return None

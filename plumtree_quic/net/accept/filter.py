@@ -53,10 +53,10 @@ class DatagramHeader:
 _DROP = DatagramHeader(DatagramType.DROP)
 
 
-def classify(data: bytes, datagram_bytes_max: int) -> DatagramHeader:
-    """Classify one UDP payload. Anything larger than `datagram_bytes_max` is dropped."""
+def classify(data: bytes, max_bytes: int) -> DatagramHeader:
+    """Classify one UDP payload. Anything larger than `max_bytes` is dropped."""
     size = len(data)
-    if size < MIN_DATAGRAM_BYTES or size > datagram_bytes_max:
+    if size < MIN_DATAGRAM_BYTES or size > max_bytes:
         return _DROP
     first = data[0]
     if not first & 0x80:
@@ -100,7 +100,7 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
             return _DROP  # 0-RTT, which this node never offers
         cursor = source_end
         token = b""
-        if packet_type == 0:
+        if packet_type == 0:  # Initial
             token_bytes, cursor = pull_varint(data, cursor)
             if token_bytes > MAX_TOKEN_BYTES or cursor + token_bytes > size:
                 return _DROP
@@ -113,12 +113,9 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
             if packet_type == 0 and len(destination_cid) < MIN_INITIAL_CID_BYTES:
                 return _DROP
             # A server does not pad an Initial that only acknowledges part of the ClientHello.
-            datagram_type = (
-                DatagramType.INITIAL
-                if packet_type == 0 and size >= MIN_INITIAL_DATAGRAM_BYTES
-                else DatagramType.LONG
-            )
-            header = DatagramHeader(datagram_type, destination_cid, source_cid, token)
+            is_full_initial = packet_type == 0 and size >= MIN_INITIAL_DATAGRAM_BYTES
+            kind = DatagramType.INITIAL if is_full_initial else DatagramType.LONG
+            header = DatagramHeader(kind, destination_cid, source_cid, token)
         elif destination_cid != header.destination_cid:
             return _DROP
         offset = cursor + length

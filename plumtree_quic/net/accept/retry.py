@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 TOKEN_LIFETIME_S = 10.0
 MAX_SPENT = 16_384
-"""Limit on remembered tokens; more than a node can accept within one token lifetime."""
+"""Limit on remembered used tokens; more than a node can accept within one token lifetime."""
 KEY_LIFETIME_S = 60.0
 _VERSION_1 = 1
 _NONCE_BYTES = 12
@@ -103,7 +103,7 @@ class RetryTokens:
 
     def _rotate_key(self, now: float) -> None:
         if now - self._rotated_at >= KEY_LIFETIME_S:
-            # After a long idle period, the current key is too old to keep as well.
+            # After a long idle period, even the current key is too old to retain.
             self._previous_key = self._key if now - self._rotated_at < 2 * KEY_LIFETIME_S else None
             self._key = AESGCM(os.urandom(16))
             self._rotated_at = now

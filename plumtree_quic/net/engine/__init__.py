@@ -1,8 +1,9 @@
 """The packet engine interface and the registry of engines.
 
-An engine is the QUIC implementation behind one link. `Link` and `Endpoint` depend only on `Engine`
-and the types in this module. aioquic performs every handshake, because the certificate check hooks
-into its TLS stack; the engine chosen by selection.py then takes over the connection.
+An engine is the QUIC implementation behind one link (a connection to a peer). `Link` and `Endpoint`
+depend only on `Engine` and the types in this module. aioquic performs every handshake, because the
+certificate check hooks into its TLS stack; the engine chosen by selection.py then takes over the
+connection.
 
 To add an engine, create a module or package here that implements `EngineModule`, and add it to
 `ENGINES` and to the choices of `engine` in config/protocol.py. Engines are imported lazily.
@@ -24,10 +25,7 @@ if TYPE_CHECKING:
     from plumtree_quic.security.credentials import Credentials
     from plumtree_quic.security.identity import CheckFailed
 
-ENGINES = {
-    "qh3": f"{__name__}.qh3",
-    "aioquic": f"{__name__}.aioquic",
-}
+ENGINES = {"qh3": f"{__name__}.qh3", "aioquic": f"{__name__}.aioquic"}
 """Maps each value of the `engine` setting to its module. "auto" uses the first one that works."""
 
 CONNECTION_ID_BYTES = 8
@@ -39,11 +37,7 @@ Address = tuple[str, int]
 
 
 class EngineFailed(LinkError):
-    """An engine raised an unexpected error.
-
-    The caller must drop the connection without further calls: the engine can no longer close or
-    time out by itself.
-    """
+    """An engine failed unexpectedly. It can no longer close or time out, so never call it again."""
 
 
 # --- settings and statistics ----------------------------------------------------------------------
@@ -54,9 +48,9 @@ class EngineSettings:
     """Settings of one connection.
 
     Attributes:
-        stream_window_bytes, link_window_bytes: the stream and connection flow control windows.
-        streams_max: the number of streams that the peer may have open.
-        inspect_only: the dialer reads the acceptor's Hello without sending its own.
+        stream_window_bytes, connection_window_bytes: the QUIC flow control windows.
+        max_streams: the number of streams that the peer may have open.
+        inspect_only: the client reads the server's first frame (its Hello) and sends none.
         key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only the
             two classical groups.
     """
@@ -93,7 +87,7 @@ class PathStats:
 
 @attrs.frozen
 class StepResult:
-    """The result of one step of the certificate check. `reason` is the failure or a note."""
+    """The result of one step of the certificate check. `reason` is empty if it passed."""
 
     step: int
     passed: bool
@@ -107,7 +101,7 @@ class PathSettings:
     Attributes:
         engine: the name of the engine.
         packet_bytes: the initial packet size, which the path must be known to support.
-        packet_bytes_max: the upper bound for the dialer's path MTU discovery.
+        max_packet_bytes: the upper bound for the client's path MTU discovery.
     """
 
     engine: str
@@ -122,9 +116,6 @@ The arguments are the peer, the RTT in seconds (0 if unknown), the largest packe
 through, and whether the peer supports wire version 1.2.
 """
 
-IsRevoked = Callable[["Sequence[x509.Certificate]", NodeId], bool]
-"""Whether a certificate path (leaf first) or its identity is revoked."""
-
 
 def utc_now() -> datetime.datetime:
     """Return the current wall clock time in UTC."""
@@ -137,7 +128,7 @@ class HandshakePolicy:
 
     Attributes:
         credentials: our certificate and trust anchors.
-        expected: the identity being dialed, or None to accept any.
+        expected_peer: the node being dialed, or None to accept any.
         admit: the admission policy, called with an identity and its certificate's `key_id`.
             Returning False rejects the peer with access_denied. By default, every member of the
             trust domain is admitted.
@@ -150,7 +141,7 @@ class HandshakePolicy:
     credentials: "Credentials"
     expected: NodeId | None = None
     admit: Callable[[NodeId, bytes], bool] | None = None
-    is_revoked: IsRevoked | None = None
+    is_revoked: Callable[["Sequence[x509.Certificate]", NodeId], bool] | None = None
     wall_clock: Callable[[], datetime.datetime] = utc_now
     allow_own_identity: bool = False
 
@@ -277,7 +268,7 @@ class Engine(Protocol):
 
     @property
     def last_ack_at(self) -> float:
-        """A cheap accessor for `PathStats.last_ack_at`, which a link reads after every packet."""
+        """The same as `path().last_ack_at`, but cheap enough to read after every packet."""
 
     def set_packet_size(self, size: int) -> None:
         """Set the maximum packet size. Allowed only after the handshake."""
@@ -302,7 +293,7 @@ class Engine(Protocol):
 
     @property
     def address_changes(self) -> int:
-        """The number of times the peer's address changed in the last minute."""
+        """How often the peer's address changed: in the last minute (aioquic), or ever (qh3)."""
 
     def get_peer_address(self) -> Address | None:
         """Return the peer's address, or None before its first packet."""

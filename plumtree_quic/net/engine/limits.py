@@ -1,4 +1,4 @@
-"""Limits and the ACK and key update policies shared by all engines."""
+"""Limits, and the ACK and key update policies, shared by all QUIC engines."""
 
 # Limits on unacknowledged data: bytes per stream, and packets per connection.
 MAX_STREAM_BUFFER_BYTES = 4 * 1024 * 1024

@@ -1,4 +1,4 @@
-"""Selects the packet engine for a node and for each of its links."""
+"""Selects the packet engine (the QUIC implementation) for a node and each of its connections."""
 
 import attrs
 
@@ -9,9 +9,9 @@ from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettin
 # Above this RTT, "auto" uses aioquic: qh3 treats every packet loss as congestion, which makes it
 # slow on long paths.
 MAX_RTT_S = 0.02
-# How long links to a peer use small packets after an MTU black hole, and how many such peers are
-# remembered.
-BLACK_HOLE_TTL_S, MAX_BLACK_HOLES = 3_600.0, 1_024
+# How long connections to a peer use small packets after an MTU black hole.
+BLACK_HOLE_TTL_S = 3_600.0
+MAX_BLACK_HOLED_PEERS = 1_024
 
 
 @attrs.frozen
@@ -45,12 +45,10 @@ def choose_engine(requested: str) -> Choice:
 
 
 class EngineSelector:
-    """Selects the engine and packet size of each link when its handshake completes.
+    """Selects the engine and packet size of each connection when its handshake completes.
 
-    Args:
-        requested: the value of the `engine` setting.
-        loopback: whether the socket is bound to a loopback address, which allows large packets.
-        packet_bytes: the largest UDP payload to send or accept.
+    `requested` is the value of the `engine` setting, and `packet_bytes` the largest UDP payload to
+    send or accept. A socket that is bound to a `loopback` address can use large packets.
     """
 
     def __init__(self, requested: str, *, loopback: bool, packet_bytes: int) -> None:
@@ -78,7 +76,7 @@ class EngineSelector:
         """
         small_packets = small_packets or now < self._black_holes.get(peer, now)
         if self._loopback and not small_packets:
-            # A 0.1.0 node listening on all addresses accepts only Ethernet-sized packets.
+            # Release 0.1.0 accepts only Ethernet-sized packets when it listens on all addresses.
             initial_bytes = self._packet_bytes if speaks_wire_1_2 else confirmed_bytes
             return PathSettings(self._engine, initial_bytes, self._packet_bytes)
         if self._is_explicit:
@@ -93,5 +91,5 @@ class EngineSelector:
         """Record an MTU black hole on the path to `peer`."""
         self._black_holes.pop(peer, None)
         self._black_holes[peer] = now + BLACK_HOLE_TTL_S
-        if len(self._black_holes) > MAX_BLACK_HOLES:
+        if len(self._black_holes) > MAX_BLACK_HOLED_PEERS:
             del self._black_holes[next(iter(self._black_holes))]

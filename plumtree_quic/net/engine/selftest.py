@@ -33,7 +33,7 @@ from plumtree_quic.security.credentials import Credentials
 _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _MAX_ROUNDS = 20
-_MIN_VERSION, _VERSION_END = (1, 9, 3), (1, 10, 0)
+_MIN_VERSION, _FIRST_UNSUPPORTED_VERSION = (1, 9, 3), (1, 10, 0)
 # Acceptor settings. A dialer sends a P-256 key share only after a HelloRetryRequest.
 _VARIANTS = {
     "": EngineSettings(),
@@ -45,8 +45,8 @@ _VARIANTS = {
 def self_test() -> None:
     """Refuse to start if the installed aioquic does not authenticate peers.
 
-    A valid handshake must succeed. Handshakes with no certificate, a certificate from another CA,
-    an expired certificate or the wrong identity must fail.
+    The handshakes that must fail have no certificate, a certificate from another CA, an expired
+    one, or the wrong identity.
 
     Raises:
         ConfigError: Python is running with -O, the aioquic version is unsupported, or a handshake
@@ -67,7 +67,7 @@ def _check_version(version: str) -> None:
     if match is not None:
         release = tuple(int(part or 0) for part in match.groups()[:3])
         is_prerelease = release == _MIN_VERSION and match[4] is not None
-        if _MIN_VERSION <= release < _VERSION_END and not is_prerelease:
+        if _MIN_VERSION <= release < _FIRST_UNSUPPORTED_VERSION and not is_prerelease:
             return
     raise ConfigError(
         f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.10: "
@@ -78,17 +78,14 @@ def _check_version(version: str) -> None:
 def run() -> None:
     """Raise ConfigError unless the valid handshake succeeds and all others fail."""
     trusted_ca, unknown_ca = _Authority(), _Authority()
-    a, b = trusted_ca.issue("a"), trusted_ca.issue("b")
-    expired = trusted_ca.issue("a", age=datetime.timedelta(days=3))
-    expected = NodeId(f"spiffe://{_DOMAIN}/node/b")
-    other = NodeId(f"spiffe://{_DOMAIN}/node/c")
-    _expect("a valid handshake", True, lambda: _dial(a, expected), b)
-    _expect("a dialer without a certificate", False, _dial_without_certificate, b)
-    _expect(
-        "a certificate from an unknown CA", False, lambda: _dial(unknown_ca.issue("a"), None), b
-    )
-    _expect("an expired certificate", False, lambda: _dial(expired, None), b)
-    _expect("an unexpected identity", False, lambda: _dial(a, other), b)
+    dialer, acceptor = trusted_ca.issue("a"), trusted_ca.issue("b")
+    untrusted, expired = unknown_ca.issue("a"), trusted_ca.issue("a", age_days=3)
+    wrong_id = NodeId(f"spiffe://{_DOMAIN}/node/c")
+    _expect("a valid handshake", True, lambda: _dial(dialer, acceptor.node_id), acceptor)
+    _expect("a dialer without a certificate", False, _dial_without_certificate, acceptor)
+    _expect("a certificate from an unknown CA", False, lambda: _dial(untrusted, None), acceptor)
+    _expect("an expired certificate", False, lambda: _dial(expired, None), acceptor)
+    _expect("an unexpected identity", False, lambda: _dial(dialer, wrong_id), acceptor)
 
 
 def temporary_credentials(*names: str) -> list[Credentials]:
@@ -146,16 +143,15 @@ def _run_handshake(
     return accepted
 
 
-def _dial(credentials: Credentials, expected: NodeId | None) -> AioquicEngine:
-    return dial(HandshakePolicy(credentials, expected), settings=EngineSettings())
+def _dial(credentials: Credentials, peer: NodeId | None) -> AioquicEngine:
+    return dial(HandshakePolicy(credentials, peer), settings=EngineSettings())
 
 
 def _dial_without_certificate() -> QuicConnection:
-    dialer = QuicConnection(
-        configuration=QuicConfiguration(
-            is_client=True, alpn_protocols=[ALPN], verify_mode=0, max_datagram_frame_size=65_535
-        )
+    configuration = QuicConfiguration(
+        is_client=True, alpn_protocols=[ALPN], verify_mode=0, max_datagram_frame_size=65_535
     )
+    dialer = QuicConnection(configuration=configuration)
     # Otherwise aioquic would log the expected rejection.
     silence(dialer)
     return dialer
@@ -167,47 +163,42 @@ class _Authority:
     def __init__(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "selftest")])
-        public = self._key.public_key()
         self._cert = (
-            self._builder(self._name, public, datetime.timedelta(days=4))
+            self._builder(self._name, self._key.public_key(), age_days=4, valid_days=5)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(key_usage(ca=True), critical=True)
             .sign(self._key, hashes.SHA256())
         )
 
     def _builder(
-        self, subject: x509.Name, public: ec.EllipticCurvePublicKey, age: datetime.timedelta
+        self, subject: x509.Name, key: ec.EllipticCurvePublicKey, age_days: int, valid_days: int
     ) -> x509.CertificateBuilder:
-        start = datetime.datetime.now(datetime.UTC) - age
+        start = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=age_days)
         return (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._name)
-            .public_key(public)
+            .public_key(key)
             .serial_number(x509.random_serial_number())
             .not_valid_before(start)
-            .not_valid_after(start + (age if age > datetime.timedelta(days=3) else _DAY) + _DAY)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
+            .not_valid_after(start + datetime.timedelta(days=valid_days))
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         )
 
-    def issue(self, name: str, age: datetime.timedelta = datetime.timedelta()) -> Credentials:
-        """Issue a node's credentials. An `age` of three days yields an expired certificate."""
+    def issue(self, name: str, age_days: int = 0) -> Credentials:
+        """Issue a node's credentials. The certificate expires at an age of two days."""
         key = ec.generate_private_key(ec.SECP256R1())
         node_id = f"spiffe://{_DOMAIN}/node/{name}"
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(node_id)])
+        issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         leaf = (
-            self._builder(x509.Name([]), key.public_key(), age)
-            .add_extension(
-                x509.SubjectAlternativeName([x509.UniformResourceIdentifier(node_id)]),
-                critical=True,
-            )
+            self._builder(x509.Name([]), key.public_key(), age_days, valid_days=2)
+            .add_extension(names, critical=True)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(key_usage(ca=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
-                critical=False,
-            )
+            .add_extension(issuer_key, critical=False)
             .sign(self._key, hashes.SHA256())
         )
         return Credentials(
@@ -221,6 +212,3 @@ class _Authority:
             cluster="selftest",
             generation=0,
         )
-
-
-_DAY = datetime.timedelta(days=1)

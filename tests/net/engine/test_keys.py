@@ -104,7 +104,7 @@ def test_key_update_loses_no_packets_in_flight(updates, monkeypatch):
     path = Path()
     failed = record_decrypt_failures(monkeypatch)
     for name in updates:
-        path.side(name).keys.request_update()
+        path.side(name).keys._is_update_due = True
     path.run(0.5)
     assert path.phases() == (1, 1)
     path.assert_nothing_lost()
@@ -113,10 +113,10 @@ def test_key_update_loses_no_packets_in_flight(updates, monkeypatch):
 
 def test_overlapping_key_updates_lose_nothing():
     path = Path()
-    path.side(DIALER).keys.request_update()
+    path.side(DIALER).keys._is_update_due = True
     path.run(0.01)
     assert path.phases() == (1, 0)
-    path.side(ACCEPTOR).keys.request_update()
+    path.side(ACCEPTOR).keys._is_update_due = True
     path.run(0.5)
     assert path.phases() == (1, 1)
     path.assert_nothing_lost()
@@ -124,10 +124,10 @@ def test_overlapping_key_updates_lose_nothing():
 
 def test_second_update_waits_for_confirmation_and_three_ptos():
     path = Path()
-    path.side(DIALER).keys.request_update()
+    path.side(DIALER).keys._is_update_due = True
     path.run(0.002)
     assert path.phases()[0] == 1
-    path.side(DIALER).keys.request_update()
+    path.side(DIALER).keys._is_update_due = True
     pto_s = path.side(DIALER).path().pto_s
     # One RTT for the confirmation, plus three PTOs.
     path.run(0.04 + 2.5 * pto_s)
@@ -161,7 +161,7 @@ def test_key_update_interoperates_with_version_0_1_0(initiator, monkeypatch):
     path = Path()
     failed = record_decrypt_failures(monkeypatch)
     path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT].__class__ = LegacyKeys
-    path.side(initiator).keys.request_update()
+    path.side(initiator).keys._is_update_due = True
     path.run(1.0)
     assert path.phases() == (1, 1)
     assert failed == []
@@ -174,7 +174,7 @@ def test_key_update_interoperates_with_version_0_1_0(initiator, monkeypatch):
 def test_previous_keys_are_discarded_after_three_ptos():
     path = Path()
     keys = path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT]
-    path.side(DIALER).keys.request_update()
+    path.side(DIALER).keys._is_update_due = True
     path.run(0.03)
     assert keys._previous is not None
     pto_s = path.side(ACCEPTOR).path().pto_s

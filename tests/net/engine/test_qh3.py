@@ -250,10 +250,10 @@ def test_link_that_recovers_from_a_black_hole_leaves_no_busy_timer(monkeypatch):
     monkeypatch.setattr(
         type(before.engine), "is_black_holed", property(lambda engine: engine in stuck)
     )
-    relief, replacements = inside.black_hole_detector(a.endpoint), []
+    black_holes, replacements = inside.black_hole_detector(a.endpoint), []
 
     def recheck_is_near():
-        replacements[:] = [each for each in a.open_links() if each in relief]
+        replacements[:] = [each for each in a.open_links() if black_holes.is_replacement(each)]
         return any(each.recheck_at < net.now + 1.0 for each in replacements)
 
     assert net.until(recheck_is_near, 10.0, step_s=0.01)

@@ -1,6 +1,6 @@
 """The aioquic packet engine, which also performs the handshake for every other engine.
 
-opening.py creates a connection. It starts as a `Handshake` (handshake.py, tls.py) and is then taken
+factory.py creates a connection. It starts as a `Handshake` (handshake.py, tls.py) and is then taken
 over by an engine. `AioquicEngine` (engine.py) builds on connection.py, which hardens aioquic
 against malicious peers, and adds key updates (keys.py), a fast path (fast_read.py, fast_write.py),
 received packet tracking (ack_ranges.py), stream reassembly (reassembly.py), loss recovery

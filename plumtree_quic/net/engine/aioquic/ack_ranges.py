@@ -34,7 +34,7 @@ class PacketTracker:
             return False
         self._first, self.next_expected = number, number + 1
         if number < space.largest_received_packet:
-            # The packets after a late one may already have arrived.
+            # This packet is late, so the next ones may be duplicates and must not skip the check.
             self.end_range()
         return True
 

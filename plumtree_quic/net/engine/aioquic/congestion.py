@@ -27,25 +27,25 @@ LONG_PATH_RTT_S = 0.005
 QUEUE_DELAY_S = 0.003
 QUEUE_RTT_FRACTION = 1 / 32
 QUEUE_JITTER_FACTOR, QUEUE_JITTER_MARGIN = 2.5, 3.0
-# The multiplicative decrease factor, and the additive increase in packets per round. The second
-# follows from the first: 3 * (1 - 0.6) / (1 + 0.6).
+# The multiplicative decrease factor.
 BETA = 0.6
+# The additive increase: 3 * (1 - BETA) / (1 + BETA).
 PACKETS_PER_ROUND = 0.75
-# Slow start can overshoot to twice the path's capacity, and then loses more than this fraction.
+# Slow start can overshoot to twice the path's capacity, so leaving it halves the window.
 SLOW_START_BETA = 0.5
+# An overshoot in slow start loses more than this fraction of the window.
 SLOW_START_LOSS_FRACTION = 1 / 8
-# The baseline rate of random loss: its initial value, its upper bound, and the number of packets
-# over which it is averaged.
-BASELINE_LOSS = 0.01
+# The rate of random loss is a moving average over BASELINE_LOSS_PACKETS packets.
+INITIAL_BASELINE_LOSS = 0.01
 MAX_BASELINE_LOSS = 0.05
 BASELINE_LOSS_PACKETS = 1_000
-# A queue that persists this long, or through this many reductions, is drained (`_start_drain`).
+# A queue is drained (`_start_drain`) if it lasts this long or survives this many window reductions.
 STANDING_QUEUE_S = 15.0
 MAX_REDUCTIONS = 3
 DRAIN_GAIN = 0.75
 DRAIN_ROUNDS = 2
-# Paths change, so the minimum RTT covers only the last one to two windows of this length. A queue
-# that we cause is drained in every window, so it is never mistaken for propagation delay.
+# Paths change, so the minimum RTT covers only the last one to two periods of this length. A queue
+# that we cause is drained in every period, so it is never mistaken for propagation delay.
 MIN_RTT_WINDOW_S = 20.0
 MIN_WINDOW_PACKETS = 2
 
@@ -67,15 +67,13 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._is_long_path = False
         self._has_queue = False
         # The window at the last congestion event, and the next additive increase in packets.
-        self._window_max = 0
+        self._window_at_congestion = 0
         self._packets_to_add = 0.0
-        self._baseline_loss = BASELINE_LOSS
-        # The current round: start time, peak bytes in flight, bytes acknowledged and lost, lowest
-        # RTT, and number of RTT samples.
+        self._baseline_loss = INITIAL_BASELINE_LOSS
+        # Measurements of the current round.
         self._round_start = 0.0
         self._peak_in_flight = 0
-        self._acked = 0
-        self._lost = 0
+        self._acked_bytes = self._lost_bytes = 0
         self._round_min_rtt_s = inf
         self._rtt_samples = 0
         # The start of the current RTT window, and the minimum RTTs of that and the previous one.
@@ -86,8 +84,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         # When the current queue appeared, and how many window reductions it has caused.
         self._queue_since = 0.0
         self._reductions = 0
-        # While draining: the remaining rounds, and the windows to resume with if the queue persists
-        # and if it clears.
+        # While draining: the remaining rounds, and the congestion window to restore afterward, as
+        # (if the queue persists, if it clears).
         self._drain_rounds = 0
         self._resume_windows = (0, 0)
 
@@ -109,7 +107,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             return
         size = packet.sent_bytes
         self.bytes_in_flight -= size
-        self._acked += size
+        self._acked_bytes += size
         if self.ssthresh is None and self._is_window_used():
             self.congestion_window += size
         if packet.sent_time >= self._round_start:
@@ -145,13 +143,13 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         for packet in packets:
             self.bytes_in_flight -= packet.sent_bytes
             if packet.sent_time > self._congestion_recovery_start_time:
-                self._lost += packet.sent_bytes
-        if not self._lost or self._drain_rounds:
+                self._lost_bytes += packet.sent_bytes
+        if not self._lost_bytes or self._drain_rounds:
             return
         if self._has_queue:
             self._reductions += 1
             self._reduce(now)
-        elif self._lost > self._random_loss_threshold():
+        elif self._lost_bytes > self._random_loss_threshold():
             self._reduce(now)
 
     def on_persistent_congestion(self) -> None:
@@ -183,8 +181,6 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         """The recent minimum RTT, excluding the peer's ACK delay."""
         return min(self._min_rtts_s)
 
-    # --- internals --------------------------------------------------------------------------------
-
     def _is_window_used(self) -> bool:
         # Pacing and delayed ACKs always leave part of the window unused.
         return 2 * self._peak_in_flight >= self.congestion_window
@@ -206,7 +202,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
 
     def _reduce(self, now: float) -> None:
         beta = SLOW_START_BETA if self.ssthresh is None else BETA
-        self._window_max = self.congestion_window
+        self._window_at_congestion = self.congestion_window
         self._set_window(self.congestion_window * beta)
         self.ssthresh = self.congestion_window
         self._packets_to_add = PACKETS_PER_ROUND
@@ -250,7 +246,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
 
     def _grow(self) -> None:
         """Grow the window like NewReno, accelerating once it passes the last congestion point."""
-        if self.congestion_window < self._window_max:
+        if self.congestion_window < self._window_at_congestion:
             self._packets_to_add = PACKETS_PER_ROUND
         elif self._has_queue:
             self._packets_to_add = 1.0
@@ -274,22 +270,22 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         if self._has_queue:
             self._min_rtts_s = (self._round_min_rtt_s, inf)
             self._has_queue = False
-            self._window_max = 0
+            self._window_at_congestion = 0
             self._set_window(window_if_queued)
         else:
-            self._window_max = window_if_drained
+            self._window_at_congestion = window_if_drained
             self._set_window(window_if_drained)
         self._packets_to_add = PACKETS_PER_ROUND
         self._queue_since = now
         self._reductions = 0
 
     def _update_baseline_loss(self) -> None:
-        total = self._acked + self._lost
+        total = self._acked_bytes + self._lost_bytes
         if total:
-            loss = self._lost / total
+            loss = self._lost_bytes / total
             weight = min(0.25, total / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
             self._baseline_loss += weight * (min(loss, MAX_BASELINE_LOSS) - self._baseline_loss)
-        self._acked = self._lost = 0
+        self._acked_bytes = self._lost_bytes = 0
 
 
 register_congestion_control(NAME, LossTolerantCongestionControl)

@@ -7,6 +7,7 @@ Only this package uses the private API of aioquic 1.9. tests/net/engine/test_pri
 the methods that it overrides or calls, and checks that they exist.
 """
 
+# ruff: noqa: D102 - the methods are documented on `Engine`.
 import datetime
 import logging
 from collections.abc import Iterable
@@ -66,9 +67,7 @@ def silence(connection: quic.QuicConnection) -> None:
 class GuardedConnection(quic.QuicConnection):
     """An aioquic connection with our TLS context, flow control and resource limits.
 
-    Attributes:
-        lanes: our outgoing streams, ordered by stream ID.
-        address_changes, last_ack_at: see `Engine`.
+    `lanes` holds our outgoing streams, ordered by stream ID.
     """
 
     _events: Any
@@ -86,11 +85,11 @@ class GuardedConnection(quic.QuicConnection):
         self._settings = settings
         self.lanes: list[Any] = []
         self._crypto_bytes: dict[tls.Epoch, int] = {}
-        self._address_changes: list[float] = []
+        self._moved_at: list[float] = []
         self.address_changes = 0
         self._known_addresses: list[Address] = []
         self._received = 0
-        self._received_when_raised = 0
+        self._received_at_last_raise = 0
         self._limits_due = False
         self.last_ack_at = 0.0
         self.tls: Any = None
@@ -109,64 +108,52 @@ class GuardedConnection(quic.QuicConnection):
 
     @property
     def peer_id(self) -> NodeId | None:
-        """See `Engine`."""
         return self.tls.peer_id if self._handshake_complete and self.tls is not None else None
 
     @property
     def speaks_wire_1_2(self) -> bool:
-        """See `Engine`."""
         return self.tls is not None and self.tls.alpn_negotiated != ALPN
 
     @property
     def dialer_hello_first(self) -> bool:
-        """See `Engine`."""
         return self.tls is not None and self.tls.alpn_negotiated == ALPN_1_2
 
     @property
     def peer_not_after(self) -> datetime.datetime | None:
-        """See `Engine`."""
         leaf = self.tls.peer_leaf if self.tls is not None else None
         return leaf.not_valid_after_utc if leaf is not None else None
 
     @property
     def report(self) -> list[StepResult]:
-        """See `Engine`."""
         return sorted(self.tls.report, key=attrgetter("step")) if self.tls is not None else []
 
     @property
     def failure(self) -> CheckFailed | None:
-        """See `Engine`."""
         return self.tls.failure if self.tls is not None else None
 
     @property
     def peer_certificates(self) -> tuple[x509.Certificate, ...]:
-        """See `Engine`."""
         return tuple(self.tls.peer_certificates) if self.tls is not None else ()
 
     @property
     def key_exchange(self) -> str:
-        """See `Engine`."""
         return self.tls.key_exchange if self.tls is not None else ""
 
     @property
     def connection_ids(self) -> list[bytes]:
-        """See `Engine`."""
         return [host_cid.cid for host_cid in self._host_cids]
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        """See `Engine`."""
         event = self._close_event
         return None if event is None else ConnectionTerminated(**vars(event))
 
     @property
     def ended(self) -> bool:
-        """See `Engine`."""
         return self._close_pending or self._state in _END_STATES
 
     @property
     def close_pending(self) -> bool:
-        """See `Engine`."""
         return self._close_pending
 
     @property
@@ -175,17 +162,10 @@ class GuardedConnection(quic.QuicConnection):
         return self._state is quic.QuicConnectionState.TERMINATED
 
     def close(
-        self,
-        error_code: int = 0,
-        frame_type: int | None = None,
-        reason_phrase: str = "",
+        self, error_code: int = 0, frame_type: int | None = None, reason_phrase: str = ""
     ) -> None:
         """See `Engine`. The reason is truncated: aioquic cannot send one that exceeds a packet."""
-        super().close(
-            error_code=error_code,
-            frame_type=frame_type,
-            reason_phrase=sanitize_reason(reason_phrase),
-        )
+        super().close(error_code, frame_type, reason_phrase=sanitize_reason(reason_phrase))
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
         # An oversized token would fill our Initial packets and keep us from sending anything.
@@ -193,9 +173,9 @@ class GuardedConnection(quic.QuicConnection):
             super()._receive_retry_packet(header, packet_without_tag, now)
 
     def _handle_connection_close_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
-        first = self._close_event is None
+        is_first_close = self._close_event is None
         super()._handle_connection_close_frame(context, frame_type, buf)
-        if first and self._close_event is not None:
+        if is_first_close and self._close_event is not None:
             self._close_event.reason_phrase = sanitize_reason(self._close_event.reason_phrase)
 
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
@@ -204,11 +184,11 @@ class GuardedConnection(quic.QuicConnection):
         end = buf.pull_uint_var() + buf.pull_uint_var()
         buf.seek(position)
         stream = self._crypto_streams[context.epoch]
-        seen = self._crypto_bytes
-        seen[context.epoch] = max(seen.get(context.epoch, 0), end)
+        highest_offsets = self._crypto_bytes
+        highest_offsets[context.epoch] = max(highest_offsets.get(context.epoch, 0), end)
         if (
             end > stream.receiver.starting_offset() + MAX_CRYPTO_AHEAD_BYTES
-            or sum(seen.values()) > MAX_CRYPTO_BYTES
+            or sum(highest_offsets.values()) > MAX_CRYPTO_BYTES
         ):
             self.tls.record_failure(CheckFailed(1, Alert.DECODE_ERROR, "handshake is too long"))
             raise QuicConnectionError(
@@ -283,11 +263,9 @@ class GuardedConnection(quic.QuicConnection):
         if previous:
             new = [addr for addr in self._known_addresses if addr not in previous]
             moved = bool(new) or self._known_addresses[0] != previous[0]
-            self._address_changes += [now] * max(len(new), moved)
-        self._address_changes = [
-            changed_at for changed_at in self._address_changes if changed_at > now - 60.0
-        ]
-        self.address_changes = len(self._address_changes)
+            self._moved_at += [now] * max(len(new), moved)
+        self._moved_at = [time for time in self._moved_at if time > now - 60.0]
+        self.address_changes = len(self._moved_at)
         if self.address_changes > MAX_ADDRESS_CHANGES_PER_MINUTE:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
 
@@ -301,9 +279,9 @@ class GuardedConnection(quic.QuicConnection):
         The sender still has the other half, so it does not block. Smaller steps would cost extra
         packets (RFC 9000, section 4.2).
         """
-        if self._received == self._received_when_raised:
+        if self._received == self._received_at_last_raise:
             return
-        self._received_when_raised = self._received
+        self._received_at_last_raise = self._received
         window = self._settings.stream_window_bytes
         for stream in self._streams.values():
             delivered = stream.receiver._buffer_start
@@ -358,20 +336,16 @@ class GuardedConnection(quic.QuicConnection):
         super().send_datagram_frame(data)
 
     def pending_datagrams(self) -> int:
-        """See `Engine`."""
         return len(self._datagrams_pending)
 
     def drop_pending_datagrams(self) -> None:
-        """See `Engine`."""
         self._datagrams_pending.clear()
 
     def acknowledged_bytes(self, stream_id: int) -> int:
-        """See `Engine`."""
         stream = self._streams.get(stream_id)
         return int(stream.sender._buffer_start) if stream is not None else 0
 
     def unacknowledged_bytes(self) -> int:
-        """See `Engine`."""
         total: int = 0
         for stream in self.lanes:
             total += stream.sender._buffer_stop - stream.sender._buffer_start
@@ -393,6 +367,5 @@ def _check_parameters(data: bytes) -> str:
             if parameter_id == _RESET_TOKEN_PARAMETER and size != quic.STATELESS_RESET_TOKEN_SIZE:
                 return "a reset token has a wrong size"
     except ValueError:
-        # Truncated input, which aioquic reports itself.
-        return ""
+        pass  # truncated input, which aioquic reports itself
     return ""

@@ -5,6 +5,7 @@ packet carries only in-order stream data or an ACK. This engine reads and writes
 itself, in batches (fast_read.py, fast_write.py), and leaves the rest to aioquic.
 """
 
+# ruff: noqa: D102 - the methods are documented on `Engine`.
 from collections import deque
 from math import nextafter
 from operator import attrgetter
@@ -50,8 +51,7 @@ from plumtree_quic.net.engine.limits import (
 
 # After this many consecutive ACK-only packets, send a PING so that the peer acknowledges them.
 ACK_ONLY_PACKETS_PER_PING = 64
-# This many packets after a gap are acknowledged immediately, because the sender declares a loss on
-# the third.
+# Acknowledge the first packets after a gap immediately: the sender declares a loss on the third.
 ACK_AFTER_GAP_PACKETS = 3
 _SHORT_HEADER_BYTES = 1 + CONNECTION_ID_BYTES
 # The header must be followed by enough bytes for the header protection sample (RFC 9001, section
@@ -61,14 +61,14 @@ _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 
 _STREAM_ID = attrgetter("stream_id")
 
-_RETAINED_ATTRIBUTES = (
+# The attributes that survive `release`.
+_RETAINED = (
     "_close_event",
     "_close_pending",
     "_handshake_complete",
     "address_changes",
     "last_ack_at",
 )
-"""The attributes that survive `release`."""
 
 _EVENT_TYPES: dict[type, Any] = {
     events.StreamDataReceived: StreamDataReceived,
@@ -87,10 +87,7 @@ class AioquicEngine(GuardedConnection):
     Attributes:
         space, keys: the 1-RTT packet number space and keys. Cached because each packet needs them a
             dozen times, and aioquic looks them up by epoch.
-        coalescer: merges consecutive stream data into one event.
         ack_only_packets: the number of consecutive ACK-only packets sent.
-        received_since_ack, received_bytes_since_ack: the packets and bytes received since the last
-            ACK was sent.
     """
 
     name = "aioquic"
@@ -124,7 +121,7 @@ class AioquicEngine(GuardedConnection):
     # --- receiving --------------------------------------------------------------------------------
 
     def _process_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """Handle a 1-RTT packet on the only path here, and pass anything else to aioquic."""
+        """Handle a 1-RTT packet on the fast path if possible; otherwise pass it to aioquic."""
         self.received_since_ack += 1
         self.received_bytes_since_ack += len(data)
         if not self._can_fast_read(data, addr):
@@ -240,7 +237,6 @@ class AioquicEngine(GuardedConnection):
             self.last_ack_at = context.time
 
     def next_event(self) -> EngineEvent | None:  # type: ignore[override]
-        """See `Engine`."""
         queue = self._events
         if queue:
             self.coalescer.flush()
@@ -262,7 +258,6 @@ class AioquicEngine(GuardedConnection):
     # --- sending ----------------------------------------------------------------------------------
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """See `Engine`."""
         try:
             if self._handshake_complete:
                 self._before_send(now)
@@ -298,12 +293,8 @@ class AioquicEngine(GuardedConnection):
         self._ack_requested = False
         if not self._handshake_confirmed:
             return
-        self.keys.update_if_due(
-            now,
-            self._packet_number,
-            self.space.largest_acked_packet,
-            self._loss.get_probe_timeout,
-        )
+        largest_acked, get_pto_s = space.largest_acked_packet, self._loss.get_probe_timeout
+        self.keys.update_if_due(now, self._packet_number, largest_acked, get_pto_s)
 
     def _can_fast_write(self) -> bool:
         """Whether there is nothing to send except stream data and an ACK."""
@@ -352,16 +343,15 @@ class AioquicEngine(GuardedConnection):
             # exempts overdue ACKs from pacing.
             space.ack_at = nextafter(now, 0.0)
         if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:
-            # Otherwise the peer never has to send an ACK, and our table of sent packets keeps
-            # growing.
+            # Otherwise the peer never has to send an ACK, and our sent packet table keeps growing.
             self._probe_pending = True
             self.ack_only_packets = 0
         super()._write_application(builder, network_path, now)
         # Pacing may have delayed the flow control updates.
         self._limits_due = self._limits_due and self._pacing_at is not None
 
-    # aioquic schedules streams round-robin, but lanes have priorities. A link opens its lanes in
-    # priority order, so the lowest stream ID goes first.
+    # aioquic schedules streams round-robin, but ours have priorities. They are opened in priority
+    # order, so the lowest stream ID goes first.
 
     @property
     def _streams_queue(self) -> list[Any]:
@@ -374,22 +364,17 @@ class AioquicEngine(GuardedConnection):
         self._queue = value
 
     def on_ack_eliciting_sent(self, now: float) -> None:
-        """Restart the idle timer on the first ack-eliciting packet sent since the last receive.
-
-        See RFC 9000, section 10.1.
-        """
+        """Restart the idle timer if this is the first send since a receive (RFC 9000, 10.1)."""
         if not self._ack_eliciting_sent_since_receipt:
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = True
 
     def acknowledge_now(self) -> None:
-        """See `Engine`."""
         self._ack_requested = True
 
     # --- keys, path and timers --------------------------------------------------------------------
 
     def handle_timer(self, now: float) -> None:
-        """See `Engine`."""
         try:
             super().handle_timer(now)
         except Exception as error:
@@ -401,7 +386,6 @@ class AioquicEngine(GuardedConnection):
         return int(self.keys.key_phase)
 
     def path(self) -> PathStats:
-        """See `Engine`."""
         loss = self._loss
         return PathStats(
             rtt_s=loss._rtt_smoothed,
@@ -414,15 +398,12 @@ class AioquicEngine(GuardedConnection):
         )
 
     def ping(self, uid: int) -> None:
-        """See `Engine`."""
         self.send_ping(uid)
 
     def set_packet_size(self, size: int) -> None:
         """See `Engine`. Larger packets could stall the handshake indefinitely."""
         if not self._handshake_complete:
-            raise LocalProtocolError(
-                "the packet size is fixed at 1,200 until the handshake is complete"
-            )
+            raise LocalProtocolError("cannot change the packet size during the handshake")
         self._max_datagram_size = size
         congestion: Any = self._loss._cc
         congestion._max_datagram_size = size
@@ -455,9 +436,8 @@ class AioquicEngine(GuardedConnection):
             )
             padding = builder.start_frame(QuicFrameType.PADDING)
             padding.push_bytes(bytes(builder.remaining_buffer_space))
-            datagrams += self._flush_builder(
-                builder, self._network_paths[0], self._peer_cid.cid, now
-            )
+            path = self._network_paths[0]
+            datagrams += self._flush_builder(builder, path, self._peer_cid.cid, now)
         self._size_probes.clear()
         return datagrams
 
@@ -468,7 +448,6 @@ class AioquicEngine(GuardedConnection):
 
     @property
     def large_losses(self) -> int:
-        """See `Engine`."""
         return int(self._loss.large_losses)
 
     def probe(self) -> None:
@@ -477,12 +456,8 @@ class AioquicEngine(GuardedConnection):
     def release(self) -> None:
         """See `Engine`. Breaks the reference cycles between the connection's components."""
         path, unacknowledged = self.path(), self.unacknowledged_bytes()
-        acknowledged = {
-            stream_id: self.acknowledged_bytes(stream_id) for stream_id in self._streams
-        }
-        retained = {
-            name: value for name, value in vars(self).items() if name in _RETAINED_ATTRIBUTES
-        }
+        acknowledged = {stream: self.acknowledged_bytes(stream) for stream in self._streams}
+        retained = {name: value for name, value in vars(self).items() if name in _RETAINED}
         context = None if self.tls is None else TlsSummary.from_context(self.tls)
         for space in self._spaces.values():
             # Each packet's callbacks refer back to the space.

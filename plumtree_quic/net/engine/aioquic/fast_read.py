@@ -20,10 +20,7 @@ _HAS_OFFSET, _HAS_LENGTH, _FIN = 0x04, 0x02, 0x01
 
 
 class StreamCoalescer:
-    """Merges consecutive data of one stream into a single event, which is cheaper to process.
-
-    `events` is the connection's event queue.
-    """
+    """Merges consecutive data of one stream in the queue `events`, to reduce per-event overhead."""
 
     __slots__ = ("_event", "_pieces", "events")
 
@@ -82,9 +79,8 @@ def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_ty
         if stream_id < 0x40 and offset >> 30 == 2 and size >> 14 == 1:
             # The common encoding: a 1-byte stream ID, a 4-byte offset and a 2-byte length.
             position = start + _HEADER.size
-            return _deliver(
-                connection, payload, start, position, stream_id, offset & 0x3FFF_FFFF, size & 0x3FFF
-            )
+            offset, size = offset & 0x3FFF_FFFF, size & 0x3FFF
+            return _deliver(connection, payload, start, position, stream_id, offset, size)
     offset = 0
     try:
         stream_id, position = _varint(payload, start + 1)
@@ -102,20 +98,14 @@ def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_ty
 
 
 def _deliver(
-    connection: Any,
-    payload: bytes,
-    start: int,
-    position: int,
-    stream_id: int,
-    offset: int,
-    size: int,
+    engine: Any, payload: bytes, start: int, position: int, stream_id: int, offset: int, size: int
 ) -> int:
-    """Deliver the frame data at `position` if it is in order. Returns like `_read_stream`."""
+    """Deliver the data at `position` if it is in order. Return its end offset, or else `start`."""
     stop = position + size
-    stream = connection._streams.get(stream_id)
+    stream = engine._streams.get(stream_id)
     if stream is None or stop > len(payload) or not size:
         return start
-    receiver, limit = stream.receiver, connection._local_max_data
+    receiver, limit = stream.receiver, engine._local_max_data
     end_offset = offset + size
     if (
         receiver.is_finished
@@ -127,13 +117,13 @@ def _deliver(
         return start
     receiver._buffer_start = receiver.highest_offset = end_offset
     limit.used += size
-    connection._local_max_data_consumed += size
-    connection.coalescer.add(stream_id, payload[position:stop])
+    engine._local_max_data_consumed += size
+    engine.coalescer.add(stream_id, payload[position:stop])
     return stop
 
 
 def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
-    """Process an ACK frame with a single range. Returns like `_read_stream`."""
+    """Process a single-range ACK. Return its end offset, or `start` to leave it to aioquic."""
     try:
         largest, position = _varint(payload, start + 1)
         delay, position = _varint(payload, position)
@@ -149,11 +139,9 @@ def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
         or not loss.peer_completed_address_validation
     ):
         return start
-    connection.process_ack(
-        RangeSet((range(largest - first_range, largest + 1),)),
-        (delay << connection._remote_ack_delay_exponent) / 1_000_000,
-        now,
-    )
+    ranges = RangeSet((range(largest - first_range, largest + 1),))
+    delay_s = (delay << connection._remote_ack_delay_exponent) / 1_000_000
+    connection.process_ack(ranges, delay_s, now)
     return position
 
 

@@ -18,11 +18,10 @@ _TAG_BYTES, _PACKET_NUMBER_BYTES = 16, 2
 # A STREAM frame with an offset and a two-byte length.
 _STREAM, _LENGTH_BYTES = b"\x0e", 2
 _MAX_FRAME_DATA_BYTES = 0x3FFF
-# The offsets at which a varint grows to four and to eight bytes.
-_FOUR_BYTES_FROM, _EIGHT_BYTES_FROM = 0x4000, 0x4000_0000
+_MIN_4_BYTE_VARINT, _MIN_8_BYTE_VARINT = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
-# Add a PING to one in eight ACKs that have gaps. Once the peer acknowledges it, the older ranges no
-# longer need to be repeated.
+# Add a PING to one in eight ACKs that have gaps. Once the peer acknowledges that packet, the older
+# ACK ranges no longer need to be repeated.
 _PING_INTERVAL_PACKETS = 8
 
 
@@ -45,9 +44,8 @@ def write_packets(connection: Any, now: float) -> list[tuple[bytes, Any]]:
         # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1).
         flight.add_ack()
     for stream in connection.lanes:
-        if not (stream.sender.buffer_is_empty or stream.is_blocked) and not flight.add_stream(
-            stream
-        ):
+        can_send = not (stream.sender.buffer_is_empty or stream.is_blocked)
+        if can_send and not flight.add_stream(stream):
             break
     return flight.finish()
 
@@ -160,9 +158,9 @@ class _Flight:
         """
         if self._pacer.packet_time is not None:
             return offset
-        if offset >= _EIGHT_BYTES_FROM:
+        if offset >= _MIN_8_BYTE_VARINT:
             width, varint_tag = 8, 0xC000_0000_0000_0000
-        elif offset >= _FOUR_BYTES_FROM and end < _EIGHT_BYTES_FROM:
+        elif offset >= _MIN_4_BYTE_VARINT and end < _MIN_8_BYTE_VARINT:
             width, varint_tag = 4, 0x8000_0000
         else:
             return offset
@@ -202,18 +200,11 @@ class _Flight:
         is_ack_eliciting = self._has_ping or bool(ranges)
         payload = b"".join(parts)
         size = len(payload) + self._overhead
-        on_ack = (connection._on_ack_delivery, connection.space, self._largest_acked)
+        on_ack = None
+        if self._largest_acked >= 0:
+            on_ack = (connection._on_ack_delivery, connection.space, self._largest_acked)
         self._payloads.append(payload)
-        self._packets.append(
-            SentPacket(
-                number,
-                self._now,
-                size,
-                is_ack_eliciting,
-                ranges,
-                on_ack if self._largest_acked >= 0 else None,
-            )
-        )
+        self._packets.append(SentPacket(number, self._now, size, is_ack_eliciting, ranges, on_ack))
         if is_ack_eliciting:
             self._window_left -= size
             connection.ack_only_packets = 0
@@ -230,11 +221,9 @@ class _Flight:
         if not self._packets:
             return []
         connection, path = self._connection, self._connection._network_paths[0]
+        peer_cid, first_number = connection._peer_cid.cid, connection._packet_number
         datagrams = connection.keys.seal(
-            connection._peer_cid.cid,
-            connection._packet_number,
-            self._payloads,
-            spin_bit=connection._spin_bit,
+            peer_cid, first_number, self._payloads, spin_bit=connection._spin_bit
         )
         connection._packet_number += len(datagrams)
         if connection._loss.on_fast_path_sent(self._packets, connection.space):
@@ -260,9 +249,7 @@ def ack_frame(received: RangeSet, delay: int) -> bytes:
     previous_start = newest.start
     for index in range(len(received) - 2, -1, -1):
         ack_range = received[index]
-        parts += (
-            varint(previous_start - ack_range.stop - 1),
-            varint(ack_range.stop - ack_range.start - 1),
-        )
+        gap = previous_start - ack_range.stop - 1
+        parts += (varint(gap), varint(ack_range.stop - ack_range.start - 1))
         previous_start = ack_range.start
     return b"".join(parts)

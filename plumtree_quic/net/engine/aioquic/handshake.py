@@ -25,11 +25,7 @@ FIRST_PACKET_BYTES = 1_352
 
 
 class Handshake(AioquicEngine):
-    """A connection during its handshake.
-
-    On completion, the engine selected by `choose` receives the 1-RTT keys and all short header
-    packets.
-    """
+    """A connection during its handshake. Afterward, the engine that `choose` selects takes over."""
 
     def __init__(self, *, choose: SelectEngine, **kwargs: Any) -> None:
         self._choose = choose
@@ -44,10 +40,9 @@ class Handshake(AioquicEngine):
         super().__init__(**kwargs)
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """See `Engine`. The first flight is padded with zeros to probe for a larger MTU.
+        """See `Engine`. Pads the first flight with zeros to probe for a larger MTU.
 
-        Every acceptor ignores the padding. If the flight is lost, it is retransmitted at the base
-        size.
+        Servers ignore the padding. A lost flight is retransmitted at the base size.
         """
         sent = super().datagrams_to_send(now)
         if sent and self._is_client and not self._flights and not self._handshake_complete:
@@ -105,9 +100,8 @@ class Handshake(AioquicEngine):
             # aioquic normally applies these when it installs the 1-RTT keys, which we withheld.
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
-        path_settings = self._choose(
-            peer, self._retry_rtt_s, self._confirmed_bytes, self.speaks_wire_1_2
-        )
+        rtt_s, packet_bytes = self._retry_rtt_s, self._confirmed_bytes
+        path_settings = self._choose(peer, rtt_s, packet_bytes, self.speaks_wire_1_2)
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,
@@ -142,13 +136,9 @@ class Handshake(AioquicEngine):
         """Convert this connection to an `AioquicEngine` in place and install the 1-RTT keys."""
         as_any: Any = self
         as_any.__class__ = AioquicEngine
-        for direction, secret in (
-            (tls.Direction.DECRYPT, handover.read_secret),
-            (tls.Direction.ENCRYPT, handover.write_secret),
-        ):
-            self._update_traffic_key(
-                direction, tls.Epoch.ONE_RTT, tls.CipherSuite(handover.cipher_suite), secret
-            )
+        suite, epoch = tls.CipherSuite(handover.cipher_suite), tls.Epoch.ONE_RTT
+        self._update_traffic_key(tls.Direction.DECRYPT, epoch, suite, handover.read_secret)
+        self._update_traffic_key(tls.Direction.ENCRYPT, epoch, suite, handover.write_secret)
         self._replenish_connection_ids()
 
 

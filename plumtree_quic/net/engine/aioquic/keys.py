@@ -92,7 +92,7 @@ class PacketKeys(CryptoPair):
         current = self.recv
         if current.aead is None:
             raise KeyUnavailableError("Decryption key is not available")
-        # Equivalent to aioquic's `remove`, without copying the whole packet.
+        # Equivalent to aioquic's `HeaderProtection.remove`, without copying the whole packet.
         offset = encrypted_offset
         first = packet[0] ^ mask[0] & _PROTECTED_BITS
         size = (first & _LENGTH_BITS) + 1
@@ -100,9 +100,8 @@ class PacketKeys(CryptoPair):
         if size == _PACKET_NUMBER_BYTES:
             truncated = (packet[offset] ^ mask[1]) << 8 | packet[offset + 1] ^ mask[2]
         else:
-            truncated = int.from_bytes(packet[offset:end], "big") ^ int.from_bytes(
-                mask[1 : 1 + size], "big"
-            )
+            masked = int.from_bytes(packet[offset:end], "big")
+            truncated = masked ^ int.from_bytes(mask[1 : 1 + size], "big")
         header = _BYTES[first] + packet[1:offset] + truncated.to_bytes(size, "big")
         number = expected_packet_number
         if truncated != number & 0xFFFF or size != _PACKET_NUMBER_BYTES:
@@ -147,16 +146,9 @@ class PacketKeys(CryptoPair):
         datagrams, offset = [], 0
         for number, ciphertext in enumerate(ciphertexts, first_number):
             masked_number = int.from_bytes(masks[offset + 1 : offset + 3], "big") ^ number & 0xFFFF
-            datagrams.append(
-                b"".join(
-                    (
-                        _BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS],
-                        peer_cid,
-                        masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big"),
-                        ciphertext,
-                    )
-                )
-            )
+            masked_first = _BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
+            number_bytes = masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big")
+            datagrams.append(b"".join((masked_first, peer_cid, number_bytes, ciphertext)))
             offset += _SAMPLE_BYTES
         return datagrams
 
@@ -179,10 +171,6 @@ class PacketKeys(CryptoPair):
         self._write_generation += 1
         self._update_key_requested = False
 
-    def request_update(self) -> None:
-        """Request a key update at the next permitted time."""
-        self._is_update_due = True
-
     def update_if_due(
         self, now: float, next_packet: int, largest_acked: int, pto_s: Callable[[], float]
     ) -> None:
@@ -193,7 +181,7 @@ class PacketKeys(CryptoPair):
         """
         self._discard_old_keys(now, pto_s)
         if self._updated_at is None or self.key_phase != self._recorded_phase:
-            # A peer-initiated update also resets our limits, which are the same on both sides.
+            # The peer updated the keys. Both sides use the same limits, so restart our count too.
             self._record_update(now, next_packet)
         elif not self._is_update_due and (
             next_packet - self._first_packet >= limits.KEY_UPDATE_PACKETS
@@ -201,7 +189,7 @@ class PacketKeys(CryptoPair):
         ):
             self._is_update_due = True
         if self._may_update_at is None:
-            # The peer must have followed our last update.
+            # The peer must have responded to our last update with its own.
             peer_has_updated = (
                 self._read_generation == self._write_generation and not self._update_key_requested
             )
@@ -213,11 +201,8 @@ class PacketKeys(CryptoPair):
             self._record_update(now, next_packet)
 
     def _record_update(self, now: float, next_packet: int) -> None:
-        self._updated_at, self._first_packet, self._recorded_phase = (
-            now,
-            next_packet,
-            self.key_phase,
-        )
+        self._updated_at, self._first_packet = now, next_packet
+        self._recorded_phase = self.key_phase
         self._is_update_due, self._may_update_at = False, None
 
     def _discard_old_keys(self, now: float, pto_s: Callable[[], float]) -> None:

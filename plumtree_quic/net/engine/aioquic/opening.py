@@ -28,12 +28,8 @@ def dial(
 
     `choose` selects the engine when the handshake completes; the default is aioquic.
     """
-    return _create(
-        choose,
-        configuration=_configuration(policy.credentials, settings, is_client=True),
-        settings=settings,
-        policy=policy,
-    )
+    configuration = _configuration(policy.credentials, settings, is_client=True)
+    return _create(choose, configuration=configuration, settings=settings, policy=policy)
 
 
 def accept(
@@ -56,9 +52,7 @@ def accept(
 
 
 def _create(choose: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
-    if choose is None:
-        return AioquicEngine(**kwargs)
-    return Handshake(choose=choose, **kwargs)
+    return AioquicEngine(**kwargs) if choose is None else Handshake(choose=choose, **kwargs)
 
 
 def _configuration(

@@ -10,8 +10,8 @@ from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 
 # A single byte costs one block; a typical packet fills one or two.
 BLOCK_BYTES = 1_024
-# Limit on out-of-order ranges, each of which may cost a block. It replaces aioquic's limit, which
-# depends on its buffer. An estimate: 2 MiB with every fifth packet lost produces 230 ranges.
+# Limit on out-of-order ranges, each of which may cost a block. aioquic's own limit depends on its
+# buffer, which is unused here. For scale, 2 MiB with every fifth packet lost produces 230 ranges.
 MAX_RANGES = 512
 
 
@@ -34,7 +34,7 @@ class Reassembly(QuicStreamReceiver):
         if not len(self._ranges) and frame.offset <= self._buffer_start:
             # Fast path: the data is in order and nothing is buffered.
             return super().handle_frame(frame)
-        # For a finished stream, the base class only validates the final size.
+        # Pretend that the stream is finished, so that the base class only validates the final size.
         was_finished, self.is_finished = self.is_finished, True
         try:
             super().handle_frame(frame)

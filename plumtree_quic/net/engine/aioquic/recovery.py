@@ -3,7 +3,7 @@
 aioquic declares a packet lost once the third packet after it is acknowledged. A path with 5 ms of
 jitter routinely reorders more than that, and every spurious loss slows the connection down. Here a
 late ACK for a packet declared lost reveals reordering. From then on only the time threshold applies
-(RFC 9002, sections 6.1.1 and 6.1.2), and each further spurious loss raises it.
+(RFC 9002, sections 6.1.1 and 6.1.2), and each further spurious loss raises that threshold.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,8 +23,8 @@ MIN_PACING_RTT_S = 0.005
 # The initial and maximum reordering window, in eighths of an RTT. A packet is declared lost after
 # one RTT plus this window.
 REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
-# The window shrinks by one eighth after this many real losses. It can grow too large, because a
-# packet whose first ACK was lost appears later than it was.
+# The reordering window shrinks by one eighth after this many real losses. It can grow too large,
+# because a packet seems to arrive late if its first ACK is lost.
 LOSSES_PER_EIGHTH = 32
 # How many recently lost packets are remembered, to detect spurious losses.
 MAX_RECENT_LOSSES = 32
@@ -210,17 +210,15 @@ class Recovery(QuicPacketRecovery):
                 if not self._is_reordering:
                     self._is_reordering = True
                 elif window == self._reorder_eighths < MAX_REORDER_EIGHTHS:
-                    # A loss declared under a smaller window does not show that this one is too
-                    # small.
+                    # Only a spurious loss under the current window shows that it is too small.
                     self._reorder_eighths += 1
 
     def _detect_loss(self, *, now: float, space: Any) -> None:
         # Packets are sent in packet number order, so the lost ones come first.
-        delay_s = (1 + self._reorder_eighths / 8) * (
-            max(self._rtt_latest, self._rtt_smoothed)
-            if self._rtt_initialized
-            else self._rtt_initial
-        )
+        rtt_s = max(self._rtt_latest, self._rtt_smoothed)
+        if not self._rtt_initialized:
+            rtt_s = self._rtt_initial
+        delay_s = (1 + self._reorder_eighths / 8) * rtt_s
         largest_acked = space.largest_acked_packet
         packet_threshold = -1 if self._is_reordering else largest_acked - K_PACKET_THRESHOLD
         lost = []
@@ -240,12 +238,8 @@ class Recovery(QuicPacketRecovery):
                 self._recent_losses[packet.packet_number] = (window, now + delay_s)
             while len(self._recent_losses) > MAX_RECENT_LOSSES:
                 del self._recent_losses[next(iter(self._recent_losses))]
-        self._on_packets_lost(
-            now=now,
-            packets=lost,
-            persistent_congestion=self._in_persistent_congestion(packets=lost),
-            space=space,
-        )
+        persistent = self._in_persistent_congestion(packets=lost)
+        self._on_packets_lost(now=now, packets=lost, persistent_congestion=persistent, space=space)
 
     def _on_packets_lost(self, *, packets: Iterable[Any], **kwargs: Any) -> None:
         packets = tuple(packets)
@@ -260,9 +254,7 @@ class Recovery(QuicPacketRecovery):
                 kwargs["persistent_congestion"] = False
         self.lost += len(packets)
         for packet in packets:
-            if (
-                packet.sent_bytes > HANDSHAKE_PACKET_BYTES
-                and packet.packet_number > self._last_large_acked
-            ):
+            is_large = packet.sent_bytes > HANDSHAKE_PACKET_BYTES
+            if is_large and packet.packet_number > self._last_large_acked:
                 self.large_losses += 1
         super()._on_packets_lost(packets=packets, **kwargs)

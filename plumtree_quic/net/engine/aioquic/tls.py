@@ -1,9 +1,9 @@
 """Mutual TLS 1.3 for aioquic, with our own certificate check on both sides.
 
 aioquic requests a client certificate "for test purposes only" and does not verify it. Every
-connection therefore uses `MutualTlsContext`, which runs the check in security/identity.py before
-the handshake can complete. If aioquic ever stops calling these overrides, `selftest.self_test`
-prevents the node from starting.
+connection therefore uses `MutualTlsContext`, which runs the 13 numbered steps of `CHECKS` in
+security/identity.py before the handshake can complete. If aioquic ever stops calling these
+overrides, `selftest.self_test` prevents the node from starting.
 """
 
 import hmac
@@ -37,9 +37,9 @@ from plumtree_quic.security.signatures import key_id_of
 
 ALPN = "plumtree-quic/1"
 ALPN_1_2 = "plumtree-quic/1.2"
-"""Signals before any Hello that the peer supports wire version 1.2 and can parse all node IDs."""
+"""Signals during the handshake that the peer supports wire version 1.2 and all node ID formats."""
 ALPN_INSPECT = "plumtree-quic/1.2-look"
-"""Like ALPN_1_2, but the acceptor sends its Hello first, and the dialer then closes the link."""
+"""Like ALPN_1_2, but for inspection: the client reads the server's Hello frame, then closes."""
 
 _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,
@@ -78,7 +78,6 @@ class CheckAlert(tls.Alert):
     def __init__(self, failed: CheckFailed) -> None:
         super().__init__(failed.reason)
         self.description = tls.AlertDescription(failed.alert)
-        self.failed = failed
 
 
 class MutualTlsContext(tls.Context):
@@ -134,11 +133,8 @@ class MutualTlsContext(tls.Context):
             self.record_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
             raise
         except Exception as error:
-            self._fail(
-                CheckFailed(
-                    self._next_step(), Alert.INTERNAL_ERROR, "unforeseen", repr(error)[:200]
-                )
-            )
+            step, detail = self._next_step(), repr(error)[:200]
+            self._fail(CheckFailed(step, Alert.INTERNAL_ERROR, "internal error", detail))
 
     def _handle_reassembled_message(
         self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, Buffer]
@@ -186,9 +182,8 @@ class MutualTlsContext(tls.Context):
         super()._client_handle_certificate_request(input_buf)
         request = cast(tls.CertificateRequest, self._certificate_request)
         offered = request.signature_algorithms or ()
-        if not any(
-            algorithm in offered for algorithm in self._signature_algorithms_for_private_key()
-        ):
+        usable = self._signature_algorithms_for_private_key()
+        if not any(algorithm in offered for algorithm in usable):
             # aioquic would send an empty Certificate.
             raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, UNSUPPORTED_KEY)
 
@@ -251,9 +246,8 @@ class MutualTlsContext(tls.Context):
         if policy.is_revoked is not None and policy.is_revoked(path, peer):
             raise CheckFailed(11, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer)
         self._mark_passed(11)
-        check_expected_peer(
-            peer, None if policy.allow_own_identity else credentials.node_id, policy.expected
-        )
+        local_id = None if policy.allow_own_identity else credentials.node_id
+        check_expected_peer(peer, local_id, policy.expected)
         key_id = key_id_of(leaf.public_bytes(Encoding.DER))
         if policy.admit is not None and not policy.admit(peer, key_id):
             raise CheckFailed(12, Alert.ACCESS_DENIED, "not admitted", peer)
@@ -264,9 +258,8 @@ class MutualTlsContext(tls.Context):
     # --- step 13: no step was skipped -------------------------------------------------------------
 
     def _client_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
-        self._check_finished(
-            input_buf, self._get_key_schedule().finished_verify_data(self._dec_key or b"")
-        )
+        verify_data = self._get_key_schedule().finished_verify_data(self._dec_key or b"")
+        self._check_finished(input_buf, verify_data)
         super()._client_handle_finished(input_buf, output_buf)
         self._mark_passed(13)
 
@@ -275,19 +268,19 @@ class MutualTlsContext(tls.Context):
         super()._server_handle_finished(input_buf, output_buf)
         self._mark_passed(13)
 
-    def _check_finished(self, input_buf: Buffer, expected: bytes) -> None:
+    def _check_finished(self, input_buf: Buffer, expected_mac: bytes) -> None:
         if self.peer_id is None or self._session_resumed or self.early_data_accepted:
             raise CheckFailed(13, Alert.HANDSHAKE_FAILURE, "finished without an identity")
         position = input_buf.tell()
-        if not hmac.compare_digest(tls.pull_finished(input_buf).verify_data, expected):
+        if not hmac.compare_digest(tls.pull_finished(input_buf).verify_data, expected_mac):
             raise CheckFailed(13, Alert.DECRYPT_ERROR, "handshake was tampered with")
         input_buf.seek(position)
         self._mark_passed(1)
 
     # --- the report -----------------------------------------------------------------------------
 
-    def _mark_passed(self, step: int, note: str = "") -> None:
-        self.report.append(StepResult(step, True, note))
+    def _mark_passed(self, step: int) -> None:
+        self.report.append(StepResult(step, True))
 
     def record_failure(self, failed: CheckFailed) -> None:
         """Record the first failed step, for the log and the `connect` command."""

@@ -7,8 +7,6 @@ import functools
 
 from plumtree_quic.net.engine import Engine, Handover, PathSettings, aioquic
 
-__all__ = ["take_over", "unavailable_reason"]
-
 INSTALL_COMMAND = "pip install 'plumtree-quic[turbo]'"
 
 

@@ -20,7 +20,7 @@ VERSION = "2.1.2"
 _MODULE_NAME = "qh3._hazmat"
 _QUIC_VERSION = int(QuicProtocolVersion.VERSION_1)
 _ACK_DELAY_EXPONENT = 3
-_CONNECTION_IDS = 8
+_MAX_CONNECTION_IDS = 8
 
 
 def installed_version() -> str:
@@ -62,7 +62,7 @@ def make_core(handover: Handover, path_settings: PathSettings, now: float) -> An
         source_cid=handover.connection_id,
         destination_cid=handover.peer_connection_id,
         peer_address_validated=True,
-        active_connection_id_limit=_CONNECTION_IDS,
+        active_connection_id_limit=_MAX_CONNECTION_IDS,
         max_datagram_size=path_settings.packet_bytes,
         probe_datagram_size=path_settings.packet_bytes_max > path_settings.packet_bytes,
         idle_timeout=settings.idle_timeout_s,

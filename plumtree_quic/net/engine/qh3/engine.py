@@ -4,10 +4,11 @@ aioquic still processes long header packets, and with them TLS, the transport pa
 validation. Every short header packet goes to the core.
 
 The core is a private API of qh3 2.1.2, designed for qh3's own connection class. This module and
-send_queue.py add lane priorities, delayed ACKs, and limits on table sizes and address changes.
-docs/security.md lists the protections that cannot be added from outside the core.
+send_queue.py add stream priorities, delayed ACKs, and limits on the table of sent packets and on
+address changes. docs/security.md lists the protections that cannot be added from outside the core.
 """
 
+# ruff: noqa: D102 - the methods are documented on `Engine`.
 from collections import deque
 from typing import Any
 
@@ -43,11 +44,11 @@ _LONG_HEADER = 0x80
 # The core delays the ACK of a single packet by 1 ms. We advance its clock by that much when
 # sending, so that the ACK is piggybacked.
 CORE_ACK_DELAY_S = 0.001_001
-# A larger packet contains more than ACKs. If it produces no event, it arrived out of order.
+# A packet larger than this contains more than ACKs, so if it produces no event, it is out of order.
 MAX_ACK_ONLY_BYTES = 100
+# Packets sent between size checks of the core's table of sent packets.
 TABLE_CHECK_INTERVAL = 1_024
 CLOSING_PTOS = 3
-# Limit on the peer's address changes.
 MAX_ADDRESS_CHANGES = 2
 # After a loss, wait this long before checking whether everything has been acknowledged.
 RECHECK_DELAY_S = 0.001
@@ -68,28 +69,28 @@ class Qh3Engine:
     large_losses = 0
 
     def __init__(self, handover: Handover, path_settings: PathSettings, now: float) -> None:
-        self._handshake = handover.handshake
-        self.peer_id = handover.handshake.peer_id
-        self.speaks_wire_1_2 = handover.handshake.speaks_wire_1_2
-        self.dialer_hello_first = handover.handshake.dialer_hello_first
-        self.peer_not_after = handover.handshake.peer_not_after
-        self.peer_certificates = handover.handshake.peer_certificates
-        self.key_exchange = handover.handshake.key_exchange
-        self.report = handover.handshake.report
-        self.failure = handover.handshake.failure
+        handshake = self._handshake = handover.handshake
+        self.peer_id = handshake.peer_id
+        self.speaks_wire_1_2 = handshake.speaks_wire_1_2
+        self.dialer_hello_first = handshake.dialer_hello_first
+        self.peer_not_after = handshake.peer_not_after
+        self.peer_certificates = handshake.peer_certificates
+        self.key_exchange = handshake.key_exchange
+        self.report = handshake.report
+        self.failure = handshake.failure
         self._confirm_handshake = handover.confirm
         self._is_confirmed = handover.is_confirmed
         self._is_client = handover.is_client
         self._initial_rtt_s = handover.settings.initial_rtt_s
         self._peer_ack_delay_s = handover.peer_limits.ack_delay_s
         # `_new_address` is the most recent source address that differed from the peer's.
-        self._peer = self._new_address = handover.address
+        self._peer_address = self._new_address = handover.address
         self._cids = [handover.connection_id]
         self._core = make_core(handover, path_settings, now)
         self._send_queue = SendQueue(self._core, is_client=self._is_client)
         self._events: deque[EngineEvent] = deque()
         self._now = now
-        self._packet_max = path_settings.packet_bytes
+        self._max_packet_bytes = path_settings.packet_bytes
         # True if the core must be polled, regardless of its counters.
         self._must_poll = True
         # Packets and bytes received since the last transmit.
@@ -105,7 +106,7 @@ class Qh3Engine:
         self.close_pending = False
         self._ends_at: float | None = None
         self.terminated = False
-        self._sent = self._sent_at_key_update = 0
+        self._packets_sent = self._sent_at_key_update = 0
         self._key_updated_at = now
         self._key_phase = 0
         self._is_rekey_due = False
@@ -123,7 +124,7 @@ class Qh3Engine:
             self._handshake.receive_datagram(data, addr, now)
             self._check_handshake_ended()
             return
-        if addr != self._peer and self._is_client:
+        if addr != self._peer_address and self._is_client:
             # A client only accepts packets from the address it dialed.
             return
         core = self._core
@@ -133,20 +134,18 @@ class Qh3Engine:
             report = core.receive_datagram(data, addr, now)
             self._on_received(1, size)
             if not report[5] and size > MAX_ACK_ONLY_BYTES and not core.has_events:
-                # The packet follows a gap. Acknowledge it immediately to signal the loss to the
-                # sender.
+                # The packet follows a gap. An immediate ACK signals the loss to the sender.
                 self._must_poll = True
-            if addr != self._peer:
+            if addr != self._peer_address:
                 self._new_address = addr
                 self._drain_events()
         except BaseException as error:
             raise wrap_error("receiving", error)
 
     def receive_batch(self, batch: bytes, size: int, now: float) -> bool:
-        """See `Engine`."""
         self._now = now
         try:
-            report = self._core.receive_gro_buffer(batch, size, self._peer, now)
+            report = self._core.receive_gro_buffer(batch, size, self._peer_address, now)
             self._on_received(report[0], len(batch))
             if not report[5] and size > MAX_ACK_ONLY_BYTES and not self._core.has_events:
                 self._must_poll = True
@@ -170,7 +169,6 @@ class Qh3Engine:
                     self._send_queue.on_nothing_in_flight()
 
     def next_event(self) -> EngineEvent | None:
-        """See `Engine`."""
         queue = self._events
         if not queue:
             if not self._core.has_events:
@@ -211,7 +209,7 @@ class Qh3Engine:
             case "peer_migration":
                 self._on_peer_migration()
             case "path_validated":
-                self._peer = self._address(self._core.active_path[2])
+                self._peer_address = self._address(self._core.active_path[2])
             case "crypto_data":
                 # No post-handshake TLS messages are allowed: neither tickets nor new certificates.
                 unexpected = QuicErrorCode.CRYPTO_ERROR + tls.AlertDescription.unexpected_message
@@ -248,7 +246,7 @@ class Qh3Engine:
             self.close_pending = self._handshake.close_pending
 
     def _on_peer_migration(self) -> None:
-        """Close the connection before the peer reaches a fifth address.
+        """Close the connection when the peer moves to a fourth address.
 
         The core keeps the first four addresses forever and ignores packets from any other.
         """
@@ -259,7 +257,6 @@ class Qh3Engine:
     # --- sending ----------------------------------------------------------------------------------
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """See `Engine`."""
         self._now = now
         out: list[tuple[bytes, Address]] = []
         try:
@@ -300,29 +297,29 @@ class Qh3Engine:
 
     def _transmit(self, now: float, out: list[tuple[bytes, Address]]) -> None:
         core, before = self._core, len(out)
-        window_open = core.bytes_in_flight + self._packet_max <= core.congestion_window
+        window_open = core.bytes_in_flight + self._max_packet_bytes <= core.congestion_window
         if self._unacked_packets and window_open:
             # Piggyback the ACK. Otherwise the core would send it 1 ms later in a separate packet.
             core.handle_timer(now + CORE_ACK_DELAY_S)
         if (
             self._is_rekey_due
-            or self._sent - self._sent_at_key_update >= limits.KEY_UPDATE_PACKETS
+            or self._packets_sent - self._sent_at_key_update >= limits.KEY_UPDATE_PACKETS
             or now - self._key_updated_at >= limits.KEY_UPDATE_S
         ):
             self._update_keys(now)
         if self._must_poll or self._send_queue.is_recovering:
             # Retransmissions go first.
             self._poll(now, out)
-        if self._send_queue.feed_core(self._packet_max):
+        if self._send_queue.feed_core(self._max_packet_bytes):
             self._poll(now, out)
-            while self._send_queue.feed_core(self._packet_max):
+            while self._send_queue.feed_core(self._max_packet_bytes):
                 self._poll(now, out)
         elif not self._must_poll:
             self._poll(now, out)
         self._after_transmit(core, now, len(out) - before)
 
     def _poll(self, now: float, out: list[tuple[bytes, Address]]) -> None:
-        poll, peer = self._core.poll_transmit, self._peer
+        poll, peer = self._core.poll_transmit, self._peer_address
         while True:
             try:
                 datagram = poll(now)
@@ -350,28 +347,25 @@ class Qh3Engine:
         if not self._in_flight:
             self._ack_wait_since = now
         self._in_flight = in_flight
-        window_open = in_flight + self._packet_max <= core.congestion_window
+        window_open = in_flight + self._max_packet_bytes <= core.congestion_window
         was_recovering = self._send_queue.on_transmitted(window_open=window_open)
-        # A link may be waiting for the final ACK, which the core reports late after a loss.
-        self._recheck_at = (
-            now + RECHECK_DELAY_S
-            if was_recovering and not self._send_queue.retransmit_pending
-            else None
-        )
+        # The caller may be waiting for the final ACK, which the core reports late after a loss.
+        has_recovered = was_recovering and not self._send_queue.retransmit_pending
+        self._recheck_at = now + RECHECK_DELAY_S if has_recovered else None
         if was_recovering and not in_flight:
-            # This could not be recorded earlier, while lost data might still have been missing.
+            # `_on_received` could not record this, because lost data might still have been missing.
             self._send_queue.on_nothing_in_flight()
         if not sent:
             return
-        self._sent += sent
+        self._packets_sent += sent
         if sent > 1:
             # The core may have discovered a larger path MTU.
-            self._packet_max = core.active_path[5]
-        if self._sent >= self._next_table_check:
+            self._max_packet_bytes = core.active_path[5]
+        if self._packets_sent >= self._next_table_check:
             self._check_tables()
 
     def _check_tables(self) -> None:
-        self._next_table_check = self._sent + TABLE_CHECK_INTERVAL
+        self._next_table_check = self._packets_sent + TABLE_CHECK_INTERVAL
         outstanding = len(self._core.outstanding_application_packets)
         if outstanding > MAX_SENT_PACKETS:
             self.close(QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
@@ -381,11 +375,9 @@ class Qh3Engine:
             self._must_poll = True
 
     def acknowledge_now(self) -> None:
-        """See `Engine`."""
         self._must_poll = True
 
     def ping(self, uid: int) -> None:
-        """See `Engine`."""
         try:
             self._core.send_ping(uid)
         except RuntimeError:
@@ -407,7 +399,7 @@ class Qh3Engine:
 
     def _update_keys(self, now: float) -> None:
         if self.key_phase != self._key_phase:
-            # A peer-initiated update also resets our limits, which are the same on both sides.
+            # The peer updated the keys. Both sides use the same limits, so restart our count too.
             self._record_key_update(now)
         elif self._is_confirmed:
             self.rekey()
@@ -419,14 +411,13 @@ class Qh3Engine:
             self._record_key_update(now)
 
     def _record_key_update(self, now: float) -> None:
-        self._key_updated_at, self._sent_at_key_update = now, self._sent
+        self._key_updated_at, self._sent_at_key_update = now, self._packets_sent
         self._key_phase = self.key_phase
         self._is_rekey_due = False
 
     def close(
         self, error_code: int = 0, frame_type: int | None = None, reason_phrase: str = ""
     ) -> None:
-        """See `Engine`."""
         if self._termination is not None:
             return
         if not self._is_confirmed:
@@ -440,7 +431,6 @@ class Qh3Engine:
     # --- timers and state -------------------------------------------------------------------------
 
     def get_timer(self) -> float | None:
-        """See `Engine`."""
         if self._termination is not None:
             # None until the CONNECTION_CLOSE has been sent.
             return self._ends_at
@@ -456,17 +446,16 @@ class Qh3Engine:
         return due
 
     def _timers_enabled(self) -> bool:
-        """Whether the core's timers may run, which on a client requires a first received packet.
+        """Whether the core's timers may run. On a client, they wait for the first packet.
 
-        If a PTO fired before that, the core would stay at 1,200-byte packets forever and fail on
-        larger frames.
+        If a PTO fired earlier, the core would stay at 1,200-byte packets forever and fail on larger
+        frames.
         """
         if not self._has_received:
             self._has_received = self._core.received_authenticated_packet
         return self._has_received
 
     def handle_timer(self, now: float) -> None:
-        """See `Engine`."""
         self._now = now
         self._must_poll = True
         if self._termination is not None:
@@ -505,7 +494,6 @@ class Qh3Engine:
 
     @property
     def is_black_holed(self) -> bool:
-        """See `Engine`."""
         core = self._core
         return (
             core.pto_count >= BLACK_HOLE_PTOS
@@ -514,7 +502,6 @@ class Qh3Engine:
         )
 
     def path(self) -> PathStats:
-        """See `Engine`."""
         core = self._core
         rtt_s = core.smoothed_rtt or 0.0
         return PathStats(
@@ -522,36 +509,30 @@ class Qh3Engine:
             pto_s=3 * (rtt_s or self._initial_rtt_s) + self._peer_ack_delay_s,
             bytes_in_flight=core.bytes_in_flight,
             window_bytes=core.congestion_window,
-            sent=self._sent,
+            sent=self._packets_sent,
             lost=core.loss_total,
             last_ack_at=self.last_ack_at,
         )
 
     @property
     def connection_ids(self) -> list[bytes]:
-        """See `Engine`."""
         return self._cids
 
     def get_peer_address(self) -> Address:
-        """See `Engine`."""
-        return self._peer
+        return self._peer_address
 
     # --- streams and datagrams --------------------------------------------------------------------
 
     def send_stream_data(self, stream_id: int, data: bytes) -> None:
-        """See `Engine`."""
         self._send_queue.write(stream_id, data)
 
     def send_datagram_frame(self, data: bytes) -> None:
-        """See `Engine`."""
         self._send_queue.datagrams.append(data)
 
     def pending_datagrams(self) -> int:
-        """See `Engine`."""
         return len(self._send_queue.datagrams)
 
     def drop_pending_datagrams(self) -> None:
-        """See `Engine`."""
         self._send_queue.datagrams.clear()
 
     def acknowledged_bytes(self, stream_id: int) -> int:
@@ -559,31 +540,28 @@ class Qh3Engine:
         return self._send_queue.acknowledged(stream_id)
 
     def unacknowledged_bytes(self) -> int:
-        """See `Engine`."""
         return self._send_queue.unacknowledged()
 
     # --- closing ----------------------------------------------------------------------------------
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        """See `Engine`."""
         if self._termination is None and self._core is not None and self._core.has_events:
             self._drain_events()
         return self._termination
 
     @property
     def ended(self) -> bool:
-        """See `Engine`."""
         return self.close_event is not None
 
     def release(self) -> None:
-        """See `Engine`."""
         try:
             path, unacked = self.path(), self.unacknowledged_bytes()
             acknowledged = {sid: self.acknowledged_bytes(sid) for sid in self._send_queue.lanes}
         except BaseException as error:
-            wrap_error("releasing the connection", error)
-            path, unacked, acknowledged = PathStats(0.0, 0.0, 0, 0, self._sent, 0, 0.0), 0, {}
+            wrap_error("releasing the connection", error)  # re-raises KeyboardInterrupt
+            path = PathStats(0.0, 0.0, 0, 0, self._packets_sent, 0, 0.0)
+            unacked, acknowledged = 0, {}
         self._handshake.release()
         vars(self).update(
             path=lambda: path,

@@ -1,7 +1,7 @@
 """In-memory self-test of the installed qh3 core.
 
-Two connections exchange data on two lanes while every seventh packet is dropped, update their keys,
-and close. This exercises all of the private API that engine.py depends on.
+Two connections exchange data on two streams while every seventh packet is dropped, update their
+keys, and close. This exercises all of the private API that engine.py depends on.
 """
 
 import os
@@ -41,15 +41,15 @@ class _SelfTest:
     """Runs two connections against each other in virtual time."""
 
     def __init__(self) -> None:
-        ours, theirs = map(HandshakePolicy, temporary_credentials("a", "b"))
+        dialer_policy, acceptor_policy = map(HandshakePolicy, temporary_credentials("a", "b"))
         settings = EngineSettings()
 
         def choose(*_: object) -> PathSettings:
             return PathSettings("qh3", 1_200, 1_452)
 
-        self._dialer: Any = dial(ours, settings=settings, choose=choose)
+        self._dialer: Any = dial(dialer_policy, settings=settings, choose=choose)
         self._accept: Callable[[bytes], Any] = lambda cid: accept(
-            theirs,
+            acceptor_policy,
             settings=settings,
             original_destination_cid=cid,
             retry_source_cid=None,
@@ -66,7 +66,7 @@ class _SelfTest:
         if not self._run_until(lambda: self._is_up):
             return "the handshake did not complete"
         if not isinstance(self._dialer, Qh3Engine) or not isinstance(self._acceptor, Qh3Engine):
-            return "the core was not used"
+            return "the connection was not handed over to qh3"
         self._is_lossy = True
         for number in range(3):
             if error := self._exchange():
@@ -79,8 +79,7 @@ class _SelfTest:
         if not self._run_until(lambda: self._acceptor.ended):
             return "CONNECTION_CLOSE did not arrive"
         event: Any = self._acceptor.close_event
-        code = event.error_code
-        return "" if code == _CLOSE_CODE else "the wrong close code arrived"
+        return "" if event.error_code == _CLOSE_CODE else "the wrong close code arrived"
 
     @property
     def _is_up(self) -> bool:
@@ -88,13 +87,10 @@ class _SelfTest:
 
     def _exchange(self) -> str:
         sent = {2: os.urandom(40_000), 6: os.urandom(9_000)}
-        self._received = {stream: bytearray() for stream in sent}
+        received = self._received = {stream: bytearray() for stream in sent}
         for stream, data in sent.items():
             self._dialer.send_stream_data(stream, data)
-        received = self._received
-        if not self._run_until(
-            lambda: all(len(received[stream_id]) >= len(sent[stream_id]) for stream_id in sent)
-        ):
+        if not self._run_until(lambda: all(len(received[key]) >= len(sent[key]) for key in sent)):
             return "data was lost"
         return "" if received == sent else "data was corrupted"
 

@@ -1,7 +1,7 @@
-"""A priority send queue in front of the qh3 core.
+"""A priority send queue in front of qh3's Rust core.
 
-The core schedules streams round-robin, but lanes (the streams of a link) have priorities. So the
-core is given only as much data as it can send right now, highest priority first.
+The core schedules streams round-robin, but our streams (lanes) have priorities. So the core is
+given only as much data as it can send right now, highest priority first.
 """
 
 from collections import deque
@@ -76,35 +76,35 @@ class SendQueue:
         return self.lanes[stream_id]
 
     def feed_core(self, packet_bytes: int) -> bool:
-        """Pass the core what fits in the congestion window. Return whether anything was passed.
+        """Give the core as much as fits in the congestion window. Return False if nothing did.
 
         Each call passes one packet's worth of data, or data from a single lane, in priority order.
-        If the core had more than the window allows, it would hold back ACKs as well.
+        If the core had more data than the window allows, it would hold back ACKs as well.
         """
         if not self.queued and not self.datagrams:
             return False
         core = self._core
         payload_bytes = packet_bytes - PACKET_OVERHEAD_BYTES
-        packets = (core.congestion_window - core.bytes_in_flight) // packet_bytes
-        if packets <= 0:
+        packets_left = (core.congestion_window - core.bytes_in_flight) // packet_bytes
+        if packets_left <= 0:
             return False
-        passed = 0
-        while self.datagrams and packets > 0:
+        passed_bytes = 0
+        while self.datagrams and packets_left > 0:
             datagram = self.datagrams.popleft()
             core.send_datagram(datagram)
-            passed += len(datagram)
-            packets -= 1
+            passed_bytes += len(datagram)
+            packets_left -= 1
         for stream_id, lane in self.lanes.items():
-            if packets <= 0 or passed >= payload_bytes:
+            if packets_left <= 0 or passed_bytes >= payload_bytes:
                 break
             if lane.queued and not core.get_send_buffer_size(stream_id):
-                data = pop_bytes(lane.queue, lane.queued, packets * payload_bytes)
+                data = pop_bytes(lane.queue, lane.queued, packets_left * payload_bytes)
                 core.send_stream(stream_id, data)
                 lane.queued -= len(data)
                 self.queued -= len(data)
-                passed += len(data)
-                packets -= -(-len(data) // payload_bytes)
-        return passed > 0
+                passed_bytes += len(data)
+                packets_left -= -(-len(data) // payload_bytes)
+        return passed_bytes > 0
 
     @property
     def is_recovering(self) -> bool:
@@ -126,7 +126,7 @@ class SendQueue:
     def on_nothing_in_flight(self) -> None:
         """Mark all data as acknowledged if nothing is in flight, queued or awaiting retransmission.
 
-        This must be recorded now, because `acknowledged` cannot tell once other streams send again.
+        Record this now: once other streams send again, `acknowledged` can no longer detect it.
         """
         if not self.queued and not self.is_recovering and not self._core.get_send_buffer_size():
             for lane in self.lanes.values():
