@@ -446,9 +446,9 @@ async def test_replaced_parent_link_stays_paused_until_released(pki):
         assert inside.endpoint(a).replace(b.id, inside.now(a))
         inside.turn(a)
         await until(lambda: inside.link(a, b.id) is not old)
-        assert inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
+        assert Lane.GOSSIP in inside.link(a, b.id)._receiving._withheld
         inside.backpressure(a).on_writable(c.id, Lane.GOSSIP)
-        assert not inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
+        assert Lane.GOSSIP not in inside.link(a, b.id)._receiving._withheld
 
 
 # --- joining ------------------------------------------------------------------------------------
