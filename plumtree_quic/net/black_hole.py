@@ -64,5 +64,5 @@ class BlackHoleDetector:
         del self._stuck_by_replacement[link]
         link.recheck_at = float("inf")
         self._avoid_large_packets(link.peer, now)
-        close_link(stuck, CloseCode.GOING_AWAY, "large packets do not arrive", now)
+        close_link(stuck, CloseCode.GOING_AWAY, "MTU black hole", now)
         return True

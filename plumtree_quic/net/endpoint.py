@@ -248,7 +248,7 @@ class Endpoint:
         for link in to_close:
             self._emit_security_event("link.untrusted", peer=link.peer)
             group = self._by_peer[link.peer]
-            self._close_group(group, CloseCode.CERT_REVOKED, "certificate trusted no more", now)
+            self._close_group(group, CloseCode.CERT_REVOKED, "certificate no longer trusted", now)
         for link in to_replace:
             self.replace(link.peer, now)
 
@@ -501,7 +501,7 @@ class Endpoint:
         """
         if not link.engine.speaks_wire_1_2:
             if not self._has_legacy_id:
-                link.close(CloseCode.VERSION, "instances need wire 1.2", now)
+                link.close(CloseCode.VERSION, "instance names need wire 1.2", now)
                 return
             link.legacy_filter = self._delegate.filter_for_legacy
         elif not self._black_holes.may_proceed(link, self._close_link, now):

@@ -86,7 +86,7 @@ class FrameReader:
                 break
             size = int.from_bytes(data[offset:start], "big") & ((1 << (8 * prefix_bytes - 2)) - 1)
             if not 0 < size <= self._max_frame_bytes:
-                raise WireError("a frame's length is out of range")
+                raise WireError("invalid frame length")
             if start + size > end:
                 break
             bodies.append((data[start : start + size], prefix_bytes + size))

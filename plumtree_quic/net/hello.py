@@ -60,14 +60,14 @@ class HelloExchange:
             return False
         link.version = version
         if hello.cluster != self._credentials().cluster:
-            link.close(CloseCode.WRONG_CLUSTER, "another cluster", now)
+            link.close(CloseCode.WRONG_CLUSTER, "cluster name mismatch", now)
             return False
         peer, dialed_peer = hello.record.node_id, link.policy.expected
         if peer.identity != link.engine.peer_id:
-            link.close(CloseCode.IDENTITY_MISMATCH, "record of another identity", now)
+            link.close(CloseCode.IDENTITY_MISMATCH, "record/certificate ID mismatch", now)
             return False
         if dialed_peer is not None and peer != dialed_peer:
-            link.close(CloseCode.IDENTITY_MISMATCH, "another process is here", now)
+            link.close(CloseCode.IDENTITY_MISMATCH, "unexpected node ID", now)
             return False
         link.set_peer(peer)
         if (hello.features ^ self._features) & Feature.UNSIGNED:

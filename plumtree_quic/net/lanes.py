@@ -114,7 +114,7 @@ class SendingLanes:
             self.over_limit = "control backlog"
         elif self.engine.unacknowledged_bytes() > self._max_in_flight:
             # The peer granted credit for bytes that it never acknowledged.
-            self.over_limit = "unacknowledged"
+            self.over_limit = "unacknowledged data"
 
     def _write_lane(self, out: _SendingLane) -> None:
         # The control lane is exempt from flow control because it carries the Credit frames.
@@ -257,7 +257,7 @@ class ReceivingLanes:
         if not self.hello_received and lane is not Lane.CONTROL:
             self._pre_hello_bytes += len(data)
             if self._pre_hello_bytes > MAX_PRE_HELLO_BYTES:
-                raise WireError("too much before hello")
+                raise WireError("too much data before Hello")
             self._pre_hello.setdefault(stream_id, bytearray()).extend(data)
             return
         for body, size in entry.reader.feed(data):
@@ -272,17 +272,17 @@ class ReceivingLanes:
                 for buffered_id, buffered_data in buffered.items():
                     yield from self.read(buffered_id, bytes(buffered_data))
         elif entry.consumed + entry.reader.buffered - entry.granted > MAX_WINDOW_BYTES:
-            raise WireError("more than the credit allows")
+            raise WireError("flow control credit exceeded")
 
     def _open(self, stream_id: int, data: bytes) -> tuple[_ReceivingLane, bytes]:
         if stream_id % 4 != self._stream_type:
-            raise WireError("not a lane")
+            raise WireError("unexpected stream type")
         try:
             lane = Lane(data[0])
         except ValueError:
-            raise WireError("an unknown lane")
+            raise WireError("unknown lane")
         if any(other.lane is lane for other in self._lanes.values()):
-            raise WireError("a lane was opened twice")
+            raise WireError("lane opened twice")
         reader = FrameReader(framing.FRAME_BYTES_MAX_BY_LANE[lane])
         entry = self._lanes[stream_id] = _ReceivingLane(lane, reader)
         return entry, data[1:]

@@ -378,7 +378,7 @@ class Link:
                 if self.state is LinkState.DIALING:
                     self._set_state(LinkState.AWAITING_HELLO)
             elif isinstance(event, StreamReset):
-                self.close(CloseCode.PROTOCOL_ERROR, "a lane was reset", now)
+                self.close(CloseCode.PROTOCOL_ERROR, "unexpected stream reset", now)
         if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
             # The close reason is known now, although its event only follows the closing period.
             if engine.close_event is not None:
@@ -506,11 +506,11 @@ class Link:
                 self.close(self.close_code or CloseCode.DUPLICATE_LINK, "replaced", now)
             case LinkState.DIALING:
                 self.close_reason = "no answer"
-                self.engine.close(error_code=0, reason_phrase="handshake deadline")
+                self.engine.close(error_code=0, reason_phrase="handshake timeout")
                 self._start_closing(now)
             case LinkState.AWAITING_HELLO:
-                self.close_reason = self.close_reason or "no hello"
-                self.engine.close(error_code=CloseCode.GOING_AWAY, reason_phrase="welcome deadline")
+                self.close_reason = self.close_reason or "no Hello received"
+                self.engine.close(error_code=CloseCode.GOING_AWAY, reason_phrase="Hello timeout")
                 self._start_closing(now)
 
     def _update_expiry(self, now: float) -> None:
@@ -523,7 +523,7 @@ class Link:
 
     def _on_stream(self, event: StreamDataReceived, events: list[Event]) -> None:
         if event.end_stream:
-            raise WireError("a lane was ended")
+            raise WireError("unexpected end of stream")
         peer = self.peer
         for lane, message in self._receiving.read(event.stream_id, event.data):
             if lane is Lane.BULK:
@@ -537,13 +537,13 @@ class Link:
         """Handle a link-level frame. Return True if it should not be passed to the driver."""
         if isinstance(message, Hello):
             if self.hello is not None:
-                raise WireError("a second hello")
+                raise WireError("duplicate Hello")
             self.hello = message
             self.wanted_by_peer = message.wanted
             self._receiving.hello_received = True
             return True
         if self.hello is None:
-            raise WireError("a frame before hello")
+            raise WireError("frame received before Hello")
         if isinstance(message, Credit):
             if not self._sending.apply_credit(message):
                 self._count_redundant_frame()
@@ -562,7 +562,7 @@ class Link:
         """Enforce a limit on redundant frames, which the driver's per-peer quota never sees."""
         self._redundant_frames += 1
         if self._redundant_frames > MAX_REDUNDANT_FRAMES:
-            raise WireError("frames that say nothing")
+            raise WireError("too many redundant frames")
 
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:
         if self.hello is None or self.state not in (LinkState.UP, LinkState.DRAINING):

@@ -130,7 +130,7 @@ class PeerLinks:
             return False
         del self.by_peer[link.peer]
         for other in group.links()[1:]:
-            other.close(CloseCode.GOING_AWAY, "pair is down", now)
+            other.close(CloseCode.GOING_AWAY, "active link closed", now)
             self._dirty[other] = None
         code, reason = link.close_code, link.close_reason
         self._emit(LinkDown(link, link.peer, code, reason, link.closed_by_peer))
@@ -183,7 +183,7 @@ class PeerLinks:
         group.candidates.remove(link)
         group.active = link
         if older.state is LinkState.UP:
-            older.close(CloseCode.DUPLICATE_LINK, "silent", now)
+            older.close(CloseCode.DUPLICATE_LINK, "liveness check timed out", now)
             self._dirty[older] = None
         # Reported as a local close, whichever side closed it: this node chose another link.
         self._emit(LinkDown(older, link.peer, older.close_code, older.close_reason, False))

@@ -65,5 +65,5 @@ def test_redundant_credit_and_goodbye_frames_are_limited(established):
         receive_control(Credit(((Lane.GOSSIP, 990_000),)))
     for _ in range(5):
         receive_control(Goodbye(0))
-    with pytest.raises(WireError, match="say nothing"):
+    with pytest.raises(WireError, match="redundant frames"):
         receive_control(Goodbye(0))

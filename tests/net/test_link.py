@@ -831,7 +831,7 @@ def test_credit_without_acks_cannot_grow_the_send_buffer(monkeypatch):
         if a.downs:
             break
     assert a.downs[0].code == CloseCode.LIMIT_EXCEEDED
-    assert link.close_reason == "unacknowledged"
+    assert link.close_reason == "unacknowledged data"
     assert link.engine.unacknowledged_bytes() <= link._sending._max_in_flight + 20_100
 
 

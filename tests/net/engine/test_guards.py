@@ -318,7 +318,7 @@ def test_too_many_stream_gaps_close_the_connection():
         send(b"".join(stream_frame(2, b"x", offset) for offset in range(first, first + 400, 2)))
         if outcome.ours.ended:
             break
-    assert outcome.ours.close_event.reason_phrase == "too many holes"
+    assert outcome.ours.close_event.reason_phrase == "too many gaps in stream"
     ranges = outcome.ours._streams[2].receiver._ranges
     assert len(ranges) <= reassembly.MAX_RANGES + 1
 
@@ -475,7 +475,7 @@ def test_peer_that_never_acks_is_dropped_at_the_table_limit():
         if ours.ended:
             break
     assert ours.ended
-    assert ours.close_event.reason_phrase == "table limit"
+    assert ours.close_event.reason_phrase == "too many unacknowledged packets"
     assert packets_held(ours) <= limits.MAX_SENT_PACKETS + 1_024
 
 
@@ -521,7 +521,7 @@ def test_more_than_four_addresses_a_minute_end_the_connection():
         assert outcome.ours.address_changes == port
         send(b"\x01", source=("192.0.2.1", 5000 + port))
         outcome.ours.datagrams_to_send(outcome.pair.now)
-    assert outcome.ours.close_event.reason_phrase == "too many addresses"
+    assert outcome.ours.close_event.reason_phrase == "too many address changes"
 
 
 @pytest.mark.aioquic

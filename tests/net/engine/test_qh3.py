@@ -283,7 +283,7 @@ def test_link_is_redialed_after_the_third_address_change():
             assert b.link(a).address == a.address
     net.run(3.0)
     assert [each.seq for each in b.messages()][:2] == [0, 1]
-    assert [each.reason for each in b.downs] == ["too many addresses"]
+    assert [each.reason for each in b.downs] == ["too many address changes"]
     assert b.link(a).state is LinkState.UP
     assert a.link(b).send_capacity(Lane.GOSSIP) > 0
 

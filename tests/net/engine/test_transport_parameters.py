@@ -133,7 +133,7 @@ def test_repeated_parameter_is_rejected(evil_is, name):
 
     outcome = handshake(evil_is, repeated)
     assert_rejected(outcome)
-    assert outcome.evil.close_reason == "a parameter is repeated"
+    assert outcome.evil.close_reason == "duplicate transport parameter"
 
 
 @pytest.mark.parametrize("evil_is", ROLES)

@@ -209,7 +209,7 @@ class GuardedConnection(quic.QuicConnection):
             if (parameters.max_ack_delay or 0) > MAX_PEER_ACK_DELAY_MS:
                 reason = "max_ack_delay is too large"
             elif (parameters.max_datagram_frame_size or 0) < MAX_DATAGRAM_FRAME_BYTES:
-                reason = "datagrams are too small"
+                reason = "datagram size limit is too small"
             else:
                 return parameters
         raise QuicConnectionError(
@@ -254,7 +254,7 @@ class GuardedConnection(quic.QuicConnection):
     def _check_tables(self) -> None:
         for space in self._spaces.values():
             if len(space.sent_packets) > MAX_SENT_PACKETS:
-                self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
+                self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "too many unacknowledged packets")
 
     def _check_addresses(self, now: float) -> None:
         # Only decrypted packets create paths, so spoofed packets cannot exhaust this limit.
@@ -267,7 +267,7 @@ class GuardedConnection(quic.QuicConnection):
         self._moved_at = [time for time in self._moved_at if time > now - 60.0]
         self.address_changes = len(self._moved_at)
         if self.address_changes > MAX_ADDRESS_CHANGES_PER_MINUTE:
-            self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
+            self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many address changes")
 
     # --- flow control with fixed windows ----------------------------------------------------------
     # aioquic doubles a window, up to 16 times its initial size, when less than half of it remains.
@@ -362,10 +362,10 @@ def _check_parameters(data: bytes) -> str:
             size = buf.pull_uint_var()
             buf.pull_bytes(size)
             if parameter_id in seen:
-                return "a parameter is repeated"
+                return "duplicate transport parameter"
             seen.add(parameter_id)
             if parameter_id == _RESET_TOKEN_PARAMETER and size != quic.STATELESS_RESET_TOKEN_SIZE:
-                return "a reset token has a wrong size"
+                return "invalid reset token length"
     except ValueError:
         pass  # truncated input, which aioquic reports itself
     return ""

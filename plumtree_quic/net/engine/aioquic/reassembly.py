@@ -48,7 +48,7 @@ class Reassembly(QuicStreamReceiver):
             self._store(frame.offset + duplicate_bytes, data)
         data = self._pop_contiguous()
         if len(self._ranges) > MAX_RANGES:
-            raise TooManyRangesError("too many holes")
+            raise TooManyRangesError("too many gaps in stream")
         self.is_finished = self._buffer_start == self._final_size
         if not data and not self.is_finished:
             return None

@@ -123,7 +123,7 @@ class MutualTlsContext(tls.Context):
         try:
             super().handle_message(input_data, output_buf)
             if self._receive_buffer and _LEVEL_BY_STATE.get(self.state) is not self.level:
-                raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "bytes across a key change")
+                raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "TLS message spans a key change")
         except CheckFailed as failed:
             self._fail(failed)
         except tls.Alert as alert:
@@ -140,13 +140,13 @@ class MutualTlsContext(tls.Context):
         self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, Buffer]
     ) -> None:
         if _LEVEL_BY_STATE.get(self.state) is not self.level:
-            raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "message at the wrong level")
+            raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "wrong encryption level")
         super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
     def _from_alert(self, description: int) -> CheckFailed:
         """Map an alert raised by aioquic to a failed step, without exposing the alert's text."""
         if description == Alert.NO_APPLICATION_PROTOCOL:
-            return CheckFailed(2, description, "application protocol")
+            return CheckFailed(2, description, "ALPN mismatch")
         if description == Alert.DECRYPT_ERROR:
             return CheckFailed(13, description, "handshake was tampered with")
         return CheckFailed(1, description, tls.AlertDescription(description).name[:32])
@@ -203,7 +203,7 @@ class MutualTlsContext(tls.Context):
 
     def _check_alpn(self) -> None:
         if self.alpn_negotiated not in (ALPN, ALPN_1_2, ALPN_INSPECT):
-            raise CheckFailed(2, Alert.NO_APPLICATION_PROTOCOL, "application protocol")
+            raise CheckFailed(2, Alert.NO_APPLICATION_PROTOCOL, "ALPN mismatch")
         self._mark_passed(2)
 
     def _read_certificates(self, input_buf: Buffer) -> None:
@@ -225,12 +225,12 @@ class MutualTlsContext(tls.Context):
     def _check_certificate_verify_signature(self, verify: tls.CertificateVerify) -> None:
         leaf = cast(x509.Certificate, self._peer_certificate)
         if verify.algorithm not in _schemes_for(public_key_of(leaf)):
-            raise CheckFailed(6, Alert.ILLEGAL_PARAMETER, "scheme does not fit the key")
+            raise CheckFailed(6, Alert.ILLEGAL_PARAMETER, "signature scheme/key mismatch")
         self._mark_passed(6)
         try:
             super()._check_certificate_verify_signature(verify)
         except tls.Alert:
-            raise CheckFailed(7, Alert.DECRYPT_ERROR, "signature does not verify")
+            raise CheckFailed(7, Alert.DECRYPT_ERROR, "invalid handshake signature")
         self._mark_passed(7)
         self._verify_peer(leaf)
 
@@ -270,7 +270,7 @@ class MutualTlsContext(tls.Context):
 
     def _check_finished(self, input_buf: Buffer, expected_mac: bytes) -> None:
         if self.peer_id is None or self._session_resumed or self.early_data_accepted:
-            raise CheckFailed(13, Alert.HANDSHAKE_FAILURE, "finished without an identity")
+            raise CheckFailed(13, Alert.HANDSHAKE_FAILURE, "Finished before authentication")
         position = input_buf.tell()
         if not hmac.compare_digest(tls.pull_finished(input_buf).verify_data, expected_mac):
             raise CheckFailed(13, Alert.DECRYPT_ERROR, "handshake was tampered with")

@@ -213,7 +213,7 @@ class Qh3Engine:
             case "crypto_data":
                 # No post-handshake TLS messages are allowed: neither tickets nor new certificates.
                 unexpected = QuicErrorCode.CRYPTO_ERROR + tls.AlertDescription.unexpected_message
-                self.close(unexpected, 0x06, "no message was expected")
+                self.close(unexpected, 0x06, "unexpected TLS message")
             case "stream_reset" | "stop_sending":
                 self._events.append(StreamReset(event[2], event[1]))
             case "peer_closed":
@@ -252,7 +252,7 @@ class Qh3Engine:
         """
         self.address_changes += 1
         if self.address_changes > MAX_ADDRESS_CHANGES:
-            self.close(QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
+            self.close(QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many address changes")
 
     # --- sending ----------------------------------------------------------------------------------
 
@@ -368,7 +368,7 @@ class Qh3Engine:
         self._next_table_check = self._packets_sent + TABLE_CHECK_INTERVAL
         outstanding = len(self._core.outstanding_application_packets)
         if outstanding > MAX_SENT_PACKETS:
-            self.close(QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
+            self.close(QuicErrorCode.INTERNAL_ERROR, 0, "too many unacknowledged packets")
         elif outstanding > SENT_PACKETS_PING_THRESHOLD:
             # ACK-only packets stay in the table until a later packet is acknowledged.
             self._core.send_ping(_TABLE_PING_UID)
