@@ -15,12 +15,12 @@ import attrs
 
 from plumtree_quic import system
 
-# The clocks are read in sequence, and a busy machine can preempt the process in between. A jump
-# counts only if the reads took at most this long, or were the fastest of several attempts.
+# The clocks are read in sequence, and a busy machine can preempt the process in between. A reading
+# is trusted if it took at most MAX_READ_DURATION_S, or was the fastest of MAX_READS attempts.
 MAX_READ_DURATION_S = 0.01
 MAX_READS = 5
 MIN_SLEPT_S = 0.5
-# NTP slews offsets below 0.128 s, and slewing moves both clocks. A leap second is 1 s.
+# Smaller wall clock steps are ignored: NTP slews offsets below 0.128 s, and a leap second is 1 s.
 MIN_STEPPED_S = 1.5
 
 
@@ -112,10 +112,8 @@ class Clocks:
         now = self._monotonic()
         boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
         stepped_s = self._wall() - now - self._wall_offset
-        if (
-            boot_offset - self._boot_offset < MIN_SLEPT_S
-            and -MIN_STEPPED_S < stepped_s < MIN_STEPPED_S
-        ):
+        has_slept = boot_offset - self._boot_offset >= MIN_SLEPT_S
+        if not has_slept and -MIN_STEPPED_S < stepped_s < MIN_STEPPED_S:
             self._boot_offset = min(self._boot_offset, boot_offset)
             return None
         # Read again, in case the process was preempted between the reads above.

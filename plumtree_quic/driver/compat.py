@@ -1,8 +1,8 @@
 """Backward compatibility: strips anything that a 0.1.0 node cannot parse from outgoing frames.
 
-A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance,
-contains uppercase letters or exceeds 128 bytes. Links below wire version 1.2 therefore carry
-nothing that is signed by such a member or refers to one.
+A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance
+name, contains uppercase letters or exceeds 128 bytes (`is_plain` is then false). Links below wire
+version 1.2 therefore carry nothing that is signed by such a member or refers to one.
 """
 
 import attrs
@@ -28,16 +28,13 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
     """Return the part of `message` that a 0.1.0 node can parse, or None if nothing is left."""
 
     def is_compatible(key: MemberKey) -> bool:
-        name = core.node_id_of(key)
-        return name is None or (name.is_plain and name not in core.legacy.incompatible)
+        node_id = core.node_id_of(key)
+        return node_id is None or (node_id.is_plain and node_id not in core.legacy.incompatible)
 
     match message:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-            return (
-                message
-                if is_compatible(bundle.origin) and _has_compatible_signature(bundle)
-                else None
-            )
+            is_readable = is_compatible(bundle.origin) and _has_compatible_signature(bundle)
+            return message if is_readable else None
         case IHave(announcements):
             announced = tuple(item for item in announcements if is_compatible(item.origin))
             return IHave(announced) if announced else None

@@ -19,7 +19,7 @@ class DriverListener(Protocol):
     """Receives a driver's events. No method may block, and only `deliver` may raise."""
 
     def deliver(self, stored: Kept) -> None:
-        """Pass a received or published bundle to the application. Raises WireError if malformed."""
+        """Deliver a bundle (a batch of messages) to the application. May raise WireError."""
 
     def on_core_event(self, effect: Effect) -> None:
         """Handle a membership or broadcast tree event."""
@@ -37,13 +37,13 @@ class DriverListener(Protocol):
         """Write to the security log."""
 
     def on_epoch_changed(self, epoch: int) -> None:
-        """Note that the node has replaced its epoch. The new one may be lower."""
+        """Note that the node has replaced its epoch (its start time). The new one may be lower."""
 
     def on_superseded(self, other: Superseded) -> None:
         """Stop the node, because another process is running with its ID."""
 
     def on_pause(self, seconds: float) -> None:
-        """Note that the process or machine was paused, or all links were silent, for this long."""
+        """Note that the process or machine was paused, or all links were silent, for `seconds`."""
 
 
 class DriverContext(Protocol):
@@ -57,13 +57,13 @@ class DriverContext(Protocol):
     measures: Measures
 
     def perform(self, effects: Iterable[Effect], now: float) -> None:
-        """Carry out the core's effects."""
+        """Carry out the core's effects. The simulator overrides this to observe them."""
 
     def schedule_turn(self) -> None:
-        """Schedule an iteration of the driver, which sends the queued frames."""
+        """Schedule a turn: one iteration of the driver, which sends the queued frames."""
 
     def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
-        """Withhold a peer's flow-control credit on a lane until the given time."""
+        """Withhold a peer's flow-control credit on a lane (a QUIC stream) until the given time."""
 
     def report_error(self, message: str) -> None:
-        """Count and log the exception that is being handled."""
+        """Count and log the exception being handled. The simulator overrides this to raise it."""

@@ -50,15 +50,15 @@ class Counters:
     store_full: int = 0
     turns: int = 0
     errors: int = 0
-    _ended: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(LINK_DOWN_REASONS, 0))
+    _links_down: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(LINK_DOWN_REASONS, 0))
 
     def count_link_down(self, code: int) -> None:
         """Count a link that closed with `code`."""
-        self._ended[_REASON_BY_CODE.get(code, "other")] += 1
+        self._links_down[_REASON_BY_CODE.get(code, "other")] += 1
 
     def as_dict(self) -> dict[str, int]:
         """Return all counters."""
         counters = attrs.asdict(self)
-        ended = counters.pop("_ended")
-        counters["links_down"] = sum(ended.values())
-        return counters | {f"links_down_{reason}": count for reason, count in ended.items()}
+        by_reason = counters.pop("_links_down")
+        counters["links_down"] = sum(by_reason.values())
+        return counters | {f"links_down_{reason}": count for reason, count in by_reason.items()}

@@ -1,7 +1,7 @@
 """Dials seeds and members, resolves their host names, and records why dials failed.
 
-The core decides which peers to connect to. Once their addresses are resolved here, the endpoint
-dials them and keeps the links up.
+The protocol core decides which peers to connect to. Once their addresses are resolved here, the
+endpoint dials them and keeps the links (QUIC connections) up.
 """
 
 import logging
@@ -25,10 +25,10 @@ logger = logging.getLogger("plumtree_quic")
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
 MIN_REJECTED_BACKOFF_S = 30.0
-# Failures to remember. An estimate: enough to span a seed's retry interval at one dial per second.
+# Maximum failures remembered. An estimate: spans a seed's retry interval at one dial per second.
 MAX_FAILURES = 256
-# Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after this many, so that a
-# long seed list does not block the event loop.
+# Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after DIAL_BURST dials, so
+# that a long seed list does not block the event loop.
 DIAL_BURST = 16
 DIAL_PAUSE_S = 0.02
 # Delay before retrying a failed DNS lookup of a member's address.
@@ -40,10 +40,11 @@ class Dialer:
     """Manages a node's outgoing dials.
 
     Args:
+        own_addresses: the addresses at which this node would reach itself.
         make_resolver: creates the DNS resolver, given a callback for slow lookups.
 
     Attributes:
-        own_seeds: seeds that turned out to be this node.
+        self_seeds: seeds that turned out to be this node.
         seed_addresses: the addresses that each seed last resolved to.
         last_seed_error: the error of the most recent failed seed dial.
         dials: seed dials in progress, which `poll` checks.
@@ -59,12 +60,11 @@ class Dialer:
     last_seed_error: PlumtreeError | None = None
     seed_errors: dict[str, PlumtreeError] = attrs.field(factory=dict)
     dials: dict[LinkProtocol, str] = attrs.field(factory=dict)
-    # The same dials, by seed.
-    _dials_to: dict[str, set[LinkProtocol]] = attrs.field(factory=dict)
+    _dials_by_seed: dict[str, set[LinkProtocol]] = attrs.field(factory=dict)
     # Seeds waiting for the next burst, with their addresses.
     _queue: dict[str, list[Address]] = attrs.field(factory=dict)
     _queue_timer: Timer | None = None
-    _burst: int = 0
+    _dials_in_burst: int = 0
     _paused_until: float = float("-inf")
     _remembered: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
@@ -116,21 +116,21 @@ class Dialer:
 
     def is_dialing(self, seed: str) -> bool:
         """Whether a handshake with this seed is in progress."""
-        return seed in self._dials_to
+        return seed in self._dials_by_seed
 
     def missing_members(self) -> list[NodeId]:
         """Return the remembered members that the node is still trying to reach.
 
         Empty once any link has come up, because the member table then shows which are missing.
         """
-        is_over = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
-        if self._driver.counters.links_up or is_over:
+        has_expired = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
+        if self._driver.counters.links_up or has_expired:
             return []
         return [node_id for node_id, _ in self._remembered if node_id != self._driver.core.me]
 
     @property
     def has_rejoined(self) -> bool:
-        """Whether the node has remembered members and is back in a cluster."""
+        """Whether the node knew members before it restarted, and is back in a cluster."""
         return bool(self._remembered) and self._driver.core.table.alive_count() > 1
 
     # --- dialing ----------------------------------------------------------------------------------
@@ -190,8 +190,7 @@ class Dialer:
             # The name no longer resolves, so earlier failures at its addresses are obsolete.
             for resolved in self.seed_addresses.get(address, ()):
                 self._failures.pop(resolved, None)
-            now = self._driver.loop.time()
-            self._driver.core.seeds.on_failed(address, now)
+            self._driver.core.seeds.on_failed(address, self._driver.loop.time())
 
         self._resolve(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
 
@@ -203,11 +202,11 @@ class Dialer:
     def _dial_queued(self) -> None:
         """Dial queued seeds until the burst is used up, and schedule the next burst."""
         if self._driver.loop.time() >= self._paused_until:
-            self._burst = 0
-        while self._queue and self._burst < DIAL_BURST:
+            self._dials_in_burst = 0
+        while self._queue and self._dials_in_burst < DIAL_BURST:
             address = next(iter(self._queue))
             resolved = self._queue.pop(address)
-            self._burst += len(resolved)
+            self._dials_in_burst += len(resolved)
             try:
                 self._dial_resolved(address, resolved)
             except Exception:
@@ -217,40 +216,34 @@ class Dialer:
             self._queue_timer = self._driver.loop.call_at(self._paused_until, self._next_burst)
 
     def _next_burst(self) -> None:
-        self._queue_timer, self._burst = None, 0
+        self._queue_timer, self._dials_in_burst = None, 0
         self._dial_queued()
         self._driver.schedule_turn()
 
     def _dial_resolved(self, address: str, resolved: list[Address]) -> None:
         # Track configured seeds only: peers could supply any number of other addresses.
-        is_seed = address in self._seeds
+        is_seed, is_name = address in self._seeds, numeric_address(address) is None
+        seeds, now = self._driver.core.seeds, self._driver.loop.time()
         if is_seed:
-            self.seed_addresses[address] = tuple(
-                join_address(*candidate[:2]) for candidate in resolved
-            )
-        others = [candidate for candidate in resolved if candidate not in self._own_addresses]
-        if not others:
+            self.seed_addresses[address] = tuple(join_address(*item[:2]) for item in resolved)
+        remote = [item for item in resolved if item not in self._own_addresses]
+        if not remote:
             if is_seed:
                 # All nodes may share one seed list, which then includes their own addresses.
                 self.own_seeds.add(address)
-                if numeric_address(address) is None:
+                if is_name:
                     # Retry: the name may later resolve to other nodes as well.
-                    self._driver.core.seeds.on_failed(address, self._driver.loop.time())
+                    seeds.on_failed(address, now)
             self._driver.listener.on_join_progress()
-        # For a host name, skip the addresses of members that are already known.
-        is_name = numeric_address(address) is None
-        unknown = [
-            candidate
-            for candidate in others
-            if not (is_name and self._driver.core.seeds.has_member_at(join_address(*candidate[:2])))
-        ]
-        now = self._driver.loop.time()
-        if others and not unknown:
-            self._driver.core.seeds.on_connected(address, now)
-        for numeric in unknown:
+        elif is_name:
+            # Skip the addresses of members that are already known.
+            remote = [item for item in remote if not seeds.has_member_at(join_address(*item[:2]))]
+            if not remote:
+                seeds.on_connected(address, now)
+        for numeric in remote:
             link = self._driver.endpoint.dial(numeric, None, now)
             self.dials[link] = address
-            self._dials_to.setdefault(address, set()).add(link)
+            self._dials_by_seed.setdefault(address, set()).add(link)
 
     def _resolve(
         self,
@@ -261,7 +254,7 @@ class Dialer:
         *,
         urgent: bool = False,
     ) -> None:
-        """Resolve `address`, and pass the result to `on_resolved`, immediately if it is an IP.
+        """Pass the resolved `address` to `on_resolved`. An IP address is passed immediately.
 
         Repeated requests by the same `caller` for a pending name result in a single callback.
         """
@@ -295,7 +288,7 @@ class Dialer:
     # --- dial results -----------------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
-        """Complete the seed dials that reached an already connected peer, and so had no LinkUp."""
+        """Complete the seed dials that raised no LinkUp, because the peer was already connected."""
         for link, seed in tuple(self.dials.items()):
             if link.was_established and link.peer == self._driver.core.me:
                 self.on_own_identity(link, now, is_self=self._was_self)
@@ -324,7 +317,7 @@ class Dialer:
                 "node its own certificate"
             )
             self._record_seed_error(seed, error)
-        if seed not in self._dials_to:
+        if seed not in self._dials_by_seed:
             self._driver.core.seeds.on_failed(seed, now)
 
     def link_up(self, link: LinkProtocol) -> str | None:
@@ -343,14 +336,14 @@ class Dialer:
     def _clear_dials(self, seed: str) -> None:
         """Stop tracking all dials to `seed`. A response from one of its addresses is enough."""
         self.own_seeds.discard(seed)
-        for link in self._dials_to.pop(seed, ()):
+        for link in self._dials_by_seed.pop(seed, ()):
             del self.dials[link]
 
     def _end_dial(self, link: LinkProtocol) -> str:
         seed = self.dials.pop(link)
-        self._dials_to[seed].remove(link)
-        if not self._dials_to[seed]:
-            del self._dials_to[seed]
+        self._dials_by_seed[seed].remove(link)
+        if not self._dials_by_seed[seed]:
+            del self._dials_by_seed[seed]
         return seed
 
     def dial_failed(self, event: DialFailed, now: float) -> None:
@@ -369,9 +362,9 @@ class Dialer:
             self._record_seed_error(seed, error)
             if event.incompatible:
                 self._driver.core.seeds.on_rejected(seed)
-            if seed not in self._dials_to:
-                backoff_s_min = MIN_REJECTED_BACKOFF_S if event.cert_rejected else 0.0
-                self._driver.core.seeds.on_failed(seed, now, backoff_s_min)
+            if seed not in self._dials_by_seed:
+                min_backoff_s = MIN_REJECTED_BACKOFF_S if event.cert_rejected else 0.0
+                self._driver.core.seeds.on_failed(seed, now, min_backoff_s)
         if peer is not None:
             self._driver.perform(self._driver.core.unreachable(peer, now), now)
 
@@ -394,9 +387,7 @@ class Dialer:
 
     def seed_rejection(self) -> PlumtreeError | None:
         """Return why a reachable seed failed the handshake, or None if no seed responded."""
-        addresses = {
-            resolved for seed in self._seeds for resolved in self.seed_addresses.get(seed, ())
-        }
+        addresses = {item for seed in self._seeds for item in self.seed_addresses.get(seed, ())}
         for address, failure in reversed(self._failures.items()):
             if failure.incompatible and address in addresses:
                 return failure.error

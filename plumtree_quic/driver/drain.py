@@ -1,6 +1,7 @@
 """Graceful shutdown: waits until other members have this node's messages, so that none is lost.
 
-Also runs coverage queries, which ask the cluster which members have a range of messages.
+Also runs coverage queries, which ask the cluster which members have a range of messages. A turn is
+one iteration of the driver, and a lane is one QUIC stream of a link.
 """
 
 import asyncio
@@ -23,8 +24,8 @@ from plumtree_quic.proto.effects import Covered
 # Timeout of one coverage query while draining, and the delay before the next attempt.
 QUERY_TIMEOUT_S = 0.5
 QUERY_RETRY_S = 0.1
-# How long a draining node waits for every member to have its messages. A repair across zones takes
-# up to 3 s if the bridge node has just left.
+# How long a draining node waits for every member to have its messages. A retransmission across
+# zones takes up to 3 s if the node that connected the zones has just left.
 FULL_COVERAGE_TIMEOUT_S = 4.0
 # Grace period beyond the core's own query timeout, for busy machines.
 QUERY_GRACE_S = 0.1
@@ -34,15 +35,7 @@ POLL_INTERVAL_S = 0.05
 
 @attrs.define(eq=False, slots=False)
 class Drain:
-    """Drains one node and runs its coverage queries.
-
-    Args:
-        publisher: holds the unsent messages.
-        persistence: holds the uncommitted messages.
-
-    Attributes:
-        turn_waiters: woken after each driver turn.
-    """
+    """Drains one node and runs its coverage queries. The driver wakes `turn_waiters` each turn."""
 
     _driver: DriverContext
     _publisher: Publisher
@@ -84,10 +77,10 @@ class Drain:
     async def wait(self, timeout_s: float) -> bool:
         """Wait until the node can leave without losing a message. Return False on timeout.
 
-        This requires that everything accepted so far is stored and acknowledged by the peers, and
-        that any message that a full or broken link may have dropped has reached at least one
-        member. The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its
-        messages, because the few that do could leave next.
+        First, everything accepted so far must be stored, and acknowledged by the peers. Second, any
+        message that a full or broken link may have dropped must have reached at least one member.
+        The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its messages,
+        because the few members that have them could leave next.
 
         Messages relayed after the call are ignored, since a busy node is always relaying some.
         """
@@ -98,10 +91,9 @@ class Drain:
             and await self._wait_any_coverage(deadline)
         ):
             return False
-        await self._wait_full_coverage(
-            min(deadline, self._driver.loop.time() + FULL_COVERAGE_TIMEOUT_S)
-        )
-        # Flush the queries as well.
+        full_deadline = min(deadline, self._driver.loop.time() + FULL_COVERAGE_TIMEOUT_S)
+        await self._wait_full_coverage(full_deadline)
+        # Wait until the queries themselves are acknowledged too.
         return await self._wait_acknowledged(deadline)
 
     async def wait_until_stored(self, timeout_s: float) -> bool:
@@ -144,14 +136,12 @@ class Drain:
 
     async def _wait_full_coverage(self, deadline: float) -> None:
         while not self._closed and (remaining := deadline - self._driver.loop.time()) > 0:
-            now = self._driver.loop.time()
-            poll, effects = self._driver.core.tracker.query_all(
-                min(remaining, QUERY_TIMEOUT_S), now
-            )
+            now, tracker = self._driver.loop.time(), self._driver.core.tracker
+            query, effects = tracker.query_all(min(remaining, QUERY_TIMEOUT_S), now)
             self._driver.perform(effects, now)
             self._driver.schedule_turn()
-            await self._wait_until(partial(attrgetter("is_done"), poll), deadline)
-            if poll.is_complete:
+            await self._wait_until(partial(attrgetter("is_done"), query), deadline)
+            if query.is_complete:
                 return
             await asyncio.sleep(QUERY_RETRY_S)
 
@@ -166,21 +156,17 @@ class Drain:
 
     def _is_in_flight(self, link: LinkProtocol, lane: Lane, written: int) -> bool:
         """Return whether the peer has yet to acknowledge `written` bytes of this lane."""
+        if link.acknowledged(lane) >= written or link not in self._driver.endpoint.links():
+            return False
         # A dead peer will never acknowledge.
-        return (
-            link.acknowledged(lane) < written
-            and link in self._driver.endpoint.links()
-            and self._driver.core.table.state_of(member_key(link.peer))
-            not in (MemberState.DEAD, MemberState.LEFT)
-        )
+        state = self._driver.core.table.state_of(member_key(link.peer))
+        return state not in (MemberState.DEAD, MemberState.LEFT)
 
     def unsent_bytes(self) -> int:
         """Return the number of bytes accepted but not yet sent."""
-        return self._publisher.unsent_bytes() + sum(
-            link.backlog(lane)
-            for link in self._driver.endpoint.links()
-            for lane in (Lane.GOSSIP, Lane.DIRECT, Lane.BULK)
-        )
+        links, lanes = self._driver.endpoint.links(), (Lane.GOSSIP, Lane.DIRECT, Lane.BULK)
+        backlog = sum(link.backlog(lane) for link in links for lane in lanes)
+        return self._publisher.unsent_bytes() + backlog
 
     def unacknowledged_peers(self) -> list[NodeId]:
         """Return the live peers that have not acknowledged everything written to them."""

@@ -1,9 +1,12 @@
 """The I/O driver: connects a node's sans-I/O protocol core to its QUIC endpoint and socket.
 
-The endpoint (net/endpoint.py) owns the links, and the core (proto/core.py) implements the protocol.
-They meet only here. Each iteration of the driver, called a turn, drains the socket, feeds the
-endpoint's events to the core, performs the resulting effects, flushes each link once and sets a
-single timer. A turn never awaits.
+The endpoint (net/endpoint.py) owns the links, which are QUIC connections to peers. The core
+(proto/core.py) implements the protocol, and returns its actions as effects. Each iteration of the
+driver, called a turn, drains the socket, feeds the endpoint's events to the core, performs the
+resulting effects, flushes each link once and sets a single timer. A turn never awaits.
+
+A bundle is a signed batch of broadcast messages, and a record is a member's signed identity and
+addresses. An epoch is a node's start time, which distinguishes the runs of one node ID.
 """
 
 import asyncio
@@ -137,25 +140,20 @@ class Machine:
 class Driver:
     """Runs one node, real or simulated. Its components see it as a `DriverContext`.
 
-    Args:
-        keys: the node's identity, signer and signature verifier.
-        make_endpoint: creates the endpoint, which owns the links.
-        listen: the ``(host, port)`` to bind. Port 0 picks a free port.
-        advertise: the ``host:port`` that peers should dial. Defaults to the bound address.
-        listener: receives the driver's events.
-        epoch: the node's start time in milliseconds; see MessageId.
-        validate: called before a bundle from a known origin is forwarded. Returns False to reject
-            the bundle.
-        policy: controls which nodes may join, relay and publish. Defaults to `Policy.default`.
-        store: an open message store.
-        recovered: the result of the store's `open`.
-        machine: operating system dependencies. Defaults to the real ones.
-
-    Attributes:
-        closed: True before `start` and after `close`.
+    The simulator (sim/host.py) overrides `perform` and `report_error`, so every effect and every
+    internal error must go through those methods.
 
     `keys`, `signer`, `admission`, `penalties`, `counters`, `measures` and `member_sync` are
     available at once. The other components, such as `core` and `endpoint`, are created by `start`.
+    `closed` is True before `start` and after `close`.
+
+    Args:
+        listen: the ``(host, port)`` to bind. Port 0 picks a free port.
+        advertise: the ``host:port`` that peers should dial. Defaults to the bound address.
+        epoch: the node's start time in milliseconds; see MessageId.
+        validate: called before a bundle from a known origin is forwarded. False rejects it.
+        policy: controls which nodes may join, relay and publish. Defaults to `Policy.default`.
+        store, recovered: an open message store, and the state that its `open` returned.
     """
 
     core: Core
@@ -183,13 +181,14 @@ class Driver:
         self.keys = keys
         self._make_endpoint = make_endpoint
         self._machine = machine or Machine()
+        self.rng = self._machine.rng
         self._config = config
         self._listen = listen
         self._advertise = advertise
         self.listener = listener
         self._recovered = recovered or Recovered()
         self.signer = MessageSigner(keys, config, epoch, self._recovered, self._machine.wall_ms)
-        self._epochs = EpochCorrector(self._machine.wall_ms)
+        self._epoch_corrector = EpochCorrector(self._machine.wall_ms)
         self._store = store
         # When data last arrived on any link.
         self._last_received_at = inf
@@ -203,18 +202,13 @@ class Driver:
         self._closing = False
         # Whether any link has come up in this epoch.
         self._has_connected = False
-        self._scheduled: Timer | None = None
+        self._scheduled_turn: Timer | None = None
         # The peer that sent the bundle currently being processed.
-        self._source: NodeId | None = None
+        self._bundle_sender: NodeId | None = None
         # Whether this turn has handled a repair.
         self._has_repaired = False
-        # Whether this turn is processing datagrams, and which kinds of frames they contained.
-        self._is_reading = self._has_direct = self._has_other = False
-
-    @property
-    def rng(self) -> Random:
-        """The random number generator."""
-        return self._machine.rng
+        # Whether this turn is processing datagrams, and whether they held RPC or other frames.
+        self._is_reading = self._has_rpc_frames = self._has_other_frames = False
 
     # --- lifecycle --------------------------------------------------------------------------------
 
@@ -280,13 +274,9 @@ class Driver:
             self, self._store, self.keys, self._machine.wall_ms, self.penalties
         )
         self.core = self._make_core()
+        flow = self.core.tracker.flow
         self.publisher = Publisher(
-            self,
-            self._config,
-            self.signer,
-            self.persistence,
-            self._backpressure,
-            self.core.tracker.flow,
+            self, self._config, self.signer, self.persistence, self._backpressure, flow
         )
         # "localhost" may resolve to ::1 first, which an IPv4 socket cannot reach.
         is_ipv6 = ":" in self._socket.address[0]
@@ -303,7 +293,7 @@ class Driver:
         core = self._core_factory(
             self.signer.build_record(0),
             self._config,
-            self._machine.rng,
+            self.rng,
             make_record=self.signer.build_record,
             make_update=self.signer.build_update,
             wall_ms=self._machine.wall_ms,
@@ -408,15 +398,15 @@ class Driver:
 
     def schedule_turn(self) -> None:
         """Schedule a turn, unless one is already scheduled."""
-        if self._scheduled is None and not self.closed:
-            self._scheduled = self.loop.call_soon(self._turn)
+        if self._scheduled_turn is None and not self.closed:
+            self._scheduled_turn = self.loop.call_soon(self._turn)
 
     def _on_datagrams(self, datagrams: list[tuple[Any, tuple[str, int]]]) -> None:
         if self.closed:
             return
         now = self.loop.time()
         self.endpoint.receive_all(datagrams, now)
-        self._has_repaired = self._has_direct = self._has_other = False
+        self._has_repaired = self._has_rpc_frames = self._has_other_frames = False
         self._is_reading = True
         self._turn()
         self._is_reading = False
@@ -443,13 +433,13 @@ class Driver:
         now = self.loop.time()
         self.counters.turns += 1
         # This turn makes any scheduled turn redundant.
-        scheduled, self._scheduled = self._scheduled, None
+        scheduled, self._scheduled_turn = self._scheduled_turn, None
         self._run_step(self._process, now)
-        if self._is_reading and self._has_direct and not self._has_other:
+        if self._is_reading and self._has_rpc_frames and not self._has_other_frames:
             # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
             # piggybacked on the replies.
-            if self._scheduled is None:
-                self._scheduled = scheduled or self.loop.call_soon(self._defer_turn)
+            if self._scheduled_turn is None:
+                self._scheduled_turn = scheduled or self.loop.call_soon(self._defer_turn)
                 return
         else:
             self._run_step(self._transmit, now)
@@ -462,7 +452,7 @@ class Driver:
 
     def _defer_turn(self) -> None:
         """Defer the turn by one more loop iteration, so that handler results are collected."""
-        self._scheduled = self.loop.call_soon(self._turn)
+        self._scheduled_turn = self.loop.call_soon(self._turn)
 
     def _run_step(self, step: Callable[[float], None], now: float) -> None:
         try:
@@ -555,8 +545,8 @@ class Driver:
     def _on_event(self, event: Event, now: float) -> None:
         match event:
             case FrameReceived(link, peer, message) | DatagramReceived(link, peer, message):
+                # Ignore frames from this node itself, or from a duplicate with the same ID.
                 if peer != self.keys.node_id:
-                    # Ignore frames from this node itself, or from a duplicate with the same ID.
                     self._on_frame(link, peer, message, now)
             case PeerActive(link, peer):
                 self._on_peer_active(link, peer, now)
@@ -597,17 +587,15 @@ class Driver:
         self.piece_sender.link_down(peer)
         self.direct.wake(peer)
         self.listener.on_link_down(peer)
-        has_unacked, complete_until = False, None
+        has_unacked, caught_up_until = False, None
         if isinstance(link.context, LinkStats):
-            has_unacked, complete_until = link.context.final_state(
+            has_unacked, caught_up_until = link.context.final_state(
                 link, code, reason, now, by_peer=event.by_peer
             )
-        self.perform(
-            self.core.link_down(
-                peer, now, had_in_flight=has_unacked, caught_up_until=complete_until
-            ),
-            now,
+        effects = self.core.link_down(
+            peer, now, had_in_flight=has_unacked, caught_up_until=caught_up_until
         )
+        self.perform(effects, now)
 
     def _on_frame(self, link: LinkProtocol, peer: NodeId, message: Frame, now: float) -> None:
         stats = link.context
@@ -618,35 +606,34 @@ class Driver:
                 self._on_bundle(peer, frame, now)
             elif isinstance(frame, Direct):
                 if frame.kind is not DirectKind.PIECES_WANTED:
-                    self._has_direct = True
+                    self._has_rpc_frames = True
                     self.listener.on_direct(peer, frame)
                     continue
                 self.piece_sender.on_requested(peer, frame.payload == b"\x01", frame.seq)
             elif isinstance(frame, Piece):
                 if not self.piece_receiver.receive(peer, frame, now):
-                    self.perform(
-                        [Strike(peer, "piece length does not match the announced size")], now
-                    )
+                    reason = "piece length does not match the announced size"
+                    self.perform([Strike(peer, reason)], now)
             elif isinstance(frame, Undialable):
                 self.reachability.on_undialable(peer, frame)
             else:
                 self.perform(self.core.receive(peer, frame, now), now)
-            self._has_other = True
+            self._has_other_frames = True
         self._on_peer_active(link, peer, now)
 
     def _on_bundle(self, peer: NodeId, message: Gossip | Chunk | Repair, now: float) -> None:
-        bundle, tree = message.bundle, self.core.broadcasts.counters
+        bundle, counts = message.bundle, self.core.broadcasts.counters
         self.admission.register_origin(bundle)
-        self._source = peer
+        self._bundle_sender = peer
         if isinstance(message, Repair):
             self._has_repaired = True
             self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
-        duplicates = tree.tree_duplicates + tree.tree_repairs_late
+        duplicates = counts.tree_duplicates + counts.tree_repairs_late
         try:
             self.perform(self.core.receive(peer, message, now), now)
         finally:
-            self._source = None
-            if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
+            self._bundle_sender = None
+            if counts.tree_duplicates + counts.tree_repairs_late > duplicates:
                 self.counters.messages_duplicate += bundle.count
 
     def _on_peer_active(self, link: LinkProtocol, peer: NodeId, now: float) -> None:
@@ -685,22 +672,21 @@ class Driver:
     ) -> None:
         """Handle a link to a process with this node's ID: either this node or a duplicate.
 
-        If neither process knows another member, only they can detect the conflict. The one that
-        started later wins.
+        If neither process knows another member, no third node can detect the conflict, so they
+        resolve it themselves: the process that started later wins.
         """
-        theirs, ours = (record.epoch, record.addresses), self.signer.run_id
-        self.dialer.on_own_identity(link, now, is_self=theirs == ours)
-        if theirs == ours:
-            # The node dialed itself. The dialing end closes the link, because it is the last to
-            # find out.
+        peer_run_id, local_run_id = (record.epoch, record.addresses), self.signer.run_id
+        self.dialer.on_own_identity(link, now, is_self=peer_run_id == local_run_id)
+        if peer_run_id == local_run_id:
+            # The node dialed itself. The dialing end sees the link come up last, so it closes it.
             if is_dialer:
-                link.close(CloseCode.GOING_AWAY, "that is this node", now)
+                link.close(CloseCode.GOING_AWAY, "connected to itself", now)
             return
         address = next(iter(record.addresses), "")
-        if theirs > ours:
+        if peer_run_id > local_run_id:
             self.listener.on_superseded(Superseded(record.epoch, address))
             return
-        # The other process receives this node's Hello, stops, and closes the link.
+        # The other process is the one that stops, once it receives this node's Hello.
         self.listener.on_security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
@@ -709,7 +695,7 @@ class Driver:
 
     def on_clock_step(self, stepped_s: float) -> None:
         """Redial after a wall clock step, since peers may have rejected the old timestamps."""
-        self._epochs.stepped_s += stepped_s
+        self._epoch_corrector.stepped_s += stepped_s
         if abs(stepped_s) <= MIN_CLOCK_STEP_S:
             return
         self.renew_record()
@@ -722,7 +708,7 @@ class Driver:
     def _check_epoch(self, hello: Hello, now: float) -> bool:
         """Return whether a new link is usable. If not, restart the core or stop the node."""
         member_epochs = (entry.epoch for entry in self.core.table if entry.key != self.core.key)
-        epoch = self._epochs.correct(self.signer.epoch, hello, member_epochs)
+        epoch = self._epoch_corrector.correct(self.signer.epoch, hello, member_epochs)
         if epoch is not None:
             logger.warning(
                 "the node started with a wrong clock and is rejoining with a new epoch; the %d "
@@ -734,21 +720,19 @@ class Driver:
             return False
         if self._has_connected:
             return True
-        latest, previous = self._epochs.max_valid(hello), hello.yours
-        if (
-            previous is None
-            or previous.epoch > latest
-            or not self.signer.is_superseded_by(previous)
-        ):
+        # `yours` is the peer's record of this node, which may come from a previous run.
+        max_epoch, previous = self._epoch_corrector.max_valid(hello), hello.yours
+        signer = self.signer
+        if previous is None or previous.epoch > max_epoch or not signer.is_superseded_by(previous):
             # Delete other origins' messages only if this node has seen its own clock corrected.
-            streams, own_only = self.core.broadcasts.streams, self._epochs.abandoned is None
-            self.perform(streams.drop_future_epochs(latest, local_only=own_only), now)
+            local_only = self._epoch_corrector.abandoned is None
+            streams = self.core.broadcasts.streams
+            self.perform(streams.drop_future_epochs(max_epoch, local_only=local_only), now)
             return True
-        if self.publisher.has_published:
+        if self.publisher.last_seq:
             # Messages were already published in this epoch, so yield to the newer process.
-            self.listener.on_superseded(
-                Superseded(previous.epoch, next(iter(previous.addresses), ""))
-            )
+            address = next(iter(previous.addresses), "")
+            self.listener.on_superseded(Superseded(previous.epoch, address))
         else:
             # The clock went backward, or the node lost its state.
             self._restart(previous.epoch + 1, now)
@@ -757,7 +741,7 @@ class Driver:
     def _restart(self, epoch: int, now: float) -> None:
         """Replace the core with one for `epoch`, and rejoin the cluster."""
         self.publisher.flush()
-        self._close_links("newer epoch", now)
+        self._close_links("epoch changed", now)
         for entry in self.core.table:
             if self.core.overlay.wants(entry.node_id):
                 self.endpoint.release_link(entry.node_id, now)
@@ -824,7 +808,7 @@ class Driver:
                 self.listener.on_core_event(effect)
 
     def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
-        """See `DriverContext`."""
+        """Withhold a peer's flow-control credit on a lane until the given time."""
         self._backpressure.pause(peer, lane, until)
 
     def _send_datagram(self, effect: SendDatagram, now: float) -> None:
@@ -875,7 +859,7 @@ class Driver:
             link.send(effect.message)
             self.counters.bundles_sent += 1
             if link.send_capacity(lane) <= 0:
-                self._backpressure.on_full(link, lane, self._source, now)
+                self._backpressure.on_full(link, lane, self._bundle_sender, now)
 
 
 def _address_to_advertise(advertise: str | None, bound: Address) -> str:

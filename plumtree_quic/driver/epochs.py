@@ -2,7 +2,7 @@
 
 The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future,
 and treat one below the node's previous epoch as a stale process. Every decision waits for a peer's
-Hello, because a node alone cannot tell a corrected clock from a broken one.
+Hello frame, because a node alone cannot tell a corrected clock from a broken one.
 """
 
 from collections.abc import Callable, Iterable
@@ -38,17 +38,14 @@ class EpochCorrector:
 
         `member_epochs` holds the epochs of the other known members.
         """
-        latest, own_record, wall_ms = self.max_valid(hello), hello.yours, self._wall_ms()
-        if epoch > latest:
-            if any(other <= latest for other in member_epochs):
-                # That member still has this node's current epoch, and would ignore a lower one.
+        # `yours` is the peer's record of this node.
+        max_epoch, record, wall_ms = self.max_valid(hello), hello.yours, self._wall_ms()
+        if epoch > max_epoch:
+            if any(other <= max_epoch for other in member_epochs):
+                # A member with a correct clock knows this epoch, and would ignore a lower one.
                 return None
             self.abandoned = epoch
-        elif (
-            own_record is not None
-            and own_record.epoch == self.abandoned
-            and own_record.epoch < wall_ms
-        ):
+        elif record is not None and record.epoch == self.abandoned and record.epoch < wall_ms:
             # The abandoned epoch was right after all: both clocks were wrong at the time.
             self.abandoned = None
         elif self.stepped_s <= MIN_CLOCK_STEP_S or any(member_epochs):

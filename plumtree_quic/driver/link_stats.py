@@ -1,4 +1,7 @@
-"""Per-link statistics: last activity, packet loss, and what the peer is known to have received."""
+"""Per-link statistics: last activity, packet loss, and what the peer is known to have received.
+
+A push is a broadcast payload that is sent eagerly, as in Plumtree.
+"""
 
 import attrs
 
@@ -9,14 +12,13 @@ from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 # QUIC's maximum ACK delay is 25 ms, plus a margin for busy machines.
 MAX_ACK_DELAY_S = 0.05
 # Acknowledge a frame immediately if the link was idle this long. Another frame is unlikely to
-# arrive before the ACK is due, and a delayed ACK needs its own turn, which costs more than the
-# packet.
+# arrive before the ACK is due, and waking up later just to send the ACK costs more than the packet.
 IMMEDIATE_ACK_IDLE_S = 0.02
 REPORT_INTERVAL_S = 0.1
 # Close reasons that, like a timeout, mean that the peer's process has exited.
 _EXIT_REASONS = ("shutdown", "peer restarted")
-# A link to a dead peer may also be closed locally, because it is unwanted or was replaced. Live
-# peers are never silent this long.
+# A peer that was silent this long is presumed dead, even if this node closed the link for another
+# reason, such as replacing it.
 SILENT_S = 3.0
 
 
@@ -30,7 +32,7 @@ class LinkStats:
     _received_at: float = 0.0
     _rtt_s: float = 0.0
     # When the peer was last active while it had acknowledged everything pushed to it.
-    _complete_at: float = float("-inf")
+    _caught_up_at: float = float("-inf")
     checked_at: float = float("-inf")
     """When `check_before_push` last ran."""
 
@@ -52,7 +54,7 @@ class LinkStats:
         self.checked_at = now
         if not _has_unacked(link):
             # Not `now`: the peer may have died since, and missed pushes from other nodes.
-            self._complete_at = self._last_active_at(link)
+            self._caught_up_at = self._last_active_at(link)
 
     def final_state(
         self, link: LinkProtocol, code: int, reason: str, now: float, *, by_peer: bool
@@ -72,7 +74,7 @@ class LinkStats:
             # Other nodes push to the peer too, so it is up to date only as of its last frame.
             return has_unacked, self._last_active_at(link)
         # All unacknowledged data was sent after this time.
-        return has_unacked, max(path.last_ack_at - path.rtt_s - MAX_ACK_DELAY_S, self._complete_at)
+        return has_unacked, max(path.last_ack_at - path.rtt_s - MAX_ACK_DELAY_S, self._caught_up_at)
 
     def _last_active_at(self, link: LinkProtocol) -> float:
         """Return the latest time at which the peer is known to have been running."""

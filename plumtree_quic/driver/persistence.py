@@ -1,10 +1,11 @@
 """Persistence: coordinates the core, the message store and the application. Does no I/O itself.
 
-A bundle is delivered only once it is durable, and a local broadcast counts as accepted only then.
-Durable bundles are served to peers as repairs, as fast as their links allow. Without a store, every
-bundle is delivered immediately.
+A bundle (a batch of messages from one origin) is delivered only once it is durable, and a local
+broadcast counts as accepted only then. Without a store, every bundle is delivered immediately.
+Durable bundles are also retransmitted to peers that request them; these are called repairs.
 
-The store identifies each write by a ticket, an increasing number, and commits them in order.
+The store identifies each write by a ticket, an increasing number, and commits writes in order.
+`Kept` is a bundle together with its store offset.
 """
 
 import asyncio
@@ -38,11 +39,10 @@ PERSISTENCE_EFFECTS = (Skipped, FloorMoved, BaselineSet, EpochExpired, RepairFro
 # Apply backpressure to all links when this much is waiting to be written. An estimate of what a
 # fast link delivers in a second.
 MAX_WRITE_BACKLOG_BYTES = 8 << 20
-# Maximum size of one read for a link. Reading also pauses while the link's sync lane has a larger
-# backlog.
+# Maximum size of one store read for a peer. Reading pauses while more than this is queued on the
+# link's sync lane, which carries repairs.
 PAGE_BYTES = 64 << 10
-# Maximum queued repair ranges per link. A peer requests 64 per frame and has one or two frames in
-# flight.
+# Maximum queued repair ranges per link. A peer requests 64 per frame, one or two frames at a time.
 MAX_REPAIR_RANGES = 256
 MAX_HOP = 255
 # Expire old bundles this many times per retention period, but at most once a second.
@@ -68,12 +68,7 @@ class _RepairQueue:
 
 @attrs.define(eq=False)
 class Persistence:
-    """Stores a node's bundles, delivers them once durable, and serves repairs from the store.
-
-    Args:
-        keys: provides the node's ID and the certificate chains that are stored with bundles.
-        penalties: notified of malformed bundles.
-    """
+    """Stores a node's bundles, delivers them once durable, and serves repairs from the store."""
 
     _driver: DriverContext
     _store: MessageStore | None
@@ -87,15 +82,13 @@ class Persistence:
     _callbacks: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
     # Unresolved futures returned by `when_durable`.
     _futures: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
-    # The uncommitted sequence numbers of each stream.
+    # The uncommitted sequence numbers of each stream, that is, each (origin, epoch).
     _pending: dict[StreamKey, Intervals] = attrs.field(factory=dict)
     _repairs: dict[NodeId, _RepairQueue] = attrs.field(factory=dict)
 
     @property
     def _is_durable(self) -> bool:
         return self._store is not None and self._store.durable
-
-    # --- startup ----------------------------------------------------------------------------------
 
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
         """Attach to the store and load its state. `on_commit` must call `on_committed`."""
@@ -104,13 +97,9 @@ class Persistence:
                 self._keys.retired_chains[key_id] = chain
         if self._store is not None:
             self._store.attach(self._driver.loop.call_soon_threadsafe, on_commit)
-        self.recover(recovered)
-
-    def recover(self, recovered: Recovered) -> None:
-        """Load the state that a previous run left in the store into a new core."""
         broadcasts = self._driver.core.broadcasts
         # Oldest epoch first, which is also the order in which they expire.
-        for stream in sorted(recovered.streams, key=lambda stream_state: stream_state.key[1]):
+        for stream in sorted(recovered.streams, key=lambda stream: stream.key[1]):
             for effect in broadcasts.streams.recover(
                 stream.key, stream.seen, stream.floor, stream.held
             ):
@@ -123,40 +112,33 @@ class Persistence:
 
     def store_received(self, effect: Deliver, origin: NodeId) -> None:
         """Store a received bundle, and deliver it once it is durable."""
-        bundle, hop, link = effect.bundle, effect.hop, effect.peer
+        bundle, hop, sender = effect.bundle, effect.hop, effect.peer
         if self._store is None:
-            self.deliver_now(Kept(0, bundle, hop, origin, link=link))
+            self.deliver_now(Kept(0, bundle, hop, origin, link=sender))
         else:
-            self._put(self._store, bundle, origin, hop, history=effect.history, link=link)
+            self._put(bundle, origin, hop, history=effect.history, sender=sender)
 
     def store_published(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         """Store a local bundle, and call `on_durable` once it is durable."""
-        me = self._keys.node_id
+        node_id = self._keys.node_id
         if self._store is None:
             on_durable()
-            self.deliver_now(Kept(0, bundle, 0, me))
+            self.deliver_now(Kept(0, bundle, 0, node_id))
         else:
-            self.call_when_durable(self._put(self._store, bundle, me, 0, history=False), on_durable)
+            self.call_when_durable(self._put(bundle, node_id, 0, history=False), on_durable)
 
     def _put(
-        self,
-        store: MessageStore,
-        bundle: Bundle,
-        origin: NodeId,
-        hop: int,
-        *,
-        history: bool,
-        link: NodeId | None = None,
+        self, bundle: Bundle, origin: NodeId, hop: int, history: bool, sender: NodeId | None = None
     ) -> int:
+        assert self._store is not None
         chain = self._keys.verifier.chain(bundle.key_id) or ()
-        ticket, offset = store.put(
+        ticket, offset = self._store.put(
             bundle, origin, hop, self._wall_ms(), chain=chain, history=history
         )
         key = (bundle.origin, bundle.epoch)
         self._pending.setdefault(key, Intervals()).add(bundle.first, bundle.last)
-        self.call_when_durable(
-            ticket, lambda: self._on_durable(Kept(offset, bundle, hop, origin, history, link))
-        )
+        stored = Kept(offset, bundle, hop, origin, history, sender)
+        self.call_when_durable(ticket, lambda: self._on_durable(stored))
         return ticket
 
     def _on_durable(self, stored: Kept) -> None:
@@ -219,11 +201,10 @@ class Persistence:
 
     def fail_waiters(self) -> None:
         """Fail all pending `when_durable` futures. Call this when the store is closed."""
+        reason = "the node was shut down before the write reached its store"
         for future in self._futures:
             if not future.done():
-                future.set_exception(
-                    NodeClosed("the node was shut down before the write reached its store")
-                )
+                future.set_exception(NodeClosed(reason))
                 # Mark the exception as retrieved: most callers of `ack` never await the future.
                 future.exception()
         self._futures.clear()
@@ -260,8 +241,6 @@ class Persistence:
     def is_committed(self, ticket: int) -> bool:
         """Whether `ticket` and all earlier tickets are committed."""
         return not self._callbacks or self._callbacks[0][0] > ticket
-
-    # --- delivery progress ------------------------------------------------------------------------
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
         """Return the end of the contiguous range from `seq` that has been seen and delivered."""
@@ -308,20 +287,17 @@ class Persistence:
             self._send_repairs(peer, queue)
         if now >= self._expire_at:
             store.expire(self._wall_ms())
-            self._expire_at = now + max(
-                MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRIES_PER_RETENTION
-            )
+            interval_s = max(MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRIES_PER_RETENTION)
+            self._expire_at = now + interval_s
 
     def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
         assert self._store is not None
         while queue.ranges and not queue.reading:
             link = self._driver.endpoint.link(peer)
             # Querying the capacity of a full link also subscribes to its Writable event.
-            if (
-                link is None
-                or link.send_capacity(Lane.SYNC) <= 0
-                or link.backlog(Lane.SYNC) > PAGE_BYTES
-            ):
+            if link is None or link.send_capacity(Lane.SYNC) <= 0:
+                return
+            if link.backlog(Lane.SYNC) > PAGE_BYTES:
                 return
             key, (first, last) = queue.ranges[0]
             queue.reading = True
@@ -336,11 +312,12 @@ class Persistence:
         if self._repairs.get(peer) is not queue or not queue.ranges:
             return
         key, (first, last) = queue.ranges[0]
-        if page.more and not page.kept:
+        bundles, has_more = page.kept, page.more
+        if has_more and not bundles:
             # The read failed. The store reports the error itself.
             queue.ranges.popleft()
             self._reject(peer, key, (first, last), GraftRefusedReason.BUSY)
-        for stored in page.kept:
+        for stored in bundles:
             bundle = stored.bundle
             if bundle.first > first:
                 # These messages were evicted after they were announced.
@@ -348,14 +325,14 @@ class Persistence:
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
             self._reply(peer, Repair(min(stored.hop + 1, MAX_HOP), bundle))
-        if page.more and page.kept:
+        if has_more and bundles:
             queue.ranges[0] = (key, (first, last))
-        elif not page.more:
+        elif not has_more:
             queue.ranges.popleft()
             if first <= last:
                 self._reject(peer, key, (first, last), GraftRefusedReason.GONE)
         if self._is_durable:
-            # This was an asynchronous callback, so the loop in `_send_repairs` has already exited.
+            # A durable store reads asynchronously, so the loop in `_send_repairs` has exited.
             self._send_repairs(peer, queue)
 
     def stats(self) -> dict[str, int]:

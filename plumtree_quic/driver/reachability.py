@@ -23,14 +23,11 @@ logger = logging.getLogger("plumtree_quic")
 
 @attrs.define(eq=False)
 class Reachability:
-    """Dial-back results for one node and its peers.
-
-    Args:
-        address: the address that this node advertises.
+    """Dial-back results for a node that advertises `address`, and for its peers.
 
     Attributes:
         undialable: the advertised address of each peer that this node could not dial.
-        checks: the number of completed dial-backs.
+        completed_dials: the number of completed dial-backs.
         dials: dial-backs in progress, which `poll` checks.
     """
 
@@ -89,6 +86,6 @@ class Reachability:
     @property
     def is_undialable(self) -> bool:
         """Whether every connected peer that supports dial-back failed to dial this node."""
-        since = MIN_VERSION[Undialable]
-        peers = [link.peer for link in self._driver.endpoint.links() if link.version >= since]
+        links, min_version = self._driver.endpoint.links(), MIN_VERSION[Undialable]
+        peers = [link.peer for link in links if link.version >= min_version]
         return bool(peers) and self._reported_by.issuperset(peers)

@@ -10,6 +10,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 
 import attrs
 
@@ -19,8 +20,7 @@ from plumtree_quic.errors import LinkError
 
 logger = logging.getLogger("plumtree_quic")
 
-# Log a lookup that takes longer than this, and keep waiting. glibc tries the next nameserver after
-# 5 s.
+# Log a lookup that takes longer than this, and keep waiting. glibc's own timeout is 5 s.
 SLOW_S = 4.0
 SLOW_LOG_INTERVAL_S = 60.0
 # Maximum concurrent lookups. Peers control how many names there are to resolve.
@@ -33,10 +33,9 @@ LookupResult = list[Address] | LinkError
 
 @attrs.define(eq=False)
 class Resolver:
-    """Resolves host names for one node.
+    """Resolves host names for one node. Callbacks run on `loop`.
 
     Args:
-        loop: the event loop on which callbacks run.
         family: `socket.AF_INET` for an IPv4-only node, otherwise `socket.AF_UNSPEC`.
         on_slow: called with the name and an error if a lookup is still pending after SLOW_S.
     """
@@ -47,7 +46,7 @@ class Resolver:
     # The callbacks of each pending name, by caller.
     _callers: dict[str, dict[Hashable, Callable[[LookupResult], None]]] = attrs.field(factory=dict)
     _queue: deque[str] = attrs.field(factory=deque)
-    _threads: int = 0
+    _thread_count: int = 0
     _logged_at: float = float("-inf")
     _closed: bool = False
 
@@ -69,7 +68,10 @@ class Resolver:
             callers[caller] = callback
             return
         self._callers[name] = {caller: callback}
-        (self._queue.appendleft if urgent else self._queue.append)(name)
+        if urgent:
+            self._queue.appendleft(name)
+        else:
+            self._queue.append(name)
         self._start_next()
 
     def close(self) -> None:
@@ -79,7 +81,7 @@ class Resolver:
         self._queue.clear()
 
     def _start_next(self) -> None:
-        while self._queue and self._threads < MAX_THREADS:
+        while self._queue and self._thread_count < MAX_THREADS:
             name = self._queue.popleft()
             thread = threading.Thread(
                 target=self._run_lookup, args=(name,), name=f"dns {name:.60}", daemon=True
@@ -90,20 +92,18 @@ class Resolver:
                 # The process cannot start another thread.
                 self._loop.call_soon(self._notify, name, _unresolved(name, error))
                 continue
-            self._threads += 1
+            self._thread_count += 1
             self._loop.call_at(self._loop.time() + SLOW_S, self._check_slow, name, thread)
 
     def _run_lookup(self, name: str) -> None:
         """Resolve `name`. Runs on a worker thread."""
         result = resolve(name, self._family)
-        try:
+        # A RuntimeError means that the loop is closed, so the result is no longer needed.
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._on_result, name, result)
-        except RuntimeError:
-            # The loop is closed, so the result is no longer needed.
-            return
 
     def _on_result(self, name: str, result: LookupResult) -> None:
-        self._threads -= 1
+        self._thread_count -= 1
         self._notify(name, result)
         if not self._closed:
             self._start_next()

@@ -1,7 +1,8 @@
 """The driver's single timer, which also detects process stalls and clock jumps.
 
 The timer fires late when the process or machine was paused. The node could not receive anything
-during that time, so the core must not blame its peers for the silence.
+during that time, so the failure detector must not blame its peers for the silence. A turn is one
+iteration of the driver.
 """
 
 import logging
@@ -20,8 +21,10 @@ HEARTBEAT_S = 1.0
 STALL_THRESHOLD_S = 0.1
 # Back off after an internal error, so that a repeated failure does not spin the event loop.
 ERROR_BACKOFF_S = 0.1
-# Two turns within BUSY_S make a third likely, which can also handle anything due within SOON_S.
-BUSY_S, SOON_S = 0.03, 0.012
+# The driver counts as busy if its last two turns were this recent. Another turn is then likely to
+# follow, so deadlines are recomputed exactly only if one is due within DUE_SOON_S.
+BUSY_WINDOW_S = 0.03
+DUE_SOON_S = 0.012
 
 
 class TimerOwner(DriverContext, Protocol):
@@ -31,7 +34,7 @@ class TimerOwner(DriverContext, Protocol):
         """Return when the next turn is due."""
 
     def on_timer(self) -> None:
-        """Handle the timer, and call its `mark_fired`."""
+        """Handle the timer firing. Must call `DriverTimer.mark_fired`."""
 
     def on_clock_step(self, stepped_s: float) -> None:
         """Handle a step of the wall clock, negative if backward."""
@@ -54,15 +57,9 @@ class DriverTimer:
     def set(self) -> None:
         """Arm the timer for the next deadline."""
         now = self._driver.loop.time()
-        previous, self._previous_heartbeat_at, self._heartbeat_at = (
-            self._previous_heartbeat_at,
-            self._heartbeat_at,
-            now + HEARTBEAT_S,
-        )
-        if now - (previous - HEARTBEAT_S) > BUSY_S or (
-            (self._driver.endpoint.next_deadline() or 0.0) < now + SOON_S
-        ):
-            # Recompute exact deadlines. Skipped under load, since another turn follows soon.
+        is_busy = now - (self._previous_heartbeat_at - HEARTBEAT_S) <= BUSY_WINDOW_S
+        self._previous_heartbeat_at, self._heartbeat_at = self._heartbeat_at, now + HEARTBEAT_S
+        if not is_busy or (self._driver.endpoint.next_deadline() or 0.0) < now + DUE_SOON_S:
             self._driver.endpoint.reschedule_timers()
             self._driver.core.swim.refresh_timer(now)
         deadline = self._next_fire_time(now)
@@ -100,9 +97,9 @@ class DriverTimer:
         """Detect process stalls and clock jumps.
 
         Called in every turn, because after a stall packets are processed before overdue timers.
-        Garbage collection and other threads can stall the interpreter. A stall matters only if a
-        timer came due during it, and then the timer's lateness reveals it, so `gc.callbacks` would
-        add cost but no information.
+        Garbage collection and other threads can also stall the interpreter. They need no hooks of
+        their own: a stall matters only if a timer came due during it, and that timer then fires
+        late.
         """
         late_s = now - self.fires_at
         if late_s >= 0.0:

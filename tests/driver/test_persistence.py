@@ -58,12 +58,18 @@ class Rig:
         self.core = core()
         self.links = Endpoint()
         self.delivered = []
-        certificates = SimpleNamespace(chain=lambda key_id: (b"chain of " + key_id,))
+        certificates = SimpleNamespace(
+            chain=lambda key_id: (b"chain of " + key_id,), add_chain=lambda chain, now: True
+        )
         listener = SimpleNamespace(
             deliver=lambda kept: self.delivered.append((kept.bundle.first, kept.at))
         )
+        loop = SimpleNamespace(time=lambda: 0.0, call_soon_threadsafe=lambda then: then())
         driver = SimpleNamespace(
-            core=SimpleNamespace(broadcasts=self.core), endpoint=self.links, listener=listener
+            core=SimpleNamespace(broadcasts=self.core),
+            endpoint=self.links,
+            listener=listener,
+            loop=loop,
         )
         keys = SimpleNamespace(node_id=node("me"), verifier=certificates)
         self.persistence = Persistence(driver, self.store, keys, lambda: 0, penalties=None)
@@ -139,7 +145,7 @@ def test_core_recovers_the_state_of_the_previous_run():
     previous.persistence.apply(FloorMoved(*STREAM, ((1, 2),)))
     previous.persistence.apply(BaselineSet())
     rig = Rig(previous.store)
-    rig.persistence.recover(previous.store.open(parse_bundle, 0))
+    rig.persistence.attach(previous.store.open(parse_bundle, 0), rig.persistence.on_committed)
     stream = rig.core.streams.by_key[STREAM]
     assert stream.seen.ranges() == [(1, 4)]
     assert stream.baseline.ranges() == [(1, 2)]

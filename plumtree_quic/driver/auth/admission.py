@@ -1,6 +1,8 @@
 """Admission control: decides which peers may connect and which frames reach the protocol core.
 
-A frame must be within its sender's quota, have valid signatures, and be allowed by the policy.
+A frame must be within its sender's quota, have valid signatures, and be allowed by the policy. A
+bundle is a signed batch of messages from one origin, a record is a member's signed identity and
+addresses, and a strike is a counted protocol violation.
 """
 
 from collections.abc import Callable, Sequence
@@ -52,6 +54,7 @@ class Admission:
     trace_copy: Callable[[Bundle], None] | None = None
 
     def __attrs_post_init__(self) -> None:
+        # Lambdas, because the core does not exist yet, and is replaced when the epoch changes.
         driver = self._driver
         self._verifier = MessageVerifier(
             self._keys.verifier,
@@ -93,7 +96,7 @@ class Admission:
         return filter_for_legacy(self._driver.core, frame)
 
     def admit(self, peer: NodeId, key_id: bytes) -> bool:
-        """Return whether the policy allows this peer, and it is not banned."""
+        """Return whether this peer is allowed by the policy and is not banned."""
         accounts, now = self._penalties.accounts, self._driver.loop.time()
         return self.policy.may_join(peer) and accounts.may_connect(peer, key_id, now)
 
@@ -126,7 +129,7 @@ class Admission:
     def link_down(self, event: LinkDown, now: float) -> None:
         """Stop tracking a link, and drop the frames that were waiting for its certificates."""
         if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:
-            # Slowness cannot cause a protocol error, so it counts as a strike.
+            # A slow but honest peer never causes a protocol error, so this counts as a strike.
             self._penalties.accounts.strike(event.peer, now)
         self._penalties.accounts.link_down(event.peer, now)
         self._verifier.link_down(event.peer)
@@ -178,9 +181,9 @@ class Admission:
         """Give the core the origin's ID if it is known only from the bundle's certificate."""
         core = self._driver.core
         if core.node_id_of(bundle.origin) is None:
-            name = self._verifier.origin_of(bundle)
-            if name is not None:
-                core.add_origin(name)
+            origin = self._verifier.origin_of(bundle)
+            if origin is not None:
+                core.add_origin(origin)
 
     def may_forward(self, bundle: Bundle) -> bool:
         """Return whether a new bundle may be forwarded. Called once per bundle."""
@@ -206,8 +209,6 @@ class Admission:
         self._penalties.on_malformed(member_key(origin), reason, now)
         self._driver.perform([Strike(origin, reason)], now)
 
-    # --- timers -----------------------------------------------------------------------------------
-
     def advance(self, now: float) -> None:
         """Expire pending verifications, idle accounts and unused certificates."""
         deadline = self.next_deadline()
@@ -216,9 +217,8 @@ class Admission:
         if now >= self._swept_at + SWEEP_INTERVAL_S:
             self._swept_at = now
             self._penalties.accounts.expire(now)
-            self._keys.expire(
-                now, {entry.record.key_id for entry in self._driver.core.table if entry.is_live}
-            )
+            in_use = {entry.record.key_id for entry in self._driver.core.table if entry.is_live}
+            self._keys.expire(now, in_use)
 
     def stats(self) -> dict[str, int]:
         """Return the verification counters."""

@@ -19,7 +19,7 @@ from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of
 from plumtree_quic.security.verifier import SignatureChecker, UnsignedChecker
 
-# Size limits of caches that are cleared when the CRLs, CAs or policy change.
+# Size limits of the caches that are cleared when the CRLs, CAs or policy change.
 MAX_UNKNOWN_REASONS = 256
 MAX_STORED_RESULTS = 4_096
 _GOOD = RevocationResult(RevocationStatus.GOOD)
@@ -49,7 +49,7 @@ class Keys:
 
     Attributes:
         node_id: the node's ID, whose identity the signer proves.
-        key: the member key, a short form of the ID.
+        key: the member key, a short form of the node ID. It is not a cryptographic key.
         signer: None if the cluster does not sign messages.
         retired_chains: stored certificate chains that no longer lead to a trusted CA, by key ID.
         unknown_reasons: why the revocation status of some certificates could not be determined.
@@ -103,10 +103,8 @@ class Keys:
 class CertificateKeys(Keys):
     """The keys of a real node, backed by its current certificate files.
 
-    Args:
-        quic: the node's credentials and trust settings.
-        signs: whether the cluster signs messages.
-        retention_s: how long messages are retained, and with them their origins' certificates.
+    `signs` is whether the cluster signs messages. `retention_s` is how long messages are retained,
+    and with them their origins' certificates.
     """
 
     def __init__(self, quic: QuicConfig, *, signs: bool, retention_s: float) -> None:
@@ -121,11 +119,8 @@ class CertificateKeys(Keys):
                 retention_s=retention_s,
                 is_revoked=self.is_revoked,
             )
-        super().__init__(
-            quic.node_id,
-            Signer(quic.credentials) if signs else None,
-            self._cache if self._cache is not None else UnsignedChecker(),
-        )
+        verifier = self._cache if self._cache is not None else UnsignedChecker()
+        super().__init__(quic.node_id, Signer(quic.credentials) if signs else None, verifier)
 
     def set_policy(self, policy: Policy) -> None:
         """Set the policy whose deny rules apply to certificates."""
@@ -164,9 +159,8 @@ class CertificateKeys(Keys):
         if result is None:
             if len(self._stored_results) >= MAX_STORED_RESULTS:
                 self._stored_results.clear()
-            result = self._stored_results[bundle.key_id, origin] = self._check_stored(
-                bundle.key_id, origin
-            )
+            result = self._check_stored(bundle.key_id, origin)
+            self._stored_results[bundle.key_id, origin] = result
         return result
 
     def _check_stored(self, key_id: bytes, origin: NodeId) -> RevocationResult:
@@ -183,9 +177,8 @@ class CertificateKeys(Keys):
         # A missing allow rule may be a typo, so unlike a deny rule it is not final.
         is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
         status = RevocationStatus.REVOKED if is_final else RevocationStatus.GOOD
-        return RevocationResult(
-            status, f"{policy.name} does not allow it to join", is_rejected=True
-        )
+        reason = f"{policy.name} does not allow it to join"
+        return RevocationResult(status, reason, is_rejected=True)
 
     def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> RevocationResult:
         try:
@@ -201,11 +194,8 @@ class CertificateKeys(Keys):
         return result if result.status is RevocationStatus.REVOKED else _GOOD
 
     def _denied(self) -> RevocationResult:
-        return RevocationResult(
-            RevocationStatus.REVOKED,
-            f"{self._policy.name} denies it; issue a new certificate",
-            True,
-        )
+        reason = f"{self._policy.name} denies it; issue a new certificate"
+        return RevocationResult(RevocationStatus.REVOKED, reason, is_rejected=True)
 
     def own_rejection_reason(self) -> str:
         """Return why this node's own certificate is rejected, or "" if it is valid."""
@@ -219,10 +209,8 @@ class CertificateKeys(Keys):
         if self._policy.denies(complete_path(path, credentials.anchors), node_id):
             return self._denied()
         result = credentials.revocation.check(path, datetime.datetime.now(datetime.UTC))
-        if (
-            result.status is RevocationStatus.UNKNOWN
-            and len(self.unknown_reasons) < MAX_UNKNOWN_REASONS
-        ):
+        is_unknown = result.status is RevocationStatus.UNKNOWN
+        if is_unknown and len(self.unknown_reasons) < MAX_UNKNOWN_REASONS:
             self.unknown_reasons[result.reason] = None
         return result
 

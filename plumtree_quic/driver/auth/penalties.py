@@ -1,4 +1,7 @@
-"""Penalties for misbehaving peers: counts and logs violations, and disconnects repeat offenders."""
+"""Penalties for misbehaving peers: counts and logs violations, and disconnects repeat offenders.
+
+Each protocol violation is a strike. A bundle is a signed batch of messages from one origin.
+"""
 
 import logging
 
@@ -22,14 +25,7 @@ LOG_INTERVAL_S = 10.0
 
 @attrs.define(eq=False)
 class Penalties:
-    """Handles the protocol and quota violations that a node detects.
-
-    Args:
-        keys: maps key IDs to signer names.
-
-    Attributes:
-        accounts: each peer's quota usage and strikes.
-    """
+    """Handles protocol and quota violations. `accounts` holds each peer's quota and strikes."""
 
     _driver: DriverContext
     _keys: Keys
@@ -53,14 +49,14 @@ class Penalties:
             self._log_event("limit.hit", {"peer": peer, "what": "strikes", "reason": reason})
             link.close(CloseCode.PROTOCOL_ERROR, "too many strikes", now)
 
-    def on_quota_exceeded(self, link: LinkProtocol, step: QuotaAction, now: float) -> None:
+    def on_quota_exceeded(self, link: LinkProtocol, action: QuotaAction, now: float) -> None:
         """Handle a frame that was dropped because its sender exceeded a quota."""
         peer, counters = link.peer, self._driver.counters
         counters.frames_throttled += 1
         quota = self.accounts.quota(peer)
         assert quota is not None
         fields: dict[str, object] = {"peer": peer, "what": quota.exceeded, "frames": quota.dropped}
-        match step:
+        match action:
             case QuotaAction.DEMOTE:
                 counters.peers_demoted += 1
                 self._log_event("quota.demoted", fields)
@@ -77,16 +73,14 @@ class Penalties:
     def on_signature_rejected(self, peer: NodeId, rejection: Rejection) -> None:
         """Log that something received from `peer` failed signature verification."""
         signer = self._keys.verifier.identity_of(rejection.key_id)
-        self._log_event(
-            "signature.refused",
-            {
-                "peer": peer,
-                "signer": signer.with_instance(rejection.instance) if signer is not None else "",
-                "what": rejection.kind,
-                "reason": rejection.verdict.value,
-                "key_id": rejection.key_id.hex(),
-            },
-        )
+        fields: dict[str, object] = {
+            "peer": peer,
+            "signer": signer.with_instance(rejection.instance) if signer is not None else "",
+            "what": rejection.kind,
+            "reason": rejection.verdict.value,
+            "key_id": rejection.key_id.hex(),
+        }
+        self._log_event("signature.refused", fields)
 
     def on_publish_denied(self, origin: NodeId, bundle: Bundle) -> None:
         """Log a bundle that the policy denies, because of its origin or its topics."""
@@ -104,28 +98,25 @@ class Penalties:
         self._log_event("stored.waiting", {"origin": origin, "reason": reason})
 
     def on_equivocation(self, effect: Equivocated, origin: NodeId | None) -> None:
-        """Log both bundles as evidence that an origin signed two with the same sequence number."""
-        bundle, held = effect.bundle, effect.held
-        self._log_event(
-            "origin.equivocated" if origin != self._keys.node_id else "identity.conflict",
-            {
-                "origin": origin or bundle.origin.hex(),
-                "epoch": bundle.epoch,
-                "first": bundle.first,
-                "last": bundle.last,
-                "header": bundle.signed_parts[0].hex(),
-                "signature": bundle.signature.hex(),
-                "held_header": held.signed_parts[0].hex() if held is not None else "",
-                "held_signature": held.signature.hex() if held is not None else "",
-            },
-        )
+        """Log the evidence that an origin signed two bundles with the same sequence number."""
+        bundle, earlier = effect.bundle, effect.held
+        fields: dict[str, object] = {
+            "origin": origin or bundle.origin.hex(),
+            "epoch": bundle.epoch,
+            "first": bundle.first,
+            "last": bundle.last,
+            "header": bundle.signed_parts[0].hex(),
+            "signature": bundle.signature.hex(),
+            "held_header": earlier.signed_parts[0].hex() if earlier is not None else "",
+            "held_signature": earlier.signature.hex() if earlier is not None else "",
+        }
+        is_local = origin == self._keys.node_id
+        self._log_event("identity.conflict" if is_local else "origin.equivocated", fields)
 
     def on_malformed(self, origin: MemberKey, reason: str, now: float) -> None:
         """Log an undecodable bundle. The origin is at fault, since relays don't decode bodies."""
         self._driver.counters.bundles_malformed += 1
         if now - self._malformed_logged_at >= LOG_INTERVAL_S:
             self._malformed_logged_at = now
-            self._log_event(
-                "bundle.malformed",
-                {"origin": self._driver.core.node_id_of(origin) or origin.hex(), "reason": reason},
-            )
+            name = self._driver.core.node_id_of(origin) or origin.hex()
+            self._log_event("bundle.malformed", {"origin": name, "reason": reason})

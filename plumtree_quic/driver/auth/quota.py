@@ -2,10 +2,11 @@
 
 The limits are far above an honest node's peak traffic, and far below what would saturate a CPU.
 Enforcement escalates: excess frames are dropped (throttle), then the peer is no longer used as a
-parent in any broadcast tree (demote), and finally its link is closed (disconnect).
+parent in any broadcast tree (demote), and finally its link is closed (disconnect). A strike is a
+protocol violation, and MAX_STRIKES of them get a peer banned.
 
-RPC frames and direct messages are never repaired, so they are not dropped. Instead, the node
-withholds flow-control credit until the peer is back within its limit (pause).
+Dropped RPC frames and direct messages would never be retransmitted. Instead, the node withholds
+flow-control credit on their lane (QUIC stream) until the peer is back within its limit (pause).
 
 Quotas are tracked per member and outlive a link, so reconnecting does not reset them. Strikes and
 bans are tracked per certificate, so changing the instance name does not reset those either.
@@ -20,39 +21,11 @@ from enum import Enum
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LANE_OF, Frame
-from plumtree_quic.messages.broadcast import (
-    Behind,
-    Chunk,
-    CoverageQuery,
-    CoverageReply,
-    Digest,
-    DigestHashes,
-    Gossip,
-    Graft,
-    GraftRefused,
-    IHave,
-    Prune,
-    Repair,
-)
+from plumtree_quic.messages import LANE_OF, Frame, broadcast, link, membership
+from plumtree_quic.messages.broadcast import Chunk, Gossip, IHave, Repair
 from plumtree_quic.messages.direct import Direct, Piece
-from plumtree_quic.messages.link import (
-    Certificates,
-    CertificatesRequest,
-    Goodbye,
-    Lane,
-    LinkWanted,
-    Undialable,
-)
-from plumtree_quic.messages.membership import (
-    Ack,
-    BucketHashes,
-    MemberEntries,
-    Ping,
-    Records,
-    RecordsRequest,
-    StateUpdates,
-)
+from plumtree_quic.messages.link import Certificates, Lane
+from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
 from plumtree_quic.net.lanes import MAX_WINDOW_BYTES
 from plumtree_quic.rates import TokenBucket
 
@@ -76,28 +49,28 @@ LIMITS: dict[type, tuple[float, float]] = {
     Direct: (20_000.0, 40_000.0),
     Piece: (20_000.0, 40_000.0),
     IHave: (2_000.0, 8_000.0),
-    Graft: (1_000.0, 4_000.0),
-    GraftRefused: (4_000.0, 16_000.0),
-    Prune: (2_000.0, 16_000.0),
+    broadcast.Graft: (1_000.0, 4_000.0),
+    broadcast.GraftRefused: (4_000.0, 16_000.0),
+    broadcast.Prune: (2_000.0, 16_000.0),
     StateUpdates: (500.0, 4_000.0),
-    DigestHashes: (20.0, 200.0),
-    CoverageQuery: (50.0, 200.0),
-    CoverageReply: (200.0, 2_000.0),
-    Behind: (50.0, 500.0),
-    Digest: (100.0, 2_000.0),
-    BucketHashes: (20.0, 200.0),
-    MemberEntries: (100.0, 1_000.0),
-    RecordsRequest: (100.0, 1_000.0),
+    broadcast.DigestHashes: (20.0, 200.0),
+    broadcast.CoverageQuery: (50.0, 200.0),
+    broadcast.CoverageReply: (200.0, 2_000.0),
+    broadcast.Behind: (50.0, 500.0),
+    broadcast.Digest: (100.0, 2_000.0),
+    membership.BucketHashes: (20.0, 200.0),
+    membership.MemberEntries: (100.0, 1_000.0),
+    membership.RecordsRequest: (100.0, 1_000.0),
     Records: (200.0, 2_000.0),
-    CertificatesRequest: (64.0, 512.0),
+    link.CertificatesRequest: (64.0, 512.0),
     Certificates: (64.0, 512.0),
-    LinkWanted: (20.0, 200.0),
-    Goodbye: (1.0, 10.0),
-    Undialable: (1.0, 10.0),
+    link.LinkWanted: (20.0, 200.0),
+    link.Goodbye: (1.0, 10.0),
+    link.Undialable: (1.0, 10.0),
     Ping: (1_000.0, 4_000.0),
     Ack: (1_000.0, 4_000.0),
 }
-"""(frames per second, burst) by frame type. Hello is sent only once, and links handle Credit."""
+"""(frames per second, burst) by type. Hello is sent only once, and net/link.py consumes Credit."""
 ANNOUNCEMENTS_PER_S = (200_000.0, 1_000_000.0)
 """Announcements across all IHAVE frames. An estimate: 1,000 origins at 200 messages per second."""
 BYTES_PER_S = (256.0 * (1 << 20), 1024.0 * (1 << 20))
@@ -152,7 +125,7 @@ class PeerQuota:
         factory=lambda: defaultdict(lambda: TokenBucket(*BYTES_PER_S))
     )
     _signatures: TokenBucket = attrs.field(factory=lambda: TokenBucket(*SIGNATURES_PER_S))
-    _in_debt: bool = False
+    _has_signature_debt: bool = False
     _exceeding_since: float | None = None
     _last_exceeded_at: float = 0.0
     _demoted: bool = False
@@ -183,11 +156,11 @@ class PeerQuota:
                 return self._escalate(f"bytes on {lane.name.lower()}", now)
             byte_bucket.level -= len(message.bundle.raw)
         if kind in _SIGNED:
-            if self._in_debt:
+            if self._has_signature_debt:
                 self._signatures.refill(now)
                 if self._signatures.level <= 0:
                     return self._escalate("signature checks", now)
-                self._in_debt = False
+                self._has_signature_debt = False
         elif isinstance(message, IHave):
             self._announcements.refill(now)
             if self._announcements.level <= 0:
@@ -213,9 +186,9 @@ class PeerQuota:
         return QuotaAction.PAUSE
 
     def charge_signatures(self, count: int, now: float) -> None:
-        """Charge signature checks. Signed frames are dropped while the peer is in debt."""
+        """Charge signature checks. Signed frames are dropped while the balance is negative."""
         self._signatures.spend(count, now)
-        self._in_debt = self._signatures.level <= 0
+        self._has_signature_debt = self._signatures.level <= 0
 
     def _escalate(self, limit: str, now: float) -> QuotaAction:
         self.dropped += 1
@@ -233,7 +206,7 @@ class PeerQuota:
 
 
 Offender = NodeId | bytes
-"""The subject of strikes and bans: the node ID, or the key ID if the peer has an instance name."""
+"""Whom strikes and bans apply to: the node ID, or the key ID if the peer has an instance name."""
 
 
 @attrs.define

@@ -1,4 +1,4 @@
-"""Builds and signs a node's record, state updates and bundles."""
+"""Builds and signs a node's membership record, SWIM state updates, and bundles of messages."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -17,8 +17,8 @@ from plumtree_quic.store.contract import Recovered
 logger = logging.getLogger("plumtree_quic")
 
 RECORD_VALID_MS = 24 * 3600 * 1000
-# Peers remember a departed member until its record expires, and thousands of instances may come and
-# go in a day.
+# A shorter lifetime for nodes with an instance name, which share a certificate. Peers remember a
+# departed member until its record expires, and thousands of instances may come and go in a day.
 INSTANCE_VALID_MS = 3600 * 1000
 
 
@@ -30,38 +30,27 @@ class AppData:
     handlers: tuple[str, ...] = ()
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class MessageSigner:
     """Builds signed messages with the node's identity and current epoch.
 
     Args:
-        config: provides the zone and the compression settings.
         epoch: the node's start time in milliseconds; see MessageId.
         recovered: the stored state, which identifies the last message of the previous run.
-        wall_ms: the clock for signature timestamps.
 
     Attributes:
         address: the advertised host:port, set once the socket is bound.
         app_data, policy_digest: included in each new record.
     """
 
-    def __init__(
-        self,
-        keys: Keys,
-        config: PlumtreeConfig,
-        epoch: int,
-        recovered: Recovered,
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self.epoch = epoch
-        self.address = ""
-        self.app_data = AppData()
-        self.policy_digest = b""
-        self._keys = keys
-        self._zone = config.zone
-        self._zstd_level = config.compression.level if config.compression.enabled else None
-        self._zstd_bytes_min = config.compression.min_payload_size
-        self._recovered = recovered
-        self._wall_ms = wall_ms
+    _keys: Keys
+    _config: PlumtreeConfig
+    epoch: int
+    _recovered: Recovered
+    _wall_ms: Callable[[], int]
+    address: str = ""
+    app_data: AppData = AppData()
+    policy_digest: bytes = b""
 
     @property
     def run_id(self) -> tuple[int, tuple[str, ...]]:
@@ -122,14 +111,14 @@ class MessageSigner:
         Raises:
             ConfigError: the record would be too large.
         """
-        signer, me = signer or self._keys.signer, self._keys.node_id
-        valid_ms = INSTANCE_VALID_MS if me.instance else RECORD_VALID_MS
+        signer, node_id = signer or self._keys.signer, self._keys.node_id
+        valid_ms = INSTANCE_VALID_MS if node_id.instance else RECORD_VALID_MS
         return wire.build_record(
-            node_id=me,
+            node_id=node_id,
             epoch=self.epoch,
             incarnation=incarnation,
             addresses=(self.address,),
-            zone=self._zone,
+            zone=self._config.zone,
             meta=app_data.meta,
             handlers=app_data.handlers,
             policy_digest=self.policy_digest,
@@ -153,7 +142,7 @@ class MessageSigner:
             **self.signing_args(update_kind(state)),
         )
 
-    def _previous(self) -> Range | None:
+    def _last_earlier_message(self) -> Range | None:
         """Return the last (epoch, seq) before this epoch. Later epochs come from a wrong clock."""
         earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
         return Recovered(earlier).last_of(self._keys.key)
@@ -167,15 +156,16 @@ class MessageSigner:
         chunk: tuple[int, int, int] = UNCHUNKED,
     ) -> Bundle:
         """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`."""
+        compression = self._config.compression
         return wire.build_bundle(
             origin=self._keys.key,
             instance=self._keys.node_id.instance,
             epoch=self.epoch,
             first=first,
             messages=messages,
-            zstd_level=self._zstd_level,
-            zstd_bytes_min=self._zstd_bytes_min,
-            previous=self._previous() if first == 1 else None,
+            zstd_level=compression.level if compression.enabled else None,
+            zstd_bytes_min=compression.min_payload_size,
+            previous=self._last_earlier_message() if first == 1 else None,
             chunk=chunk,
             traces=traces,
             headers=headers,

@@ -17,7 +17,7 @@ from plumtree_quic.messages.link import Lane
 
 @attrs.define(eq=False)
 class DirectChannel:
-    """Sends frames on the direct lane of a node's links. `waiting` holds the blocked senders."""
+    """Sends frames on each link's direct lane (a QUIC stream). `waiting` holds blocked senders."""
 
     _driver: DriverContext
     waiting: dict[NodeId, Waiters] = attrs.field(factory=dict)
@@ -39,7 +39,7 @@ class DirectChannel:
                 link.
         """
         if message.kind is not DirectKind.CALL:
-            # The payload of a CALL was checked before it was packed.
+            # The payload of a CALL (an RPC request) was checked before it was packed.
             check_message("", message.payload, b"", wire.MAX_PAYLOAD_BYTES)
         link = self._driver.endpoint.link(peer)
         if link is None:

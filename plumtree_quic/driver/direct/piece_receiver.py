@@ -18,8 +18,9 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Piece
 from plumtree_quic.messages.signed import MAX_LINK_MESSAGES, MAX_NODE_MESSAGES
 
+# Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times the longest
+# pause of the sender's pacer.
 STALL_TIMEOUT_S = 10.0
-"""Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times BLOCKED_S."""
 
 _Key = tuple[NodeId, bool, int]
 """(peer, is_reply, sequence number of the call)."""
@@ -29,12 +30,10 @@ _Key = tuple[NodeId, bool, int]
 class IncomingTransfer:
     """A large call or reply that is being received.
 
-    Args:
-        peer: the sender.
-        is_reply, seq: identify the transfer, as in `Piece`.
-        payload: resolves to the payload, or to None if the transfer stalls.
+    `is_reply` and `seq` identify the transfer, as in `Piece`.
 
     Attributes:
+        payload: resolves to the payload, or to None if the transfer stalls.
         is_reserved: whether memory has been reserved for the payload.
         pieces: the pieces received so far, by index.
     """
@@ -63,7 +62,7 @@ class IncomingTransfer:
         return -(-self.size // wire.PIECE_BYTES)
 
     def is_valid(self, piece: Piece) -> bool:
-        """Return whether `piece` has a valid index and the expected length."""
+        """Whether `piece` has a valid index and length. The decoder rejects empty pieces."""
         remaining = self.size - piece.index * wire.PIECE_BYTES
         return len(piece.payload) == min(remaining, wire.PIECE_BYTES)
 
@@ -81,7 +80,7 @@ class PieceReceiver:
     """Receives a node's large calls and replies.
 
     Args:
-        bytes_max: the maximum payload size. The memory limits are multiples of it.
+        max_bytes: the maximum payload size. The memory limits are multiples of it.
         request_pieces: asks the sender to start a transfer.
 
     Attributes:
@@ -96,7 +95,7 @@ class PieceReceiver:
     _active: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
     _waiting: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
     # Reserved bytes, keyed by `is_reply`: in total, and per peer.
-    _bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
+    _total_bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
     _usage: dict[tuple[NodeId, bool], _Usage] = attrs.field(factory=dict)
 
     def __contains__(self, key: _Key) -> bool:
@@ -122,7 +121,7 @@ class PieceReceiver:
         transfer.is_reserved = False
         usage = self._usage[transfer.budget_key]
         usage.bytes -= transfer.size
-        self._bytes[transfer.is_reply] -= transfer.size
+        self._total_bytes[transfer.is_reply] -= transfer.size
         if not usage.bytes:
             del self._usage[transfer.budget_key]
         self._start_waiting(now)
@@ -135,7 +134,7 @@ class PieceReceiver:
             if is_full[is_reply] or usage.bytes + size > MAX_LINK_MESSAGES * self._bytes_max:
                 # A peer that is over its budget does not block other peers.
                 continue
-            if self._bytes[is_reply] + size > MAX_NODE_MESSAGES * self._bytes_max:
+            if self._total_bytes[is_reply] + size > MAX_NODE_MESSAGES * self._bytes_max:
                 # Hold back later transfers, or small ones could starve this one.
                 is_full[is_reply] = True
                 continue
@@ -145,7 +144,7 @@ class PieceReceiver:
             self._usage[transfer.budget_key] = usage
             usage.bytes += size
             usage.progress_at = now
-            self._bytes[is_reply] += size
+            self._total_bytes[is_reply] += size
             self.due = min(self.due, now + STALL_TIMEOUT_S)
             self._request_pieces(transfer)
 
@@ -173,20 +172,16 @@ class PieceReceiver:
 
     def advance(self, now: float) -> None:
         """Abort stalled transfers."""
-        usage = self._usage
-        stalled = [
-            active
-            for active in self._active.values()
-            if usage[active.budget_key].progress_at + STALL_TIMEOUT_S <= now
-        ]
-        for transfer in stalled:
+        for transfer in [item for item in self._active.values() if self._deadline(item) <= now]:
             self._counters.pieces_dropped += len(transfer.pieces)
             self._counters.pieces_stalled += 1
             self.release(transfer, now)
             transfer.payload.set_result(None)
-        progress_times = (usage[active.budget_key].progress_at for active in self._active.values())
-        self.due = min(progress_times, default=float("inf")) + STALL_TIMEOUT_S
+        self.due = min(map(self._deadline, self._active.values()), default=float("inf"))
+
+    def _deadline(self, transfer: IncomingTransfer) -> float:
+        return self._usage[transfer.budget_key].progress_at + STALL_TIMEOUT_S
 
     def reserved_bytes(self) -> int:
         """Return the total number of reserved bytes."""
-        return sum(self._bytes.values())
+        return sum(self._total_bytes.values())

@@ -1,7 +1,7 @@
 """Sends large RPC calls and replies in pieces, once the receiver requests them.
 
-Pieces use the lowest-priority lane and the same pacing as large broadcasts, so they do not starve
-small messages. Transfers to the same peer are interleaved round-robin.
+Pieces use the lowest-priority lane (QUIC stream) and the same pacing as large broadcasts, so they
+do not starve small messages. Transfers to the same peer are interleaved round-robin.
 """
 
 from collections import deque
@@ -18,8 +18,8 @@ from plumtree_quic.messages.direct import Piece
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
 
-# Leave this much of the lane free for chunks of large broadcasts. If a chunk filled the lane, the
-# remaining chunks would be announced instead of pushed.
+# Leave this much of the lane free for the chunks of large broadcasts. If a chunk filled the lane,
+# the remaining chunks would be announced with IHAVE instead of being pushed eagerly.
 HEADROOM_BYTES = 2 * wire.PIECE_BYTES
 
 
@@ -35,7 +35,7 @@ class OutgoingTransfer:
     is_reply: bool
     seq: int
     payload: bytes
-    _on_sent: Callable[[], None]
+    on_sent: Callable[[], None]
     sent: int = 0
 
     @property
@@ -49,22 +49,14 @@ class OutgoingTransfer:
         part = self.payload[offset : self.sent]
         return Piece(self.is_reply, self.seq, offset // wire.PIECE_BYTES, part)
 
-    def finish(self) -> None:
-        """Report that the last piece was sent."""
-        self._on_sent()
-
 
 @attrs.define(eq=False)
 class _PeerQueue:
-    """The transfers that one peer has requested.
-
-    Attributes:
-        waiting: the transfers, in round-robin order.
-        burst_end: the link that carried the last burst, and the lane offset at which it ends.
-    """
+    """The transfers that one peer has requested, in round-robin order."""
 
     waiting: deque[OutgoingTransfer] = attrs.field(factory=deque)
     pacer: Pacer = attrs.field(factory=lambda: Pacer(BLOCKED_S))
+    # The link that carried the last burst, and the lane offset at which that burst ends.
     burst_end: tuple[LinkProtocol, int] | None = None
 
     def may_send(self, link: LinkProtocol, now: float) -> bool:
@@ -85,7 +77,7 @@ class _PeerQueue:
 
 @attrs.define(eq=False)
 class PieceSender:
-    """Sends a node's large calls and replies. `busy` holds the peers with active transfers."""
+    """Sends a node's large calls and replies. `active_queues` holds requested transfers."""
 
     _driver: DriverContext
     busy: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
@@ -129,7 +121,7 @@ class PieceSender:
                 self._idle[peer] = self.in_flight[peer] = queue
 
     def advance(self, now: float) -> None:
-        """Send one piece to each eligible peer. Further pieces wait for the next turn."""
+        """Send one piece to each eligible peer. Further pieces wait for the next call."""
         for peer, queue in tuple(self.in_flight.items()):
             link = self._driver.endpoint.link(peer)
             if link is None or not queue.poll_in_flight(link, now):
@@ -148,13 +140,11 @@ class PieceSender:
         self._driver.schedule_turn()
         if transfer.is_complete:
             self._retire_if_empty(transfer.peer, queue)
-            transfer.finish()
+            transfer.on_sent()
         else:
             queue.waiting.append(transfer)
 
     def next_deadline(self, now: float) -> float:
         """Return when `advance` must next be called."""
-        deadlines = (queue.pacer.next_deadline(now) for queue in self.busy.values())
-        return min(
-            (deadline for deadline in deadlines if deadline is not None), default=float("inf")
-        )
+        deadlines = [queue.pacer.next_deadline(now) for queue in self.busy.values()]
+        return min((when for when in deadlines if when is not None), default=float("inf"))

@@ -1,9 +1,10 @@
 """Hop-by-hop backpressure: slows down upstream peers and publishers while a link is full.
 
-A link fills up when its peer does not acknowledge pushed bundles fast enough. The node then
-withholds credit from the peers that those bundles came from, which propagates back to the
-publisher. After BLOCKED_S the link is marked congested: the core switches it from eager push to
-IHAVE announcements, and it no longer holds anything up.
+A link fills up when its peer does not acknowledge pushed bundles (batches of messages) fast enough.
+The node then withholds flow-control credit from the peers that those bundles came from, so the
+pressure propagates back to the publisher. After BLOCKED_S the link is marked congested: the core
+switches it from eager push to IHAVE announcements, and it stops blocking other links. All of this
+is tracked per lane, that is, per QUIC stream of a link.
 
 Credit is also withheld temporarily from a peer that exceeds its request quota (auth/quota.py).
 """
@@ -39,7 +40,7 @@ class Backpressure:
     """Tracks a node's full links and withholds credit accordingly.
 
     Attributes:
-        is_disk_full: whether all peers are held because the store's write backlog is full.
+        is_disk_full: whether the store's write backlog is full, which withholds credit from all.
         due: when `advance` must next be called. Infinity while no lane is full or paused.
     """
 
@@ -84,7 +85,9 @@ class Backpressure:
             self._counters.blocked += 1
         if source is not None:
             self._sources.setdefault(key, {})[source] = None
-            self._hold((source, lane), True)
+            if (source, lane) not in self._held:
+                self._held.add((source, lane))
+                self._apply_to(source)
 
     def on_writable(self, peer: NodeId, lane: Lane) -> bool:
         """Record that a lane is writable again, and return whether it was congested."""
@@ -155,16 +158,12 @@ class Backpressure:
         self._blocked.pop(key, None)
         lane = key[1]
         for source in self._sources.pop(key, ()):
-            if not any(
+            has_other_backlog = any(
                 source in sources for (_, other), sources in self._sources.items() if other is lane
-            ):
-                self._hold((source, lane), False)
-
-    def _hold(self, source: _PeerLane, held: bool) -> None:
-        if held == (source in self._held):
-            return
-        (self._held.add if held else self._held.discard)(source)
-        self._apply_to(source[0])
+            )
+            if not has_other_backlog and (source, lane) in self._held:
+                self._held.remove((source, lane))
+                self._apply_to(source)
 
     def _apply_to(self, peer: NodeId) -> None:
         link = self._endpoint.link(peer)

@@ -1,7 +1,7 @@
 """Batches a node's outgoing messages into bundles, the unit that is signed and gossiped.
 
-Each message is validated before it is added. One that peers could not decode raises an error for
-its own caller, so it cannot corrupt a bundle that holds other callers' messages.
+Each message is validated before it is added. A message that peers could not decode raises an error
+for its own caller, so it cannot corrupt a bundle that holds other callers' messages.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,17 +15,17 @@ _OVERHEAD_BYTES = 8
 _MAX_PAYLOAD_BYTES = wire.MAX_PAYLOAD_BYTES
 
 
-def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> None:
-    """Check that peers can decode this message, and that its payload is at most `bytes_max`.
+def check_message(topic: str, payload: bytes, trace: bytes, max_bytes: int) -> None:
+    """Check that peers can decode this message, and that its payload is at most `max_bytes`.
 
     Raises:
         ConfigError: an argument has the wrong type, or the topic is invalid.
-        MessageTooLarge: the payload exceeds `bytes_max`.
+        MessageTooLarge: the payload exceeds `max_bytes`.
     """
     if not isinstance(payload, bytes):
         raise ConfigError(f"a payload must be bytes, not {type(payload).__name__}")
-    if len(payload) > bytes_max:
-        raise MessageTooLarge(f"payload of {len(payload)} bytes exceeds the limit of {bytes_max}")
+    if len(payload) > max_bytes:
+        raise MessageTooLarge(f"payload of {len(payload)} bytes exceeds the limit of {max_bytes}")
     if not isinstance(topic, str):
         raise ConfigError(f'a topic must be a string ("" for none), not {quote(topic)}')
     if topic:
@@ -37,10 +37,8 @@ def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> N
 class Batch:
     """Collects messages until the bundle is full or the linger time ends at `due`.
 
-    Args:
-        config: the linger time and the size limits of a bundle.
-        clock: returns monotonic seconds.
-        flush: called when a message does not fit. It must send the batch and call `clear`.
+    `clock` returns monotonic seconds. `flush` is called when a message does not fit, and must send
+    the batch and call `clear`.
     """
 
     def __init__(
@@ -49,8 +47,8 @@ class Batch:
         self._clock = clock
         self._flush = flush
         self._linger_s = config.linger
-        self._bytes_max = config.bundle_bytes_max
-        self._messages_max = config.bundle_messages_max
+        self._max_bytes = config.bundle_bytes_max
+        self._max_messages = config.bundle_messages_max
         self._messages: list[tuple[str, bytes]] = []
         self._traces: list[tuple[int, bytes]] = []
         self._headers: list[wire.HeaderRun] = []
@@ -71,25 +69,30 @@ class Batch:
         """
         # Hot path: skip the call to `check_message` for a plainly valid message.
         topics, messages = self._topics, self._messages
-        is_known = type(topic) is str and topic in topics
-        if not is_known or trace or type(payload) is not bytes or len(payload) > _MAX_PAYLOAD_BYTES:
+        has_topic = type(topic) is str and topic in topics
+        if (
+            not has_topic
+            or trace
+            or type(payload) is not bytes
+            or len(payload) > _MAX_PAYLOAD_BYTES
+        ):
             check_message(topic, payload, trace, _MAX_PAYLOAD_BYTES)
         size = len(payload) + len(trace) + _OVERHEAD_BYTES
-        is_shared = bool(headers) and self._matches_last_headers(headers)
-        if headers and not is_shared:
+        shares_headers = bool(headers) and self._matches_last_headers(headers)
+        if headers and not shares_headers:
             size += len(headers) + wire.RUN_BYTES
         if not messages:
             self.due = self._clock() + self._linger_s
-        elif self.size + size > self._bytes_max or not (is_known or len(topics) < wire.MAX_TOPICS):
+        elif self.size + size > self._max_bytes or not (has_topic or len(topics) < wire.MAX_TOPICS):
             self._flush()
             return self.add(topic, payload, trace, headers)
         if trace:
             self._traces.append((len(messages), trace))
         if headers:
-            first = self._headers.pop()[0] if is_shared else len(messages)
+            first = self._headers.pop()[0] if shares_headers else len(messages)
             self._headers.append((first, len(messages), headers))
         messages.append((topic, payload))
-        if not is_known:
+        if not has_topic:
             topics.add(topic)
         self.size += size
         return self.is_full
@@ -97,7 +100,7 @@ class Batch:
     @property
     def is_full(self) -> bool:
         """Whether the batch has reached its message or byte limit."""
-        return len(self._messages) >= self._messages_max or self.size >= self._bytes_max
+        return len(self._messages) >= self._max_messages or self.size >= self._max_bytes
 
     def _matches_last_headers(self, headers: bytes) -> bool:
         """Whether the last message has these headers, so that the next one can share them."""
@@ -111,8 +114,8 @@ class Batch:
         messages, size = self._messages, self.size
         before, topic = len(messages), messages[-1][0]
         extra = len(trace) + _OVERHEAD_BYTES
-        for payload in payloads[: self._messages_max - before]:
-            if type(payload) is not bytes or size + len(payload) + extra > self._bytes_max:
+        for payload in payloads[: self._max_messages - before]:
+            if type(payload) is not bytes or size + len(payload) + extra > self._max_bytes:
                 break
             if trace:
                 self._traces.append((len(messages), trace))
@@ -126,7 +129,7 @@ class Batch:
     def contents(
         self,
     ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRun]]:
-        """Return the messages, their traces by message index, and their header runs."""
+        """Return the messages, their traces by index, and the ranges that share headers."""
         return self._messages, self._traces, self._headers
 
     def clear(self) -> None:

@@ -7,8 +7,8 @@ small messages, however few there are. All of a node's large broadcasts share on
 
 from collections.abc import Callable
 
-# A burst has one piece per this much RTT, clamped to BURST_PIECES. Otherwise a high-latency path
-# would be idle most of the time.
+# A burst has one piece for each RTT_PER_PIECE_S of round-trip time, so that a high-latency path is
+# not idle most of the time. BURST_PIECES is the (min, max) size of a burst.
 RTT_PER_PIECE_S = 0.01
 BURST_PIECES = (1, 8)
 IDLE_RATIO = 1.0
@@ -34,10 +34,8 @@ class Pacer:
     ) -> bool:
         """Return whether a piece may be sent now. Call `on_sent` after sending it.
 
-        Args:
-            now: monotonic seconds.
-            is_acked: returns whether the receivers have acknowledged the last burst.
-            slowest_rtt_s: returns the highest RTT among the receivers.
+        `is_acked` returns whether the receivers have acknowledged the last burst, and
+        `slowest_rtt_s` returns the highest RTT among them. `now` is in monotonic seconds.
         """
         if self._remaining:
             return True

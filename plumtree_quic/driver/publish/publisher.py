@@ -1,4 +1,8 @@
-"""Assigns sequence numbers to a node's broadcasts, batches them into bundles, and sends them."""
+"""Assigns sequence numbers to a node's broadcasts, batches them into bundles, and sends them.
+
+A bundle is the unit that is signed and gossiped. Sequence numbers restart in each epoch (a run of
+the node). A lane is one QUIC stream of a link, and a turn is one iteration of the driver.
+"""
 
 import asyncio
 from collections import Counter, deque
@@ -25,9 +29,9 @@ from plumtree_quic.proto.flow.controller import FlowController
 # A message too large for one bundle is split into chunks of at most this size. Smaller chunks would
 # delay small messages less but cost more, because each chunk is signed.
 CHUNK_BYTES = 32_768
-# A node's first bundle floods every link, and the resulting prunes form its broadcast tree. It
-# holds a single message, and the next bundle waits four round trips, clamped to these bounds. Both
-# values are estimates, tested with 16 busy processes.
+# A node's first bundle floods every link, and the resulting prunes form its broadcast tree. That
+# bundle holds a single message, and the next one waits four round trips, clamped to these
+# (min, max) bounds. These values are estimates, tested with 16 busy processes.
 TREE_FORMING_S = (0.05, BLOCKED_S)
 TREE_FORMING_ROUND_TRIPS = 4
 
@@ -60,11 +64,8 @@ class _LargeMessage:
 class Publisher:
     """The send path for one node's broadcasts.
 
-    Args:
-        config: the linger time and the size limits of a bundle.
-        flow: end-to-end flow control, which tracks whether members are keeping up.
-
     Attributes:
+        flow: end-to-end flow control, which tracks whether members are keeping up.
         stall: tracks how long broadcasts have been blocked.
     """
 
@@ -87,9 +88,9 @@ class Publisher:
     _pacer: Pacer = attrs.field(factory=lambda: Pacer(BLOCKED_S))
     # For each link, the bulk lane offset at which the last burst ends.
     _burst_ends: dict[LinkProtocol, int] = attrs.field(factory=dict)
-    # Messages are durable up to `_durable`. The waiters are blocked on later positions.
-    _restarts: int = 0
-    _durable: _Position = (0, 0)
+    _epoch_changes: int = 0
+    # Messages are durable up to this position. The waiters are blocked on later positions.
+    _durable_through: _Position = (0, 0)
     _durable_waiters: deque[tuple[_Position, asyncio.Future[None]]] = attrs.field(factory=deque)
     _writable_waiters: Waiters = attrs.field(factory=Waiters)
     _large_waiters: Waiters = attrs.field(factory=Waiters)
@@ -105,7 +106,7 @@ class Publisher:
     def restart(self, flow: FlowController) -> None:
         """Restart sequence numbers at 1 for a new epoch. Call `flush` before the epoch changes."""
         self.flow, self._next_seq = flow, 1
-        self._restarts += 1
+        self._epoch_changes += 1
         if (large := self._large) is not None:
             # Chunks sent in the old epoch are useless, so resend them all.
             large.uncommitted += large.next_index
@@ -117,7 +118,7 @@ class Publisher:
     @property
     def is_writable(self) -> bool:
         """Whether the store, the members and the links can all accept another small message."""
-        # Hot path: inlines `_must_wait` and part of `_is_forming` to save calls.
+        # Hot path: inlines `_is_throttled` and part of `_is_forming` to save calls.
         backpressure = self._backpressure
         return (
             not backpressure.is_disk_full
@@ -127,11 +128,10 @@ class Publisher:
         )
 
     @property
-    def _must_wait(self) -> bool:
+    def _is_throttled(self) -> bool:
         """Whether the store or the members have fallen too far behind."""
-        return self._backpressure.is_disk_full or not self.flow.is_writable(
-            queued_bytes=self._batch.size
-        )
+        is_disk_full = self._backpressure.is_disk_full
+        return is_disk_full or not self.flow.is_writable(queued_bytes=self._batch.size)
 
     def _is_forming(self) -> bool:
         if self._driver.loop.time() < self._forming_until:
@@ -150,7 +150,7 @@ class Publisher:
         while not self._closed and not self.is_writable:
             remaining = deadline - self._driver.loop.time()
             if remaining <= 0 and not (
-                self._must_wait or self._backpressure.is_blocked(Lane.GOSSIP)
+                self._is_throttled or self._backpressure.is_blocked(Lane.GOSSIP)
             ):
                 return
             await self._writable_waiters.wait(remaining if remaining > 0 else BLOCKED_S)
@@ -169,22 +169,22 @@ class Publisher:
             ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
         """
         batch, accepted = self._batch, 1
-        full = batch.add(topic, payloads[0], trace, headers)
+        is_full = batch.add(topic, payloads[0], trace, headers)
         # The first bundle forms the tree and holds a single message.
         is_first = not self._sent_first and bool(self._driver.endpoint.links())
-        if len(payloads) > 1 and not full and not is_first:
+        if len(payloads) > 1 and not is_full and not is_first:
             accepted += batch.add_more(payloads[1:], trace)
-            full = accepted < len(payloads) or batch.is_full
+            is_full = accepted < len(payloads) or batch.is_full
         self._driver.counters.messages_accepted += accepted
         queued = len(batch)
         seq = self._next_seq + queued - 1
-        if full or is_first:
+        if is_full or is_first:
             self.flush()
             self._driver.schedule_turn()
         elif queued == accepted:
             # The first message of a batch sets its deadline, so a turn must rearm the timer.
             self._driver.schedule_turn()
-        return seq, accepted, full
+        return seq, accepted, is_full
 
     def flush(self) -> None:
         """Send the current batch now."""
@@ -196,7 +196,7 @@ class Publisher:
         bundle = self._signer.build_bundle(self._next_seq, messages, traces, headers)
         self._batch.clear()
         self._next_seq += len(messages)
-        self._send(bundle, partial(self._on_durable, (self._restarts, bundle.last)))
+        self._send(bundle, partial(self._on_durable, (self._epoch_changes, bundle.last)))
 
     def _send(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         counters, now = self._driver.counters, self._driver.loop.time()
@@ -209,9 +209,9 @@ class Publisher:
         links = self._driver.endpoint.links()
         if links and not self._sent_first:
             self._sent_first = True
-            shortest, longest = TREE_FORMING_S
+            min_s, max_s = TREE_FORMING_S
             wait_s = TREE_FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
-            self._forming_until = now + min(max(wait_s, shortest), longest)
+            self._forming_until = now + min(max(wait_s, min_s), max_s)
         self._driver.perform(self._driver.core.broadcast(bundle, now), now)
         self._persistence.store_published(bundle, on_durable)
 
@@ -286,15 +286,14 @@ class Publisher:
             self._large_waiters.wake()
         self._send(bundle, lambda: self._on_chunk_durable(large))
         if self._pacer.on_sent():
-            self._burst_ends = {
-                link: link.written(Lane.BULK) for link in self._driver.endpoint.links()
-            }
+            links = self._driver.endpoint.links()
+            self._burst_ends = {link: link.written(Lane.BULK) for link in links}
         self._driver.schedule_turn()
 
     # --- durability -------------------------------------------------------------------------------
 
     def _on_durable(self, position: _Position) -> None:
-        self._durable = position
+        self._durable_through = position
         while self._durable_waiters and self._durable_waiters[0][0] <= position:
             waiter = self._durable_waiters.popleft()[1]
             if not waiter.done():
@@ -315,21 +314,19 @@ class Publisher:
 
         A large message counts only once a later small message is durable too.
         """
-        if any(
-            large.first <= last < large.first + large.count for large in self._uncommitted_large
-        ):
+        if any(0 <= last - large.first < large.count for large in self._uncommitted_large):
             return False
-        return (self._restarts, last) <= self._durable
+        return (self._epoch_changes, last) <= self._durable_through
 
     async def wait_durable(self, seq: int) -> bool:
         """Wait until message `seq` is stored. Return False if the node closes first."""
         # A number above `last_seq` was assigned just before an epoch change.
-        position = (self._restarts - (seq > self.last_seq), seq)
-        if position > self._durable and not self._closed:
+        position = (self._epoch_changes - (seq > self.last_seq), seq)
+        if position > self._durable_through and not self._closed:
             waiter = self._driver.loop.create_future()
             self._durable_waiters.append((position, waiter))
             await waiter
-        return position <= self._durable
+        return position <= self._durable_through
 
     # --- timers -----------------------------------------------------------------------------------
 
@@ -366,11 +363,6 @@ class Publisher:
         return self._next_seq - 1 + len(self._batch)
 
     @property
-    def has_published(self) -> bool:
-        """Whether any sequence number has been assigned in this epoch."""
-        return self.last_seq > 0
-
-    @property
     def is_sending_large(self) -> bool:
         """Whether a large message still has unsent chunks."""
         return self._large is not None
@@ -384,7 +376,7 @@ class Publisher:
         """Return what currently limits the publish rate."""
         if self._backpressure.is_disk_full:
             return "store"
-        return "members" if self._must_wait or not self.flow.is_writable(Lane.BULK) else "links"
+        return "members" if self._is_throttled or not self.flow.is_writable(Lane.BULK) else "links"
 
     def unsent_bytes(self) -> int:
         """Return the number of bytes accepted but not yet bundled."""

@@ -60,7 +60,7 @@ async def test_member_cannot_forge_updates_for_another(scene, state):
     inside.send(scene.evil, scene.a.id, StateUpdates((scene.forged_update(state, key_of=scene.b),)))
     await until(lambda: len(scene.rejections()) == 2)
     assert scene.rejections() == [
-        ("fact", "not signed by who is said to speak"),
+        ("fact", "untrusted or wrong signer"),
         ("fact", "not signed by the key that it names"),
     ]
     assert scene.member().state is ALIVE
