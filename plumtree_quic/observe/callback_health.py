@@ -19,11 +19,11 @@ class CallbackIssue:
 
     Attributes:
         label: its kind and name, for messages.
-        raised: the type of its last exception, if it keeps failing.
+        error_type: the type of its last exception, if it keeps failing.
         blocked_s: how long it blocked the event loop.
         is_stuck: whether it is failing to return.
         concurrency: its concurrency limit.
-        waiting: the number of requests queued because that limit is reached.
+        queued_requests: the number of requests queued because that limit is reached.
     """
 
     label: str
@@ -71,9 +71,8 @@ class CallbackMonitor:
         `has_backlog` means that more messages are waiting for it, and `is_overdue` that it is still
         running calls whose callers have given up.
         """
-        is_failing = (
-            self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS and now - self._raised_at <= WINDOW_S
-        )
+        has_raised = now - self._raised_at <= WINDOW_S
+        is_failing = has_raised and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS
         has_blocked = now - self._blocked_at <= WINDOW_S
         started_at = self.started_at
         is_slow = has_backlog and started_at is not None and now - started_at > STUCK_S

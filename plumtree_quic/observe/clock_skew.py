@@ -2,7 +2,7 @@
 
 Nodes reject data dated more than a minute in the future. A member whose clock is ahead therefore
 has all its messages rejected while its links look healthy, and neither side would otherwise notice.
-That member sees the reverse: everything it receives is more than a minute old.
+That member sees the reverse: everything it receives appears to be more than a minute old.
 """
 
 import attrs
@@ -37,28 +37,28 @@ class ClockSkewDetector:
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
-        self._future = RecentNodes(window_s)
+        self._ahead = RecentNodes(window_s)
         self._late: dict[NodeId, _LateStreak] = {}
         # The size and time of the last local clock step.
-        self._jump = (0.0, float("-inf"))
+        self._last_step = (0.0, float("-inf"))
 
     def on_clock_step(self, step_s: float, now: float) -> None:
         """Record that the local clock was stepped by `step_s`, negative if backward."""
-        self._jump = (step_s, now)
+        self._last_step = (step_s, now)
 
     def unconfirmed_step_s(self, now: float) -> float:
         """Return the size of a recent clock step, or 0 once a message has confirmed it."""
-        step_s, stepped_at = self._jump
+        step_s, stepped_at = self._last_step
         return step_s if now - stepped_at < STEP_REPORT_S else 0.0
 
     def on_future_timestamp(self, signer: NodeId, now: float) -> None:
         """Record that data from `signer` was rejected for being dated in the future."""
-        self._future.add(signer, now)
+        self._ahead.add(signer, now)
 
     def on_message(self, origin: NodeId, age_s: float, now: float) -> None:
         """Record a message whose timestamp was `age_s` seconds old on arrival."""
         if age_s <= MAX_SKEW_S:
-            self._jump = (0.0, 0.0)
+            self._last_step = (0.0, 0.0)
             if self._late:
                 self._late.pop(origin, None)
             return
@@ -74,15 +74,12 @@ class ClockSkewDetector:
 
     def ahead(self, now: float) -> tuple[NodeId, ...]:
         """Return the members whose clocks are more than MAX_SKEW_S ahead of the local one."""
-        return self._future.nodes(now)
+        return self._ahead.nodes(now)
 
     def behind(self, now: float) -> tuple[NodeId, ...]:
         """Return the members whose clocks are more than MAX_SKEW_S behind the local one."""
         for origin, streak in tuple(self._late.items()):
             if now - streak.last_at >= self._window_s:
                 del self._late[origin]
-        return tuple(
-            origin
-            for origin, streak in self._late.items()
-            if streak.last_at - streak.first_at >= REPORT_AFTER_S
-        )
+        durations = {origin: late.last_at - late.first_at for origin, late in self._late.items()}
+        return tuple(origin for origin, seconds in durations.items() if seconds >= REPORT_AFTER_S)

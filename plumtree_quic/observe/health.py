@@ -1,7 +1,8 @@
 """Health checks: one rule per concern, each yielding reasons that tell the operator what to do.
 
 Rules consider only the last minute, so a resolved fault soon stops being reported. Configurable
-thresholds come from `HealthConfig`.
+thresholds come from `HealthConfig`. A bundle is a batch of broadcast messages, and a repair is a
+bundle that a peer retransmits in response to a Plumtree graft.
 """
 
 import datetime
@@ -21,15 +22,15 @@ from plumtree_quic.proto.membership.local_health import MAX_SCORE
 # Minimum sample sizes for a ratio to be meaningful.
 MIN_GRAFTS = 10
 MIN_BUNDLES = 50
-# At this Lifeguard score, failure detection is seven times slower. An estimate: a single refutation
-# or a half-second callback should not alert an operator.
+# At this Lifeguard score, failure detection is seven times slower. An estimate, high enough that a
+# single refutation or a half-second callback does not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
 # Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived ones
 # are not reported early: cert-manager renews with a third remaining, SPIRE with half.
 LIFETIME_DIVISOR_DEGRADED = 4
 LIFETIME_DIVISOR_UNHEALTHY = 20
-# Report a subscription when its buffer is this full and its oldest message is UNREAD_S old. This
-# warns well before an overflow but ignores short bursts. Both values are estimates.
+# Report a subscription when this fraction of its buffer is full and its oldest message is UNREAD_S
+# old. This warns well before an overflow but ignores short bursts. Both values are estimates.
 UNREAD_DEGRADED = 0.05
 UNREAD_S = 2.0
 # Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
@@ -70,7 +71,7 @@ class NodeSnapshot:
         links: the number of links to live members.
         dial_error: why the last dial to an unconnected live member failed.
         alive, dead: the numbers of other members in these states.
-        lost: describes the failed members, if they make up half of the cluster.
+        partition_summary: describes the failed members, if they make up half of the cluster.
         lagging: the members that `broadcast` no longer waits for.
         lagging_behind: the publishers that no longer wait for this node.
         incompatible: the 0.1.0 members that cannot parse this node's ID.
@@ -85,14 +86,14 @@ class NodeSnapshot:
         isolated_s: how long the node has had no link.
         was_linked: the node has had a link since it started.
         known_members: the members seen in this or a previous run that have not left.
-        undialable: this node's advertised address, if no peer can dial it.
+        undialable_address: this node's advertised address, if no peer can dial it.
         bundles, repaired: bundles delivered in the last minute, and how many were repairs.
         grafts_failed: ranges that no peer supplied in the last minute.
-        missing: announced ranges that are overdue.
-        cached, cache_max: the current and maximum number of cached messages.
+        overdue_ranges: announced ranges that are overdue.
+        cached, max_cached: the current and maximum number of cached messages.
         cached_bytes_share: the fraction of the cache's byte limit in use.
         cached_s, cache_ttl_s: how long messages stay cached at the current rate, and the target.
-        store_failing: why the store is not writable.
+        store_error: why the store is not writable.
         store_write_errors, store_read_errors, store_corrupt: counts for the last minute.
         store_full: how often the store applied backpressure in the last minute.
         false_claims: how often in the last minute a peer failed to supply what it advertised.
@@ -103,7 +104,7 @@ class NodeSnapshot:
         pause_s: the longest event loop stall in the last minute.
         local_health: the current Lifeguard local health score.
         clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
-        non_members: those nodes with clock skew that are not live members.
+        non_members: the nodes in `clocks_ahead` or `clocks_behind` that are not live members.
         clock_jump_s: the latest local clock step, negative if backward.
         revocation_reason: why the certificate is revoked or denied.
         ca_error: why the certificate no longer chains to a trusted CA.
@@ -169,6 +170,14 @@ _Finding = tuple[HealthStatus, str]
 _UNHEALTHY, _DEGRADED = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
 
 
+def _degraded(reason: str) -> _Finding:
+    return _DEGRADED, reason
+
+
+def _unhealthy(reason: str) -> _Finding:
+    return _UNHEALTHY, reason
+
+
 def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     """A lone first node is healthy, unless a seed rejected it and `join` has finished."""
     alive, links = snapshot.alive - len(snapshot.incompatible), snapshot.links
@@ -176,52 +185,46 @@ def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Fin
     if links == 0 and alive + snapshot.dead > 0:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
         detail = others if alive else "this node had peers earlier"
-        yield (
-            _UNHEALTHY,
+        yield _unhealthy(
             f"no links, although {detail}: check UDP connectivity to the other members, and test "
-            f"this node's certificate with `plumtree-quic connect`{last}",
+            f"this node's certificate with `plumtree-quic connect`{last}"
         )
     elif links < min(limits.min_peers_degraded, alive):
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"connected to only {links} of {alive} other members, and min_peers_degraded is "
-            f"{limits.min_peers_degraded}{last or _DIAL_HINT}",
+            f"{limits.min_peers_degraded}{last or _DIAL_HINT}"
         )
     elif alive == 0 and snapshot.has_joined and snapshot.seed_rejection:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"isolated: none of {snapshot.seeds} seeds accepts this node "
-            f"(last: {snapshot.seed_rejection})",
+            f"(last: {snapshot.seed_rejection})"
         )
 
 
 def _reachability(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.undialable:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             "no other member can dial this node at its advertised address "
             f"{snapshot.undialable}, so it can connect only to members that it can dial itself: "
-            "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)",
+            "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)"
         )
 
 
 def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """This node cannot connect to 0.1.0 members, but both sides still work with the others."""
     if snapshot.incompatible:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{format_members(snapshot.incompatible)} cannot receive from this node, because "
-            "release 0.1.0 cannot parse its name: upgrade them",
+            "release 0.1.0 cannot parse its name: upgrade them"
         )
 
 
 def _partition(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """A node that has lost all other members is reported by `_connectivity` instead."""
     if snapshot.lost and snapshot.alive:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{snapshot.lost}, so the cluster may be partitioned: check UDP connectivity to those "
-            "members, and restart any that have stopped",
+            "members, and restart any that have stopped"
         )
 
 
@@ -233,63 +236,55 @@ def expires_soon(remaining_s: float, lifetime_s: float, limits: HealthConfig) ->
 def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.revocation_reason:
         reason = snapshot.revocation_reason.replace("; ", ": ")
-        yield (
-            _UNHEALTHY,
-            f"this node's certificate is revoked or denied, so peers disconnect it: {reason}",
+        yield _unhealthy(
+            f"this node's certificate is revoked or denied, so peers disconnect it: {reason}"
         )
     if snapshot.ca_error:
-        yield _UNHEALTHY, "this node's certificate no longer chains to a trusted CA: replace the CA"
+        yield _unhealthy("this node's certificate no longer chains to a trusted CA: replace the CA")
     remaining_s = (snapshot.not_after - snapshot.wall).total_seconds()
     lifetime_s = (snapshot.not_after - snapshot.not_before).total_seconds()
     hint = "replace the file, and the node will reload it without a restart"
     date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
     if remaining_s <= 0:
-        yield _UNHEALTHY, f"this node's certificate expired on {date}: {hint}"
+        yield _unhealthy(f"this node's certificate expired on {date}: {hint}")
     elif remaining_s < min(limits.certificate_unhealthy, lifetime_s / LIFETIME_DIVISOR_UNHEALTHY):
-        yield (
-            _UNHEALTHY,
-            f"this node's certificate expires in {remaining_s / 60:.0f} minutes, on {date}: {hint}",
+        yield _unhealthy(
+            f"this node's certificate expires in {remaining_s / 60:.0f} minutes, on {date}: {hint}"
         )
     elif expires_soon(remaining_s, lifetime_s, limits):
-        remaining = (
-            f"{remaining_s / 86_400:.1f} days"
-            if remaining_s >= 86_400
-            else f"{remaining_s / 3600:.1f} hours"
-        )
-        yield _DEGRADED, f"this node's certificate expires in {remaining}, on {date}: {hint}"
+        days = remaining_s / 86_400
+        remaining = f"{days:.1f} days" if days >= 1 else f"{remaining_s / 3600:.1f} hours"
+        yield _degraded(f"this node's certificate expires in {remaining}, on {date}: {hint}")
 
 
 def _files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """The node keeps using the previously loaded contents."""
     if snapshot.files_error:
-        yield _DEGRADED, f"cannot reload a file: {snapshot.files_error}"
+        yield _degraded(f"cannot reload a file: {snapshot.files_error}")
 
 
 def _store(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.store_failing:
-        yield _UNHEALTHY, snapshot.store_failing
+        yield _unhealthy(snapshot.store_failing)
     elif errors := snapshot.store_write_errors + snapshot.store_read_errors:
         counts = {
             "`store.failing`": snapshot.store_write_errors,
             "`store.unreadable`": snapshot.store_read_errors,
         }
         events = " and ".join(event for event, count in counts.items() if count)
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"the store's disk failed {errors} times in the last minute but has recovered: see "
-            f"{events} in the log",
+            f"{events} in the log"
         )
     if snapshot.store_corrupt:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{snapshot.store_corrupt} corrupt bundles were found in the store in the last minute: "
-            "check its disk",
+            "check its disk"
         )
     if snapshot.store_full:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             "the store's disk fell so far behind in the last minute that peers were throttled: use "
-            'a faster disk, or set storage.synchronous="normal"',
+            'a faster disk, or set storage.synchronous="normal"'
         )
 
 
@@ -302,22 +297,19 @@ def _flow(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
             "members": f"backpressure from {members}; check the CPU, disk and network there",
             "links": "the links are congested; check bandwidth and packet loss",
         }[snapshot.bottleneck]
-        yield (
-            _DEGRADED,
-            f"every broadcast() has blocked or timed out for {snapshot.stalled_s:.0f} s: {cause}",
+        yield _degraded(
+            f"every broadcast() has blocked or timed out for {snapshot.stalled_s:.0f} s: {cause}"
         )
     if snapshot.lagging:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"broadcast() no longer waits for {format_members(snapshot.lagging)}, which "
-            "cannot keep up with this node: check the CPU, disk speed and packet loss there",
+            "cannot keep up with this node: check the CPU, disk speed and packet loss there"
         )
     if snapshot.lagging_behind:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             "in the last minute this node could not keep up with "
             f"{format_members(snapshot.lagging_behind)}, which stopped waiting for it: give it "
-            "more CPU or a better network connection",
+            "more CPU or a better network connection"
         )
 
 
@@ -332,20 +324,18 @@ def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
             "are lossy",
         )
     if snapshot.missing > limits.pending_grafts_degraded:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{snapshot.missing} announced ranges have not arrived: this node or its neighbors are "
-            "short of CPU, or links are lossy",
+            "short of CPU, or links are lossy"
         )
 
 
 def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= MIN_BUNDLES else 0.0
     if share > limits.repair_rate_degraded:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{share:.0%} of bundles in the last minute arrived as repairs: this node is catching "
-            "up, or the broadcast tree is unstable because of CPU load or lossy links",
+            "up, or the broadcast tree is unstable because of CPU load or lossy links"
         )
 
 
@@ -355,24 +345,19 @@ def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     share = max(by_count, by_bytes)
     hint = "raise message_cache_max_size, or use a store" if by_count >= by_bytes else "use a store"
     if share > limits.cache_utilization_degraded and not snapshot.has_store:
-        eviction = (
-            f", so messages are evicted after {snapshot.cached_s:.0f} s"
-            if snapshot.cached_s < 1e6
-            else ""
-        )
-        yield (
-            _DEGRADED,
+        cached_s = snapshot.cached_s
+        eviction = f", so messages are evicted after {cached_s:.0f} s" if cached_s < 1e6 else ""
+        yield _degraded(
             f"the message cache is {share:.0%} full{eviction}, while message_cache_ttl is "
-            f"{snapshot.cache_ttl_s:g} s: {hint}",
+            f"{snapshot.cache_ttl_s:g} s: {hint}"
         )
 
 
 def _sync(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.false_claims:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"{snapshot.false_claims} times in the last minute, a peer failed to supply "
-            "messages that it advertised; this node is requesting them from other peers",
+            "messages that it advertised; this node is requesting them from other peers"
         )
 
 
@@ -382,50 +367,44 @@ def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_F
     if behind:
         description, share = max(behind, key=itemgetter(1))
         others = f" (and {len(behind) - 1} more)" if len(behind) > 1 else ""
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"the application is not keeping up with its subscription to {description}"
-            f"{others}, which is {share:.0%} full: read it faster, or close it with close()",
+            f"{others}, which is {share:.0%} full: read it faster, or close it with close()"
         )
 
 
 def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     for issue in snapshot.callback_issues:
         if issue.raised:
-            yield (
-                _DEGRADED,
+            yield _degraded(
                 f"{issue.label} keeps raising exceptions (last: {issue.raised}): see the log "
-                "for the traceback",
+                "for the traceback"
             )
         if issue.blocked_s:
-            yield (
-                _DEGRADED,
+            yield _degraded(
                 f"{issue.label} blocked the event loop for {issue.blocked_s:.1f} s in the last "
-                "minute: declare it with plain `def`, so that it runs in a thread",
+                "minute: declare it with plain `def`, so that it runs in a thread"
             )
         if issue.is_stuck:
-            yield _DEGRADED, f"{issue.label} is stuck: add a timeout to whatever it is waiting for"
+            yield _degraded(f"{issue.label} is stuck: add a timeout to whatever it is waiting for")
         if issue.waiting:
-            yield (
-                _DEGRADED,
+            yield _degraded(
                 f"{issue.label} is saturated, with {issue.concurrency} requests running and "
-                f"{issue.waiting} queued: add members, or raise its `concurrency`",
+                f"{issue.waiting} queued: add members, or raise its `concurrency`"
             )
 
 
 def _event_loop(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.pause_s > limits.loop_lag_degraded:
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"the event loop stalled for {snapshot.pause_s:.1f} s in the last minute: move "
-            "blocking calls to a thread, or give the process more CPU",
+            "blocking calls to a thread, or give the process more CPU"
         )
     if snapshot.local_health >= LOCAL_HEALTH_DEGRADED:
         score = snapshot.local_health
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"this process was stalled, suspended or cut off: its local health score is {score} of "
-            f"{MAX_SCORE} (0 is healthy), so failure detection takes {1 + score} times as long",
+            f"{MAX_SCORE} (0 is healthy), so failure detection takes {1 + score} times as long"
         )
 
 
@@ -434,11 +413,10 @@ def _clock(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     ahead, behind = snapshot.clocks_ahead, snapshot.clocks_behind
     if snapshot.clock_jump_s and not ahead and not behind:
         direction = "forward" if snapshot.clock_jump_s > 0 else "back"
-        yield (
-            _DEGRADED,
+        yield _degraded(
             f"this machine's clock was set {direction} by {abs(snapshot.clock_jump_s):.0f} s, "
             "and no message has confirmed the new time yet: check it with `timedatectl`, because "
-            "nodes reject messages dated more than a minute in the future",
+            "nodes reject messages dated more than a minute in the future"
         )
     if ahead:
         is_local = _includes_all_members(ahead, snapshot)
@@ -467,34 +445,34 @@ def _includes_all_members(nodes: tuple[NodeId, ...], snapshot: NodeSnapshot) -> 
 
 def _draining(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.is_draining:
-        yield _DEGRADED, "draining: this node accepts no new work until it is restarted"
+        yield _degraded("draining: this node accepts no new work until it is restarted")
 
 
-RULES: dict[str, Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]]] = {
-    "connectivity": _connectivity,
-    "reach": _reachability,
-    "hearing": _compatibility,
-    "split": _partition,
-    "certificate": _certificate,
-    "files": _files,
-    "store": _store,
-    "flow": _flow,
-    "grafts": _grafts,
-    "tree": _tree,
-    "cache": _cache,
-    "sync": _sync,
-    "readers": _subscriptions,
-    "functions": _callbacks,
-    "loop": _event_loop,
-    "clock": _clock,
-    "draining": _draining,
-}
-"""The rules, in the order in which their reasons are reported."""
+# In the order in which their reasons are reported.
+_RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] = (
+    _connectivity,
+    _reachability,
+    _compatibility,
+    _partition,
+    _certificate,
+    _files,
+    _store,
+    _flow,
+    _grafts,
+    _tree,
+    _cache,
+    _sync,
+    _subscriptions,
+    _callbacks,
+    _event_loop,
+    _clock,
+    _draining,
+)
 
 
 def evaluate_health(snapshot: NodeSnapshot, limits: HealthConfig) -> Health:
     """Apply all rules. The overall status is the worst that any rule reports."""
-    findings = [finding for rule in RULES.values() for finding in rule(snapshot, limits)]
+    findings = [finding for rule in _RULES for finding in rule(snapshot, limits)]
     unhealthy = tuple(reason for status, reason in findings if status is _UNHEALTHY)
     degraded = tuple(reason for status, reason in findings if status is _DEGRADED)
     status = _UNHEALTHY if unhealthy else _DEGRADED if degraded else HealthStatus.HEALTHY

@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from itertools import accumulate
 
 import attrs
 
@@ -34,15 +35,11 @@ class Histogram:
 
     def cumulative(self) -> list[tuple[float, int]]:
         """Return (bound, number of values at or below it) for each bound and for infinity."""
-        running, out = 0, []
-        for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
-            running += count
-            out.append((bound, running))
-        return out
+        return list(zip((*self.bounds, float("inf")), accumulate(self.counts), strict=True))
 
 
-def quantile_bound(share: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
-    """Return the upper bound of the bucket that contains the quantile `share`.
+def quantile_bound(quantile: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
+    """Return the upper bound of the bucket that contains `quantile`, from 0 to 1.
 
     `cumulative` is a result of `Histogram.cumulative`, or the difference between two, with None or
     inf as its last bound. Returns None if there are no values or the quantile exceeds all bounds.
@@ -50,5 +47,5 @@ def quantile_bound(share: float, cumulative: Sequence[tuple[float | None, int]])
     total = cumulative[-1][1] if cumulative else 0
     if not total:
         return None
-    bound = next(bound for bound, count in cumulative if count >= share * total)
+    bound = next(bound for bound, count in cumulative if count >= quantile * total)
     return None if bound == float("inf") else bound

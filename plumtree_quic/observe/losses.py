@@ -1,7 +1,8 @@
 """Lists every reason why messages can be lost or delayed, and reports when one occurs.
 
 Each reason is named after its counter in `Node.stats()`. docs/delivery.md explains what each means
-and what to do about it. A test keeps this list, that page and the counters in sync.
+and what to do about it. A test keeps this list, that page and the counters in sync. A bundle is a
+signed batch of messages from one origin, and a chunk is a part of a large message.
 """
 
 from collections.abc import Mapping
@@ -96,10 +97,8 @@ class LossWatch:
         for reasons, is_final in ((LOSSES, True), (DELAYS, False)):
             for reason, description in reasons.items():
                 count = stats.get(reason, 0) - self._reported.get(reason, 0)
-                if (
-                    count
-                    and now - self._reported_at.get(reason, float("-inf")) >= REPORT_INTERVAL_S
-                ):
+                elapsed_s = now - self._reported_at.get(reason, float("-inf"))
+                if count and elapsed_s >= REPORT_INTERVAL_S:
                     self._reported[reason] = stats[reason]
                     self._reported_at[reason] = now
                     losses.append(Loss(reason, count, is_final, description))

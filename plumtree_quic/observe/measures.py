@@ -25,7 +25,7 @@ MAX_PENDING_GRAFTS = 1_024
 
 @attrs.define(eq=False)
 class GraftTimes:
-    """How long peers take to respond to grafts.
+    """How long peers take to respond to grafts, Plumtree's requests for missing messages.
 
     Attributes:
         latency: seconds from the first graft for a range until its first bundle arrives. Ranges
@@ -51,7 +51,7 @@ class GraftTimes:
                 sent_at[key] = now
 
     def on_repair(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
-        """Record a repair whose first sequence number is `first`."""
+        """Record a repair (the response to a graft) whose first sequence number is `first`."""
         sent_at = self._sent_at.pop((origin, epoch, first), None)
         if sent_at is not None:
             self.latency.observe(now - sent_at)

@@ -1,6 +1,7 @@
 """Detects a likely network partition, in which at least half of the cluster appears to fail.
 
-Links and probes keep working within each side, so no other health rule would notice. The rules:
+Links and probes keep working within each side, so no other health rule would notice. Failed members
+count as lost once they make up half of the cluster:
 
 - This node counts as a member: one failure out of three is a minority, one out of two is half.
 - A member that returns is no longer lost, even if it has restarted.
@@ -26,22 +27,22 @@ MAX_NAMES = 5
 class Partition:
     """Members that failed together and have not returned.
 
-    `known` counts lost and live members, including this node. `age_s` is the time since the first
-    failure.
+    `total_members` counts lost and live members, including this node. `age_s` is the time since
+    the first failure.
     """
 
     members: tuple[NodeId, ...]
     known: int
     age_s: float
 
-    def since(self, wall: datetime.datetime) -> str:
-        """Format the time of the first failure, given the current UTC time `wall`."""
-        return f"since {wall - datetime.timedelta(seconds=self.age_s):%Y-%m-%d %H:%M} UTC"
+    def since(self, utc_now: datetime.datetime) -> str:
+        """Format the time of the first failure, given the current UTC time `utc_now`."""
+        return f"since {utc_now - datetime.timedelta(seconds=self.age_s):%Y-%m-%d %H:%M} UTC"
 
-    def describe(self, wall: datetime.datetime) -> str:
+    def describe(self, utc_now: datetime.datetime) -> str:
         """Describe which members are lost, and since when."""
         return (
-            f"this node has lost {len(self.members)} of {self.known} members {self.since(wall)} "
+            f"this node has lost {len(self.members)} of {self.known} members {self.since(utc_now)} "
             f"({format_members(self.members)})"
         )
 
@@ -65,11 +66,11 @@ class PartitionDetector:
         """The number of lost members."""
         return len(self._lost)
 
-    def on_failed(self, node_id: NodeId, alive: int, now: float) -> None:
-        """Record a failure. `alive` is the number of remaining members, including this node."""
+    def on_failed(self, node_id: NodeId, alive_count: int, now: float) -> None:
+        """Record a failure. `alive_count` counts the remaining members, including this node."""
         self._failed[node_id] = now
         self._expire(now)
-        if len(self._failed) + len(self._lost) >= alive:
+        if len(self._failed) + len(self._lost) >= alive_count:
             self._lost.update(self._failed)
             self._failed.clear()
 
@@ -84,28 +85,27 @@ class PartitionDetector:
             self.on_alive(node_id)
         self._expire(now)
 
-    def current(self, alive: int, now: float) -> Partition | None:
-        """Return the lost members, or None. `alive` includes this node."""
+    def current(self, alive_count: int, now: float) -> Partition | None:
+        """Return the lost members, or None. `alive_count` includes this node."""
         if not self._lost:
             return None
         first = next(iter(self._lost.values()))
-        return Partition(tuple(self._lost), alive + len(self._lost), now - first)
+        return Partition(tuple(self._lost), alive_count + len(self._lost), now - first)
 
-    def transition(self, lost: Partition | None, wall: datetime.datetime) -> tuple[str, str] | None:
+    def transition(
+        self, lost: Partition | None, utc_now: datetime.datetime
+    ) -> tuple[str, str] | None:
         """Return (event, message) to log when a partition starts or ends, otherwise None."""
         if self._is_reported == (lost is not None):
             return None
         self._is_reported = lost is not None
         if lost is not None:
             self._expired.clear()
-            return "members.lost", lost.describe(wall)
+            return "members.lost", lost.describe(utc_now)
         if self._expired:
-            minutes = f"{LOST_TTL_S / 60:.0f} minutes"
-            return (
-                "members.forgotten",
-                f"lost members did not return within {minutes} and are no longer counted: "
-                f"{format_members(self._expired)}",
-            )
+            message = f"lost members did not return within {LOST_TTL_S / 60:.0f} minutes"
+            names = format_members(self._expired)
+            return "members.forgotten", f"{message} and are no longer counted: {names}"
         return "members.returned", "all lost members have returned or left"
 
     def _expire(self, now: float) -> None:

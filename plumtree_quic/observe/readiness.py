@@ -42,6 +42,7 @@ def _store(snapshot: NodeSnapshot) -> Iterator[str]:
 
 
 def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
+    expects_peers = snapshot.known_members or (snapshot.seeds and not snapshot.is_seed)
     if snapshot.links:
         if snapshot.is_syncing:
             yield "the member list is still being fetched"
@@ -50,19 +51,15 @@ def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
         yield "still joining: no seed has answered yet"
     elif snapshot.seed_rejection:
         # No time limit: a seed is alive, so this node is neither the first member nor the last.
-        yield (
-            f"isolated: none of {snapshot.seeds} seeds accepts this node "
-            f"(last: {snapshot.seed_rejection})"
-        )
+        reason = snapshot.seed_rejection
+        yield f"isolated: none of {snapshot.seeds} seeds accepts this node (last: {reason})"
     elif snapshot.was_linked:
         if snapshot.known_members and RECONNECT_GRACE_S <= snapshot.isolated_s < ISOLATED_UNREADY_S:
             yield (
                 f"all {snapshot.known_members} other members are unreachable; this node becomes "
                 f"ready again after {ISOLATED_UNREADY_S:.0f} s alone, since it may be the last one"
             )
-    elif (
-        snapshot.known_members or (snapshot.seeds and not snapshot.is_seed)
-    ) and snapshot.isolated_s < STARTUP_UNREADY_S:
+    elif expects_peers and snapshot.isolated_s < STARTUP_UNREADY_S:
         yield (
             "no other member has responded yet; this node becomes ready "
             f"{STARTUP_UNREADY_S:.0f} s after startup, since it may be the first member"

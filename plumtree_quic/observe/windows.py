@@ -41,10 +41,9 @@ class CounterWindow:
         counter that was reset reports no growth.
         """
         self._slide(now)
-        grown = {
-            name: max(0, count - self._baseline.get(name, 0)) for name, count in counters.items()
-        }
-        return grown, now - self.started_at
+        baseline = self._baseline
+        growth = {name: max(0, count - baseline.get(name, 0)) for name, count in counters.items()}
+        return growth, now - self.started_at
 
     def _slide(self, now: float) -> None:
         while self._samples and now - self._samples[0][0] >= self.window_s:
