@@ -1,4 +1,8 @@
-"""A simulated cluster: nodes on a virtual network with a shared clock, and fault injection."""
+"""A simulated cluster: nodes on a virtual network with a shared clock, and fault injection.
+
+Each node is a `Host`. The journal (journal.py) checks invariants and numbers the bundles, the
+batches in which messages are broadcast.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
@@ -20,8 +24,8 @@ from plumtree_quic.sim.world import START_S, World, sim_id
 from plumtree_quic.store.memory import MemoryStore
 
 CHECK_INTERVAL_S = 1.0
-# The overlay counts as stable after this long without a link change. It exceeds the lifetime of an
-# unneeded join link.
+# The overlay counts as stable after this long without a link change. That is longer than a link
+# stays open when it was needed only for joining.
 STABLE_AFTER_S = 6.0
 # The same for a preloaded cluster, where the overlay only drops one surplus link per second.
 PRELOADED_STABLE_AFTER_S = 2.5
@@ -124,7 +128,7 @@ class Cluster(World[Host]):
         hosts = self.start_many(count, seeds=min(3, count))
         if not self.run(timeout_s, self.views_agree):
             raise Violation(f"{count} nodes did not converge within {timeout_s:g} s")
-        if not self.run(60.0, lambda: self.time.now - self.links_changed_at > STABLE_AFTER_S):
+        if not self._run_until_stable(60.0, STABLE_AFTER_S):
             raise Violation("the overlay did not stabilize within 60 s")
         return hosts
 
@@ -135,19 +139,18 @@ class Cluster(World[Host]):
         nodes.
         """
         names = [*(f"n{i:03}" for i in range(count)), *others]
-        hosts = [
-            self._register(Host(self, name, self.wall_ms(), self._config_of(name)))
-            for name in names
-        ]
+        epoch = self.wall_ms()
+        hosts = [self._register(Host(self, name, epoch, self._config_of(name))) for name in names]
         directory, keys = Directory([host.record() for host in hosts]), self.authority.issued()
         for host in hosts:
             host.preload(directory, keys)
             host.start(())
-        if not self.run(
-            timeout_s, lambda: self.time.now - self.links_changed_at > PRELOADED_STABLE_AFTER_S
-        ):
+        if not self._run_until_stable(timeout_s, PRELOADED_STABLE_AFTER_S):
             raise Violation(f"the overlay did not stabilize within {timeout_s:g} s")
         return hosts
+
+    def _run_until_stable(self, timeout_s: float, quiet_s: float) -> bool:
+        return self.run(timeout_s, lambda: self.time.now - self.links_changed_at > quiet_s)
 
     def crash(self, name: str) -> None:
         """Kill a node."""
@@ -205,8 +208,7 @@ class Cluster(World[Host]):
     def dial(self, host: Host, location: str, link: SimLink) -> None:
         """Attempt one handshake with the process at `location`."""
         seconds = self.network.handshake_s(host.id, sim_id(location or "nowhere"))
-        is_in_time = seconds <= self._settings.handshake_s
-        if is_in_time and self._reachable(host, location):
+        if seconds <= self._settings.handshake_s and self._reachable(host, location):
             self.time.after(seconds, self._complete_handshake, host, location, link)
         else:
             self.time.after(self._settings.handshake_s, self._fail, host, link)

@@ -9,14 +9,7 @@ from random import Random
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.sim.network import VirtualClock
-from plumtree_quic.store.contract import (
-    Committed,
-    Decode,
-    Page,
-    ReaderState,
-    Recovered,
-    StreamKey,
-)
+from plumtree_quic.store.contract import Committed, Decode, Page, ReaderState, Recovered, StreamKey
 from plumtree_quic.store.memory import MemoryStore
 
 # Latency ranges of a commit and a read.
@@ -27,9 +20,8 @@ READ_S = (0.0001, 0.005)
 class Disk:
     """The store of one process run. See `MessageStore` for the interface.
 
-    Args:
-        rng: the source of commit and read latencies.
-        saved: the committed data, including that of previous runs.
+    `saved` holds the committed data, including that of previous runs. Each write returns a ticket,
+    an increasing number.
     """
 
     durable = True
@@ -42,11 +34,11 @@ class Disk:
         self._time = time
         self._rng = rng
         self._saved = saved
-        self._calls: list[Callable[[], object]] = []
-        self._bytes = 0
-        self._busy = False
-        self._open = True
-        self._tickets = 0
+        self._writes: list[Callable[[], object]] = []
+        self._queued_bytes = 0
+        self._is_committing = False
+        self._is_open = True
+        self._last_ticket = 0
         self._full_until = 0.0
         self._evicted: list[tuple[StreamKey, Range]] = []
         self._on_commit: Callable[[Committed], None] | None = None
@@ -70,8 +62,8 @@ class Disk:
 
     def close(self) -> None:
         """Discard all uncommitted writes, as when the process exits."""
-        self._open = False
-        self._calls.clear()
+        self._is_open = False
+        self._writes.clear()
 
     def fill(self, seconds: float, waiting_bytes: int = 0) -> None:
         """Simulate a full disk, which commits nothing for `seconds`.
@@ -81,7 +73,7 @@ class Disk:
         self._full_until = max(self._full_until, self._time.now + seconds)
         if waiting_bytes:
             self.waiting_bytes += waiting_bytes
-            self._bytes += waiting_bytes
+            self._queued_bytes += waiting_bytes
             self._queue(lambda: None)
 
     def _on_evicted(self, commit: Committed) -> None:
@@ -102,7 +94,7 @@ class Disk:
         """Queue a bundle for the next commit."""
         offset, self.head = self.head, self.head + bundle.count
         self.waiting_bytes += len(bundle.raw)
-        self._bytes += len(bundle.raw)
+        self._queued_bytes += len(bundle.raw)
         ticket = self._queue(
             lambda: self._saved.put(bundle, origin, hop, now_ms, chain=chain, history=history)
         )
@@ -137,22 +129,22 @@ class Disk:
         self._queue(lambda: self._saved.expire(now_ms))
 
     def _queue(self, call: Callable[[], object]) -> int:
-        self._tickets += 1
-        self._calls.append(call)
+        self._last_ticket += 1
+        self._writes.append(call)
         self._start_commit()
-        return self._tickets
+        return self._last_ticket
 
     def _start_commit(self) -> None:
-        if not self._busy and self._calls:
-            self._busy = True
-            calls, self._calls = self._calls, []
-            size, self._bytes = self._bytes, 0
+        if not self._is_committing and self._writes:
+            self._is_committing = True
+            calls, self._writes = self._writes, []
+            size, self._queued_bytes = self._queued_bytes, 0
             wait_s = self._rng.uniform(*COMMIT_S)
             start_at = max(self._time.now, self._full_until)
-            self._time.at(start_at + wait_s, self._commit, calls, size, self._tickets)
+            self._time.at(start_at + wait_s, self._commit, calls, size, self._last_ticket)
 
     def _commit(self, calls: list[Callable[[], object]], size: int, through: int) -> None:
-        if not self._open:
+        if not self._is_open:
             return
         for call in calls:
             call()
@@ -160,18 +152,13 @@ class Disk:
         evicted, self._evicted = tuple(self._evicted), []
         if self._on_commit is not None:
             self._on_commit(Committed(through, evicted))
-        self._busy = False
+        self._is_committing = False
         self._start_commit()
 
     # --- queries --------------------------------------------------------------------------------
 
     def read(
-        self,
-        key: StreamKey,
-        first: int,
-        last: int,
-        bytes_max: int,
-        done: Callable[[Page], None],
+        self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read bundles of one stream, and call `done` after a delay."""
         self._later(lambda: self._saved.read(key, first, last, bytes_max, done))
@@ -181,7 +168,7 @@ class Disk:
         self._later(lambda: self._saved.read_from(at, bytes_max, done))
 
     def _later(self, read: Callable[[], None]) -> None:
-        self._time.after(self._rng.uniform(*READ_S), lambda: read() if self._open else None)
+        self._time.after(self._rng.uniform(*READ_S), lambda: read() if self._is_open else None)
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a durable consumer's position. A new consumer is committed immediately."""

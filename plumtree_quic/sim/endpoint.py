@@ -1,8 +1,8 @@
 """A simulated endpoint and its links, with the same interfaces as the real ones.
 
-Handshakes are not simulated: a dial takes as long as one would, then succeeds or fails. The QUIC
-behavior that a driver can observe is modeled: one link per peer, replaced links that drain their
-data, and reconnects.
+Handshakes are not simulated: a dial takes as long as a handshake would, then succeeds or fails. The
+QUIC behavior that a driver can observe is modeled: one link per peer, replaced links that drain
+their data, and reconnects. A lane is one QUIC stream, and a turn is one iteration of the driver.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import IdentityError, PlumtreeError
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
@@ -39,8 +40,6 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.identity import Alert
 from plumtree_quic.sim.keys import SimKey
 from plumtree_quic.sim.network import ACK_DELAY_S, Connection, LinkEnd, Network
-
-Address = tuple[str, int]
 
 MAX_DATAGRAM_BYTES = 1_200
 
@@ -83,6 +82,8 @@ class Process(Protocol):
 
 
 class _PathDraft(Draft, PathStats):
+    """A mutable `PathStats`, which is faster to fill in; see frozen.py."""
+
     __slots__ = ()
 
 
@@ -103,60 +104,42 @@ class _DialPolicy:
     expected: NodeId | None
 
 
+@attrs.define(eq=False, repr=False, weakref_slot=False)
 class SimLink:
     """The driver's view of a simulated link. See `LinkProtocol` in net/interface.py.
 
     Attributes:
-        policy: which peer the dial accepts.
         alert: the TLS alert with which the peer rejected this node's certificate.
-        has_bulk_in_flight: whether chunks or pieces are unacknowledged.
+        has_bulk_in_flight: whether parts of a large message are unacknowledged.
         end: the local end of the simulated connection, once it is established.
     """
 
-    __slots__ = (
-        "_active_reported_at",
-        "address",
-        "alert",
-        "context",
-        "end",
-        "ended",
-        "endpoint",
-        "epoch",
-        "features",
-        "has_bulk_in_flight",
-        "id",
-        "is_running",
-        "key_id",
-        "pause_remaining_s",
-        "peer",
-        "policy",
-        "process",
-        "replaces",
-        "version",
-        "was_established",
-    )
-
-    end: LinkEnd
+    endpoint: "SimEndpoint"
+    address: Address
+    policy: _DialPolicy
+    end: LinkEnd = attrs.field(init=False)
+    process: Process = attrs.field(init=False)
+    id: NodeId = attrs.field(init=False)
+    peer: NodeId = attrs.field(init=False)
+    is_running: Callable[[], bool] = attrs.field(init=False)
+    pause_remaining_s: Callable[[], float] = attrs.field(init=False)
+    alert: int | None = None
+    key_id: bytes = b""
+    context: object = None
+    was_established: bool = False
+    ended: bool = False
+    has_bulk_in_flight: bool = False
+    replaces: "SimLink | None" = None
+    version: tuple[int, int] = (wire.MAJOR, wire.MINOR)
+    features: int = 0
+    epoch: int = 0
+    _active_reported_at: float = float("-inf")
     engine = _SimEngine()
 
-    def __init__(self, endpoint: "SimEndpoint", address: Address, expected: NodeId | None) -> None:
-        self.endpoint = endpoint
-        self.process = endpoint.process
-        self.id = endpoint.process.id
-        self.is_running = endpoint.process.is_running
-        self.pause_remaining_s = endpoint.process.pause_remaining_s
-        self.address = address
-        self.policy = _DialPolicy(expected)
-        self.alert: int | None = None
-        self.peer = self.id
-        self.key_id = b""
-        self.context: object = None
-        self.was_established = self.ended = self.has_bulk_in_flight = False
-        self.replaces: SimLink | None = None
-        self.version = (wire.MAJOR, wire.MINOR)
-        self.features = 0
-        self.epoch = 0
-        self._active_reported_at = float("-inf")
+    def __attrs_post_init__(self) -> None:
+        process = self.process = self.endpoint.process
+        self.id = self.peer = process.id
+        self.is_running, self.pause_remaining_s = process.is_running, process.pause_remaining_s
 
     # --- for the driver -------------------------------------------------------------------------
 
@@ -231,8 +214,7 @@ class SimLink:
 
     def on_datagram(self, end: LinkEnd, message: Ping | Ack) -> None:  # noqa: ARG002
         """Receive a datagram."""
-        event = DatagramReceived(self, self.peer, message)
-        self.endpoint.events.append(event)
+        self.endpoint.events.append(DatagramReceived(self, self.peer, message))
         self.process.apply_slowdown()
 
     def read(self) -> None:
@@ -288,7 +270,7 @@ class SimEndpoint:
         self._rng = rng
         self._features = features
         self._links: dict[NodeId, SimLink] = {}
-        # Typed as Any, because it is declared for the real links of `net/link.py`.
+        # Typed as Any, because `Reconnector` is annotated for the real links of net/link.py.
         self._reconnector: Any = Reconnector(process.id, settings, rng, delegate.is_wanted)
         self._closing = False
         # Whether the driver needs a turn even if there are no events.
@@ -336,7 +318,7 @@ class SimEndpoint:
 
     def dial(self, address: Address, peer: NodeId | None, now: float) -> SimLink:  # noqa: ARG002
         """Dial `address` once, and accept only `peer` there, or any peer if it is None."""
-        link = SimLink(self, address, peer)
+        link = SimLink(self, address, _DialPolicy(peer))
         self.process.dial(link)
         return link
 
@@ -445,33 +427,39 @@ class SimEndpoint:
         self, link: SimLink, other: "SimEndpoint", network: Network, window: int
     ) -> None:
         """Complete a handshake and exchange Hello frames, keeping one link per pair of nodes."""
-        me, peer = self.process.id, other.process.id
+        local_id, peer = self.process.id, other.process.id
         if link.ended:
             return
         if link.policy.expected not in (None, peer):
             self.fail(link, IdentityError(f"unexpected peer {peer}"))
             return
         our_key_id, their_key_id = self.process.key.key_id, other.process.key.key_id
-        if not (self._delegate.admit(peer, their_key_id) and other._delegate.admit(me, our_key_id)):
+        if not (
+            self._delegate.admit(peer, their_key_id) and other._delegate.admit(local_id, our_key_id)
+        ):
             # The dialer validates first, and gets an alert only if the acceptor rejects it.
             link.alert = Alert.ACCESS_DENIED if self._delegate.admit(peer, their_key_id) else None
             self.fail(link, IdentityError("not admitted"), is_rejected=True)
             return
-        ours, theirs = self._links.get(peer), other._links.get(me)
-        is_same_link = ours is not None and theirs is not None and ours.end.other is theirs.end
-        is_up = is_same_link and ours is not None and ours.end.link.is_up()
+        local_link, remote_link = self._links.get(peer), other._links.get(local_id)
+        is_same_link = (
+            local_link is not None
+            and remote_link is not None
+            and local_link.end.other is remote_link.end
+        )
+        is_up = is_same_link and local_link is not None and local_link.end.link.is_up()
         link.peer, link.key_id, link.was_established = peer, their_key_id, True
-        if is_up and link.replaces is not ours:
+        if is_up and link.replaces is not local_link:
             # A simultaneous dial, or a seed address led to a peer that is already connected.
             self._reconnector.on_link_up(link)
             link.ended = True
             self.emit()
             return
-        accepted = SimLink(other, self.address, None)
-        accepted.peer, accepted.key_id, accepted.was_established = me, our_key_id, True
+        accepted = SimLink(other, self.address, _DialPolicy(None))
+        accepted.peer, accepted.key_id, accepted.was_established = local_id, our_key_id, True
         connection = Connection(network, link, accepted, window)
         link.end, accepted.end = connection.dialer, connection.acceptor
-        hello, reply = self._make_hello(peer), other._make_hello(me)
+        hello, reply = self._make_hello(peer), other._make_hello(local_id)
         other._establish(accepted, hello, None, is_replacement=is_up)
         if link.end.up:
             self._establish(link, reply, link.address, is_replacement=is_up)

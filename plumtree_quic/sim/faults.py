@@ -119,9 +119,8 @@ def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...
             return Fault(at, kind, (rng.choice(names),), rng.uniform(1.0, 20.0), amount_s=frame_s)
         case "clock":
             # Signatures tolerate up to a minute of skew between any two clocks.
-            return Fault(
-                at, kind, (rng.choice(names),), amount_s=rng.choice((-29, -5, -2, 0, 2, 29))
-            )
+            offsets_s = (-29, -5, -2, 0, 2, 29)
+            return Fault(at, kind, (rng.choice(names),), amount_s=rng.choice(offsets_s))
         case "partition":
             side = tuple(rng.sample(names, rng.randrange(1, len(names))))
             return Fault(at, kind, side, _random_duration(rng))
@@ -130,7 +129,7 @@ def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...
 
 
 def _random_duration(rng: Random) -> float:
-    """Pick a duration that probes miss, that causes a suspicion, or that outlasts the suspicion."""
+    """Pick a duration too short for probes to notice, enough for a suspicion, or outlasting it."""
     return rng.choice((rng.uniform(0.05, 0.5), rng.uniform(0.5, 5.0), rng.uniform(5.0, 60.0)))
 
 

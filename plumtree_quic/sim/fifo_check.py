@@ -1,6 +1,6 @@
 """Checks FIFO delivery in a simulation, with one ordered subscriber per process run.
 
-Like the journal, the checker only observes. It enforces these invariants:
+Like the journal (journal.py), the checker only observes. It enforces these invariants:
 
 - A subscriber receives each origin's messages, and the gaps between them, in ascending order.
 - Every delivered message is released to the subscriber, held back, or part of a reported gap.
@@ -107,12 +107,11 @@ class FifoChecker:
 
     def held(self) -> int:
         """Return the number of messages held back at live nodes."""
-        live = (
-            subscriber
+        return sum(
+            subscriber.queue.held
             for run, subscriber in self._subscribers.items()
             if run.alive and not run.left
         )
-        return sum(subscriber.queue.held for subscriber in live)
 
     def released(self, run: ProcessRun) -> tuple[int, tuple[MissingRange, ...]]:
         """Return the number of messages released during `run`, and the gaps reported."""

@@ -32,16 +32,15 @@ class Graph:
     @classmethod
     def of(cls, cluster: Cluster) -> "Graph":
         """Build the graph of the links that are currently up at both ends."""
-        return cls(
-            {
-                name: {
-                    peer.name: end.latency_s
-                    for peer, end in host.links.items()
-                    if end.link.is_up() and peer.name in cluster.hosts
-                }
-                for name, host in cluster.hosts.items()
+        links = {
+            name: {
+                peer.name: end.latency_s
+                for peer, end in host.links.items()
+                if end.link.is_up() and peer.name in cluster.hosts
             }
-        )
+            for name, host in cluster.hosts.items()
+        }
+        return cls(links)
 
     def edges(self) -> Iterator[tuple[str, str]]:
         """Yield each link once."""

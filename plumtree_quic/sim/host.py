@@ -1,7 +1,8 @@
 """One simulated process: a node's real driver on a simulated machine.
 
-The machine can be paused, suspended or slowed down, and its clock can be set. The journal observes
-the driver. Any exception in the driver aborts the simulation.
+The machine can be paused, suspended or slowed down, and its clock can be set. `_SimDriver`
+overrides two methods of the driver: `perform`, so that the journal (journal.py) can check the
+core's effects, and `report_error`, so that any exception in the driver aborts the simulation.
 """
 
 import sys
@@ -106,9 +107,8 @@ class _SimResolver(Resolver):
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
         addresses = self.host.world.resolve(name)
-        self._loop.call_soon(
-            callback, addresses or LinkError(f"{name} does not resolve to an address")
-        )
+        error = LinkError(f"{name} does not resolve to an address")
+        self._loop.call_soon(callback, addresses or error)
 
 
 @attrs.define
@@ -132,12 +132,12 @@ class Host:
     Attributes:
         location: the name of the address at which it listens.
         run: its entry in the journal.
-        strikes, rejections: the violations that it has detected in other nodes.
-        superseded: the epoch of the newer process with the same ID that made it stop, if any.
+        strikes, rejections: the protocol violations and bad signatures that it has detected.
+        superseded_by_epoch: set if a newer process with the same ID made this one stop.
         peak_overlay_links, peak_join_links: the peak numbers of links to neighbors and to joining
             nodes.
         consumer: called with each bundle that the node delivers.
-        direct: called with the sender and the message, for each direct message.
+        direct_handler: called with the sender and the message, for each direct message.
         slept_s: the total time spent suspended, during which the monotonic clock was stopped.
     """
 
@@ -172,7 +172,7 @@ class Host:
         self._is_checking = False
         self._links_dirty = False
         self._rng = Random(f"{world.seed} {name} {epoch}")
-        self._published: Bundle | None = None
+        self._last_bundle: Bundle | None = None
         self._ends: tuple[LinkEnd, ...] = ()
         self.loop = SimLoop(world.time, self)
         self.key = world.authority.issue(self.id)
@@ -263,8 +263,8 @@ class Host:
         self.queue(*(payloads or (b"x" * 64,)), topic=topic)
         self.driver.publisher.flush()
         self.loop.run_ready()
-        assert self._published is not None
-        return self._published
+        assert self._last_bundle is not None
+        return self._last_bundle
 
     def queue(self, *payloads: bytes, topic: str = "") -> None:
         """Queue these messages for broadcast, subject to normal batching."""
@@ -285,11 +285,8 @@ class Host:
 
     def view(self) -> frozenset[str]:
         """Return the names of the nodes that this node considers alive, including itself."""
-        return frozenset(
-            record.node_id.name
-            for record, state in self.core.table.members()
-            if state is MemberState.ALIVE
-        )
+        members = self.core.table.members()
+        return frozenset(rec.node_id.name for rec, state in members if state is MemberState.ALIVE)
 
     def now(self) -> float:
         """Return this node's monotonic time."""
@@ -439,7 +436,7 @@ class Host:
             self.endpoint.read()
 
     def turn(self) -> None:
-        """Run one turn of the driver."""
+        """Run one turn (iteration) of the driver."""
         self._on_datagrams([])
         if self._links_dirty:
             self._links_dirty = False
@@ -460,15 +457,14 @@ class Host:
 
     def on_broadcast(self, bundle: Bundle) -> None:
         """Report a broadcast to the journal."""
-        self._published = bundle
+        self._last_bundle = bundle
         self.world.journal.on_published(self.run, bundle, self._ends, self._time.now)
         self._check_later()
 
     def on_effect(self, effect: Effect) -> None:
         """Report an effect to the journal."""
         if isinstance(effect, Deliver):
-            now = self._time.now
-            self.world.journal.on_delivered(self.run, effect, self._ends, now)
+            self._journal.on_delivered(self.run, effect, self._ends, self._time.now)
             self._check_later()
             return
         if isinstance(effect, Strike):
@@ -494,7 +490,7 @@ class Host:
             self.consumer(stored)
 
     def on_direct(self, peer: NodeId, message: Direct) -> None:
-        """Pass a direct message to `direct`."""
+        """Pass a direct message to `direct_handler`."""
         self.direct(peer, message)
 
     def _ignore(self, *_: object) -> None:
@@ -505,9 +501,9 @@ class Host:
     def _check_later(self) -> None:
         if not self._is_checking and self.run.due:
             self._is_checking = True
-            self._time.at(self.run.due[0][0], self._check)
+            self._time.at(self.run.due[0][0], self._check_forwarded)
 
-    def _check(self) -> None:
+    def _check_forwarded(self) -> None:
         self._is_checking = False
         if not self.alive:
             return
@@ -516,7 +512,7 @@ class Host:
         ready_at = max(self._paused_until, self._slow_until)
         if now < ready_at:
             self._is_checking = True
-            self._time.at(ready_at + 0.1, self._check)
+            self._time.at(ready_at + 0.1, self._check_forwarded)
         else:
             self.world.journal.check_forwarded(self.run, now)
             self._check_later()
@@ -534,12 +530,10 @@ class Host:
         for peer, rejection in self.rejections:
             if peer not in self.world.malicious:
                 raise Violation(f"{self.name} rejected a message from an honest peer: {rejection}")
-        known = self.core.table.known_count()
-        if known > len(self.world.identities):
-            raise Violation(
-                f"{self.name} knows {known} members, but only {len(self.world.identities)} exist"
-            )
+        known, existing = self.core.table.known_count(), len(self.world.identities)
+        if known > existing:
+            raise Violation(f"{self.name} knows {known} members, but only {existing} exist")
         ranges = self.core.broadcasts.pending_range_count()
-        ranges_max = (MAX_ANNOUNCED_IDS + self.config.sync.max_batch_size) * (len(self.links) + 1)
-        if ranges > ranges_max:
+        max_ranges = (MAX_ANNOUNCED_IDS + self.config.sync.max_batch_size) * (len(self.links) + 1)
+        if ranges > max_ranges:
             raise Violation(f"{self.name} is waiting for too many ranges: {ranges}")

@@ -1,7 +1,7 @@
 """The journal, which checks invariants while a simulation runs and produces the final report.
 
-The journal only observes: no core can see its state. It raises `Violation` as soon as one of these
-invariants is broken:
+The journal only observes: no node can see its state. It tracks bundles, the batches in which
+messages are broadcast, and raises `Violation` as soon as one of these invariants is broken:
 
 - A node delivers each bundle at most once per process run.
 - Nodes deliver and announce only bundles that their origin has broadcast.
@@ -23,7 +23,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Frame
-from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, IHave, Repair
+from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, IHave, Repair
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import (
@@ -109,7 +109,7 @@ class Report:
         rmr_total: relative message redundancy, the redundant copies per delivery (Leitao et al.,
             section 4.1).
         rmr: the same, excluding each origin's first bundle, which is flooded.
-        hop_flooded, hop_last: the last delivery hop of first bundles, and of later ones.
+        hop_flooded, hop_last: the highest hop count of each origin's first bundle, and of the rest.
     """
 
     nodes: int
@@ -192,9 +192,6 @@ class Journal:
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Record a frame that a node received."""
-        if isinstance(message, IHave):
-            self.on_exchanged(end, message)
-            return
         if isinstance(message, _BUNDLES):
             item = self._find(message.bundle, "arrives")
             item.copies += 1
@@ -224,9 +221,8 @@ class Journal:
                         end.journal_state.shared |= 1 << index
         elif isinstance(message, _BUNDLES):
             bundle = message.bundle
-            end.journal_state.shared |= (
-                1 << self._streams[bundle.origin, bundle.epoch][bundle.first]
-            )
+            index = self._streams[bundle.origin, bundle.epoch][bundle.first]
+            end.journal_state.shared |= 1 << index
 
     # --- node events ------------------------------------------------------------------------------
 
@@ -288,7 +284,7 @@ class Journal:
                 if end.peer in self.malicious or end.owner.id in self.malicious:
                     continue
                 item = self._published[index]
-                if not _covered(end.journal_state.digests, item.bundle):
+                if not _is_in_digests(end.journal_state.digests, item.bundle):
                     raise Violation(
                         f"{run.name} has {_format_bundle(item)} but neither pushed nor announced "
                         f"it to {end.peer.name}, which never announced it either (at {now:.6f})"
@@ -366,11 +362,7 @@ class Journal:
             rmr=_rmr(later),
             hop_flooded=max((item.hop for item in first), default=0),
             hop_last=max((item.hop for item in later), default=0),
-            latency_s=(
-                quantile(latencies, 0.5),
-                quantile(latencies, 0.99),
-                max(latencies, default=0.0),
-            ),
+            latency_s=(quantile(latencies, 0.5), quantile(latencies, 0.99), quantile(latencies, 1)),
             grafts=sum(counters["grafts_sent"] for counters in stats),
             prunes=sum(counters["prunes_sent"] for counters in stats),
             repairs=sum(counters["repairs_sent"] for counters in stats),
@@ -391,8 +383,11 @@ class Journal:
         return self._hash.hexdigest()
 
     def _detection(self, at: float, crashed: ProcessRun) -> Detection:
-        witnesses = [run for run in self.runs if run.alive and run.linked_at is not None]
-        witnesses = [run for run in witnesses if (run.linked_at or 0.0) < at]
+        witnesses = [
+            run
+            for run in self.runs
+            if run.alive and run.linked_at is not None and run.linked_at < at
+        ]
         suspected = self._detection_delays(MemberSuspected, crashed.name, at)
         failed = self._detection_delays(MemberFailed, crashed.name, at)
         return Detection(
@@ -431,20 +426,19 @@ def quantile(values: Sequence[float], fraction: float) -> float:
     return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]
 
 
-def _covered(digests: Iterable[Digest], bundle: Bundle) -> bool:
-    entries: Iterable[DigestEntry] = (entry for digest in digests for entry in digest.entries)
+def _is_in_digests(digests: Iterable[Digest], bundle: Bundle) -> bool:
     return any(
-        entry.origin == bundle.origin
-        and entry.epoch == bundle.epoch
+        (entry.origin, entry.epoch) == (bundle.origin, bundle.epoch)
         and any(first <= bundle.first and bundle.last <= last for first, last in entry.held)
-        for entry in entries
+        for digest in digests
+        for entry in digest.entries
     )
 
 
 def describe(effect: Effect) -> str:
     """Return an event's type and the name of the node that it concerns."""
-    subject = getattr(effect, "record", effect)
-    node_id = getattr(subject, "node_id", None) or getattr(effect, "peer", None)
+    source = getattr(effect, "record", effect)
+    node_id = getattr(source, "node_id", None) or getattr(effect, "peer", None)
     return type(effect).__name__ + (f" {node_id.name}" if isinstance(node_id, NodeId) else "")
 
 

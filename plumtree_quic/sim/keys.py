@@ -84,8 +84,9 @@ class SimCertificateCache:
         """Treat all these keys as already known."""
         self._preloaded = keys
 
-    def _knows(self, key_id: bytes) -> bool:
-        return key_id in self._known or key_id in self._preloaded
+    def _known_key(self, key_id: bytes) -> SimKey | None:
+        is_known = key_id in self._known or key_id in self._preloaded
+        return self._authority.find(key_id) if is_known else None
 
     def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Verify a bundle's signature and age."""
@@ -100,7 +101,7 @@ class SimCertificateCache:
         """Verify a record's certificate, expiry and signature."""
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
             return SignatureVerdict.UNTRUSTED
-        if not self._knows(record.key_id) and not self.add_chain(record.chain, now):
+        if self._known_key(record.key_id) is None and not self.add_chain(record.chain, now):
             return SignatureVerdict.UNTRUSTED
         if record.valid_until < self._wall_ms():
             return SignatureVerdict.TOO_OLD
@@ -116,12 +117,12 @@ class SimCertificateCache:
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
         """Return the certificate chain of a known key, or None."""
-        key = self._authority.find(key_id) if self._knows(key_id) else None
+        key = self._known_key(key_id)
         return key.chain if key is not None else None
 
     def identity_of(self, key_id: bytes) -> NodeId | None:
         """Return the node ID of a known key, or None."""
-        key = self._authority.find(key_id) if self._knows(key_id) else None
+        key = self._known_key(key_id)
         return key.node_id if key is not None else None
 
     def _check(
@@ -135,7 +136,7 @@ class SimCertificateCache:
             return SignatureVerdict.UNSIGNED
         if signed.signed_at < oldest_ms:
             return SignatureVerdict.TOO_OLD
-        key = self._authority.find(signed.key_id) if self._knows(signed.key_id) else None
+        key = self._known_key(signed.key_id)
         if key is None:
             return SignatureVerdict.UNKNOWN_KEY
         if signed.key_id in self.revoked:
@@ -150,9 +151,5 @@ class SimCertificateCache:
 
 
 def _mac(secret: bytes, kind: SignatureKind, header: bytes, body: bytes) -> bytes:
-    state = hashlib.blake2b(digest_size=64, key=secret)
-    state.update(kind.value)
-    state.update(len(header).to_bytes(4, "big"))
-    state.update(header)
-    state.update(body)
-    return state.digest()
+    data = b"".join((kind.value, len(header).to_bytes(4, "big"), header, body))
+    return hashlib.blake2b(data, digest_size=64, key=secret).digest()

@@ -172,91 +172,61 @@ class JournalState:
     digests: list[Digest] = attrs.field(factory=list)
 
 
+@attrs.define(eq=False, repr=False, weakref_slot=False)
 class LinkEnd:
     """One end of a simulated connection. It models the traffic that this end sends.
+
+    The class has slots, because a 10,000-node cluster has a quarter of a million instances.
 
     Attributes:
         owner: the node at this end.
         peer: the ID of the node at the other end.
         up: whether this end still considers the link open.
         base_rtt_s: the round-trip time without jitter.
-        trace_id: the owner's ID as bytes, for the trace hash.
-        journal_state: what the journal tracks for this end.
+        trace_id: the owner's ID as bytes, for the journal's hash of the run.
         acknowledged_at: when the last acknowledgment arrived, or 0 if none has.
         packets, lost: the number of packets sent, and the number lost.
     """
 
-    # A 10,000-node cluster has a quarter of a million instances.
-    __slots__ = (
-        "_acked",
-        "_acking",
-        "_arrived",
-        "_credited",
-        "_decoder",
-        "_encoder",
-        "_free_at",
-        "_held",
-        "_is_blocked",
-        "_is_inter_zone",
-        "_lanes",
-        "_probing",
-        "_timing",
-        "_timing_conditions",
-        "_transmitting",
-        "_waiting",
-        "acknowledged_at",
-        "base_rtt_s",
-        "journal_state",
-        "latency_s",
-        "link",
-        "lost",
-        "network",
-        "other",
-        "owner",
-        "packets",
-        "peer",
-        "received_at",
-        "trace_id",
-        "up",
-        "wanted_by_peer",
-    )
+    link: "Connection"
+    owner: LinkOwner
+    peer: NodeId
+    latency_s: float
+    network: "Network" = attrs.field(init=False)
+    other: "LinkEnd" = attrs.field(init=False)
+    trace_id: bytes = attrs.field(init=False)
+    up: bool = True
+    base_rtt_s: float = 0.0
+    received_at: float = 0.0
+    acknowledged_at: float = 0.0
+    packets: int = 0
+    lost: int = 0
+    wanted_by_peer: bool = False
+    journal_state: JournalState = attrs.field(factory=JournalState)
+    _timing_conditions: NetworkConditions | None = None
+    _timing: tuple[float, float] = (0.0, 0.0)
+    _encoder: wire.LinkEncoder = attrs.field(factory=wire.LinkEncoder)
+    _decoder: wire.LinkDecoder = attrs.field(factory=wire.LinkDecoder)
+    # Created on first use, because most links use only a few lanes.
+    _lanes: list[_Lane | None] = attrs.field(factory=lambda: [None] * len(_ZERO_PER_LANE))
+    # Per lane, the bytes that the other end has received, acknowledged, and credited back.
+    _arrived: list[int] = attrs.field(factory=lambda: list(_ZERO_PER_LANE))
+    _acked: tuple[int, ...] = _ZERO_PER_LANE
+    _credited: tuple[int, ...] = _ZERO_PER_LANE
+    # For each lane whose credit is withheld, the bytes that had arrived when the hold began.
+    _held: dict[Lane, int] = attrs.field(factory=dict)
+    _queued_frames: int = 0
+    _busy_until: float = 0.0
+    _is_blocked: bool = False
+    _is_probing: bool = False
+    _is_transmitting: bool = False
+    _is_acking: bool = False
+    _is_inter_zone: bool = False
 
-    def __init__(
-        self, link: "Connection", owner: LinkOwner, peer: NodeId, latency_s: float
-    ) -> None:
-        self.link = link
-        self.owner = owner
-        self.peer = peer
-        self.latency_s = latency_s
-        self.up = True
-        self.other: LinkEnd = self
-        self.base_rtt_s = 0.0
-        self._timing_conditions: NetworkConditions | None = None
-        self._timing = (0.0, 0.0)
-        self.received_at = link.network.time.now
-        self.acknowledged_at = 0.0
-        self.packets = self.lost = 0
-        self.wanted_by_peer = False
-        self.journal_state = JournalState()
-        self.network = link.network
-        self.trace_id = owner.id.encode()
-        self._encoder = wire.LinkEncoder()
-        self._decoder = wire.LinkDecoder()
-        # Created on first use, because most links use only a few lanes.
-        self._lanes: list[_Lane | None] = [None] * len(_ZERO_PER_LANE)
-        self._arrived = list(_ZERO_PER_LANE)
-        # Per lane, the bytes that the other end has acknowledged, and those it has credited back.
-        self._acked = self._credited = _ZERO_PER_LANE
-        # For each lane whose credit is withheld, the bytes that had arrived when the hold began.
-        self._held: dict[Lane, int] = {}
-        self._is_blocked = False
-        self._probing = False
-        self._waiting = 0
-        self._free_at = 0.0
-        self._transmitting = False
-        self._acking = False
-        zones = link.network.zones
-        self._is_inter_zone = zones.get(owner.id) != zones.get(peer)
+    def __attrs_post_init__(self) -> None:
+        network = self.network = self.link.network
+        self.trace_id, self.received_at = self.owner.id.encode(), network.time.now
+        self._is_inter_zone = network.zones.get(self.owner.id) != network.zones.get(self.peer)
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -288,34 +258,31 @@ class LinkEnd:
 
     def send(self, message: Frame) -> None:
         """Encode a message, and queue it on its lane."""
-        kind = LANE_OF[type(message)]
+        lane_id = LANE_OF[type(message)]
         parts = self._encoder.encode(message)
         body = parts[0] if len(parts) == 1 else b"".join(parts)
         if len(body) > wire.MAX_FRAME_BYTES:
             raise AssertionError(f"{type(message).__name__} frame too large: {len(body)} bytes")
-        lane = self._lanes[kind] or self._open(kind)
+        lane = self._lanes[lane_id] or self._open_lane(lane_id)
         bandwidth = self.bandwidth
-        if (
-            bandwidth is None
-            and not lane.queue
-            and lane.sent - self._credited[kind] < self.link.window
-        ):
+        has_credit = lane.sent - self._credited[lane_id] < self.link.window
+        if bandwidth is None and not lane.queue and has_credit:
             self._send_frame(lane, body, bandwidth)
             return
         if lane.queue is None:
             lane.queue = deque()
         lane.queue.append(body)
         lane.queued += len(body) + FRAME_OVERHEAD_BYTES
-        self._waiting += 1
+        self._queued_frames += 1
         self._transmit()
 
-    def _open(self, kind: Lane) -> _Lane:
-        lane = self._lanes[kind] = _Lane(kind)
+    def _open_lane(self, lane_id: Lane) -> _Lane:
+        lane = self._lanes[lane_id] = _Lane(lane_id)
         return lane
 
-    def capacity(self, kind: Lane) -> int:
+    def capacity(self, lane_id: Lane) -> int:
         """Return how many bytes may be queued on this lane without waiting for credit."""
-        lane = self._lanes[kind]
+        lane = self._lanes[lane_id]
         if lane is None:
             return self.link.window
         capacity = self.link.window - (lane.sent - self._credited[lane.lane]) - lane.queued
@@ -323,26 +290,26 @@ class LinkEnd:
             lane.is_blocked = self._is_blocked = True
         return capacity
 
-    def backlog(self, kind: Lane) -> int:
+    def backlog(self, lane_id: Lane) -> int:
         """Return how many queued bytes have not been sent yet."""
-        lane = self._lanes[kind]
+        lane = self._lanes[lane_id]
         return 0 if lane is None else lane.queued
 
-    def written(self, kind: Lane) -> int:
+    def written(self, lane_id: Lane) -> int:
         """Return the total number of bytes written to this lane."""
-        lane = self._lanes[kind]
+        lane = self._lanes[lane_id]
         return 0 if lane is None else lane.sent + lane.queued
 
-    def acknowledged(self, kind: Lane) -> int:
+    def acknowledged(self, lane_id: Lane) -> int:
         """Return the total number of bytes that the other end has acknowledged on this lane."""
-        return self._acked[kind]
+        return self._acked[lane_id]
 
-    def hold(self, kind: Lane, held: bool) -> None:
+    def hold(self, lane_id: Lane, held: bool) -> None:
         """Withhold credit from the other end on this lane while `held` is true."""
         other = self.other
         if held:
-            other._held.setdefault(kind, other._arrived[kind])
-        elif other._held.pop(kind, None) is not None:
+            other._held.setdefault(lane_id, other._arrived[lane_id])
+        elif other._held.pop(lane_id, None) is not None:
             self.network.time.after(self.latency_s, other._update_credit)
 
     def _transmit(self) -> None:
@@ -355,18 +322,18 @@ class LinkEnd:
             if lane is None:
                 continue
             while lane.queue and lane.sent - self._credited[lane.lane] < self.link.window:
-                if bandwidth is not None and self._free_at > time.now:
-                    if not self._transmitting:
-                        self._transmitting = True
-                        time.at(self._free_at, self._resume)
+                if bandwidth is not None and self._busy_until > time.now:
+                    if not self._is_transmitting:
+                        self._is_transmitting = True
+                        time.at(self._busy_until, self._resume)
                     return
                 body = lane.queue.popleft()
                 lane.queued -= len(body) + FRAME_OVERHEAD_BYTES
-                self._waiting -= 1
+                self._queued_frames -= 1
                 self._send_frame(lane, body, bandwidth)
 
     def _resume(self) -> None:
-        self._transmitting = False
+        self._is_transmitting = False
         self._transmit()
 
     def _send_frame(self, lane: _Lane, body: bytes, bandwidth: float | None) -> None:
@@ -377,8 +344,8 @@ class LinkEnd:
         lane.sent += size
         delay = self.latency_s + conditions.jitter_s * network.random()
         if bandwidth is not None:
-            self._free_at = max(self._free_at, now) + size / bandwidth
-            delay += self._free_at - now
+            self._busy_until = max(self._busy_until, now) + size / bandwidth
+            delay += self._busy_until - now
         self.packets += 1
         if conditions.loss:
             pto, losses = self.pto_s, 0
@@ -425,8 +392,8 @@ class LinkEnd:
                 break
         owner.read()
         if other.up:
-            if not self._acking:
-                self._acking = True
+            if not self._is_acking:
+                self._is_acking = True
                 time.at(now + other.latency_s, self._on_ack, tuple(self._arrived))
             if in_flight:
                 time.at(in_flight[0][0], self._arrive, lane)
@@ -450,7 +417,7 @@ class LinkEnd:
         if newest != arrived:
             time.after(self.other.latency_s, self._on_ack, newest)
         else:
-            self._acking = False
+            self._is_acking = False
         self.received_at = self.acknowledged_at = time.now
         self._update_credit()
         if self.up:
@@ -463,7 +430,7 @@ class LinkEnd:
                 min(acked, self._held.get(lane, acked))
                 for lane, acked in zip(Lane, self._acked, strict=True)
             )
-        if self._waiting:
+        if self._queued_frames:
             self._transmit()
         if self._is_blocked:
             self._notify_writable()
@@ -490,7 +457,7 @@ class LinkEnd:
             raise AssertionError(f"datagram too large: {len(body)} bytes")
         wait = 0.0
         if self.bandwidth is not None:
-            wait = max(0.0, self._free_at - time.now)
+            wait = max(0.0, self._busy_until - time.now)
             if wait > expires_s:
                 return
         self.packets += 1
@@ -539,24 +506,20 @@ class LinkEnd:
 
     def _probe_later(self, attempts: int) -> None:
         """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
-        if not self._probing:
-            self._probing = True
+        if not self._is_probing:
+            self._is_probing = True
             wait_s = min(self.pto_s * (1 << min(attempts, 16)), RETRY_MAX_S)
             self.network.time.after(wait_s, self._probe, self.acknowledged_at, attempts)
 
     def _probe(self, acknowledged_at: float, attempts: int) -> None:
-        self._probing = False
+        self._is_probing = False
         network, other = self.network, self.other
         if self.link.broken or not self.up or self.acknowledged_at > acknowledged_at:
             return
         loss = network.conditions.loss
         reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
-        if (
-            reachable
-            and other.up
-            and other.owner.is_running()
-            and not (loss and network.random() < loss)
-        ):
+        is_answered = reachable and other.up and other.owner.is_running()
+        if is_answered and not (loss and network.random() < loss):
             other.received_at = network.time.now
             network.time.after(self.base_rtt_s, self._on_probe_ack, attempts + 1)
         else:
@@ -658,7 +621,7 @@ class Network:
     ) -> None:
         self.time = time
         self.conditions = conditions
-        self.on_frame = on_frame or _ignore
+        self.on_frame = on_frame or (lambda *_: None)
         self._rng = Random(seed)
         self.random = self._rng.random
         self.uniform = self._rng.uniform
@@ -688,9 +651,7 @@ class Network:
         """Return whether packets currently get from `source` to `target`."""
         if self._cut and (source, target) in self._cut:
             return False
-        if self._side:
-            return self._side.get(source) == self._side.get(target)
-        return True
+        return not self._side or self._side.get(source) == self._side.get(target)
 
     def cut(self, source: NodeId, target: NodeId) -> None:
         """Drop all packets from `source` to `target`."""
@@ -742,9 +703,3 @@ class Network:
                     self._decoded.clear()
                 self._decoded[body] = message
         return message
-
-
-def _ignore(
-    _now: float, _source: LinkEnd, _target: LinkEnd, _lane: Lane | None, _body: bytes
-) -> None:
-    return

@@ -28,7 +28,7 @@ def sim_id(name: str) -> NodeId:
 
 
 class World(ABC, Generic[_Host]):
-    """The environment of a `Host`, which listens at a location: a name for an address and port."""
+    """The environment of the `Host` processes. Each listens at a location: a named address."""
 
     def __init__(self, config: PlumtreeConfig, conditions: NetworkConditions, seed: int) -> None:
         self.seed = seed
