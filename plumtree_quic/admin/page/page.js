@@ -4,19 +4,19 @@
 
 const POLL_INTERVAL_MS = 2000;
 const FETCH_TIMEOUT_MS = 4000;
-const INSTANCE_CHARACTERS_MAX = 24; // the row's tooltip shows the full name
+const MAX_INSTANCE_CHARACTERS = 24; // the row's tooltip shows the full name
 const SVG = "http://www.w3.org/2000/svg";
 const STATES = { alive: "alive", suspect: "suspect", dead: "failed", left: "left" };
 const HEALTH = { healthy: "✓ Healthy", degraded: "! Degraded", unhealthy: "✕ Unhealthy" };
-const KINDS = { member: "", security: "Security", loss: "Lost", delay: "Delayed" };
+const EVENT_LABELS = { security: "Security:", loss: "Message loss:", delay: "Delivery delay:" };
 
 const byId = (id) => document.getElementById(id);
 const number = (value, digits = 0) =>
   value.toLocaleString("en", { maximumFractionDigits: digits });
-const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 
-let view = null;
-let selectedOrigin = null; // the origin whose route is highlighted
+let view = null; // the latest response from /view (see admin/dashboard.py)
+let selectedOrigin = null; // the publisher whose route is highlighted
 
 // --- elements -----------------------------------------------------------------------------------
 
@@ -72,7 +72,7 @@ function makeLabeler() {
     const label = names.get(name) > 1 ? id.split("/").slice(3).join("/") : name;
     const [identity, instance] = label.split("#");
     if (!instance) return label;
-    const short = elide(instance, INSTANCE_CHARACTERS_MAX);
+    const short = elide(instance, MAX_INSTANCE_CHARACTERS);
     return shareIdentity ? short : `${identity}#${short}`;
   };
 }
@@ -89,7 +89,7 @@ function ago(seconds) {
   return seconds < 1 ? "now" : `${duration(seconds)} ago`;
 }
 
-function bytes(count) {
+function byteRate(count) {
   const units = ["B", "KB", "MB", "GB"];
   let unit = 0;
   while (count >= 1000 && unit < units.length - 1) {
@@ -134,7 +134,7 @@ function metricCard(label, value, note, { values = null, isWarning = false } = {
 }
 
 function metricCards() {
-  const { rates, latency_ms: latency } = view;
+  const { rates, latency_ms: { half: p50, most: p99 } } = view;
   const links = view.members.filter((member) => member.link);
   const active = links.filter((member) => member.link.carries).length;
   const remainingSeconds = view.certificate_ends - view.at;
@@ -155,12 +155,12 @@ function metricCards() {
       `${plural(view.messages_delivered, "message")} since startup`, { values: rates.delivered }),
     metricCard("Sent", `${number(recentRate(rates.broadcast), 1)} /s`,
       `${plural(view.messages_broadcast, "message")} since startup`, { values: rates.broadcast }),
-    metricCard("Latency p50", latency.half === null ? "–" : `≤ ${milliseconds(latency.half)}`,
-      latency.half === null ? "no messages in the last minute"
-        : latency.most === null ? "last minute"
-          : `last minute; p99 ≤ ${milliseconds(latency.most)}`),
-    metricCard("Network in", bytes(recentRate(rates.bytes_in)),
-      `out ${bytes(recentRate(rates.bytes_out))}`, { values: rates.bytes_in }),
+    metricCard("Latency p50", p50 === null ? "–" : `≤ ${milliseconds(p50)}`,
+      p50 === null ? "no messages in the last minute"
+        : p99 === null ? "last minute"
+          : `last minute; p99 ≤ ${milliseconds(p99)}`),
+    metricCard("Network in", byteRate(recentRate(rates.bytes_in)),
+      `out ${byteRate(recentRate(rates.bytes_out))}`, { values: rates.bytes_in }),
   ];
 }
 
@@ -325,16 +325,16 @@ function drawGraph(label) {
   patchChildren(graph, shapes);
 }
 
-function list(names) {
+function joinNames(names) {
   if (names.length > 4) return `${names.slice(0, 3).join(", ")} and ${names.length - 3} more`;
   return names.join(", ");
 }
 
 function routeText(tree, label) {
-  const destinations = tree.children.length ? `forwarded to ${list(tree.children.map(label))}`
+  const destinations = tree.children.length ? `forwarded to ${joinNames(tree.children.map(label))}`
     : "not forwarded";
   if (tree.origin === view.id) {
-    return tree.children.length ? `sent to ${list(tree.children.map(label))}`
+    return tree.children.length ? `sent to ${joinNames(tree.children.map(label))}`
       : "not sent to any peer";
   }
   const source = tree.parent === null ? "currently no parent"
@@ -343,7 +343,7 @@ function routeText(tree, label) {
   return `${source}; ${destinations}`;
 }
 
-function trees(label) {
+function treeItems(label) {
   if (!view.trees.length) {
     return [element("li", { class: "muted" }, "No messages yet.")];
   }
@@ -364,12 +364,12 @@ function linkText(member) {
   return member.link ? (member.link.carries ? "active" : "standby") : "none";
 }
 
-function dataText(member) {
+function metadataText(member) {
   return Object.entries(member.data).map(([name, value]) =>
     `${name}=${typeof value === "string" ? value : JSON.stringify(value)}`).join(", ");
 }
 
-function members(label) {
+function memberRows(label) {
   const rank = { suspect: 0, dead: 0, alive: 1, left: 2 };
   const sorted = [...view.members].sort((a, b) =>
     (b.id === view.id) - (a.id === view.id) || rank[a.state] - rank[b.state] ||
@@ -381,7 +381,7 @@ function members(label) {
     element("td", { class: "zone" }, member.zone || "–"),
     element("td", {}, linkText(member)),
     element("td", { class: "number" }, member.link ? milliseconds(member.link.rtt_ms) : "–"),
-    element("td", { class: "data" }, dataText(member)),
+    element("td", { class: "data" }, metadataText(member)),
     element("td", { class: "address" }, member.address)));
 }
 
@@ -399,12 +399,12 @@ function membersText() {
     (zones ? `Alive by zone: ${zones}` : hidden > 0 ? "" : "All members known to this node.");
 }
 
-function events() {
+function eventItems() {
   if (!view.events.length) return [element("li", { class: "muted" }, "No events yet.")];
   return view.events.map((event) => element("li",
     { class: event.kind === "security" || event.kind === "loss" ? "warning" : null },
     element("time", {}, timeOfDay(event.at)),
-    element("b", {}, KINDS[event.kind] || event.who),
+    element("b", {}, EVENT_LABELS[event.kind] || event.who), // member events start with a name
     ` ${event.what}`,
     element("span", { class: "muted detail" }, event.detail)));
 }
@@ -432,17 +432,17 @@ function draw() {
     ? `Messages from ${label(selectedOrigin)}: ${routeText(tree, label)}.`
     : "As seen from this node. If an active link fails, a standby link takes over.";
   drawGraph(label);
-  patchChildren(byId("trees"), trees(label));
-  patchChildren(byId("members"), members(label));
+  patchChildren(byId("trees"), treeItems(label));
+  patchChildren(byId("members"), memberRows(label));
   byId("members-text").textContent = membersText();
   document.querySelectorAll(".zone").forEach((cell) => {
     cell.hidden = view.zones.length < 2;
   });
-  const hasMetadata = view.members.some((member) => dataText(member));
+  const hasMetadata = view.members.some((member) => metadataText(member));
   document.querySelectorAll(".data").forEach((cell) => {
     cell.hidden = !hasMetadata;
   });
-  patchChildren(byId("events"), events());
+  patchChildren(byId("events"), eventItems());
   byId("updated").textContent = `plumtree-quic ${view.version}, as of ${timeOfDay(view.at)}`;
 }
 
