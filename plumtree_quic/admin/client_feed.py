@@ -1,4 +1,8 @@
-"""Forwards a subscription's messages to a local client, with flow control."""
+"""Forwards a subscription's messages to a client on the node's Unix socket, with flow control.
+
+Broadcasts from local clients are sent under the node's ID, so a client's own messages are
+recognized by their sequence numbers. Unless the client asks for them, they are not echoed back.
+"""
 
 import asyncio
 from collections import OrderedDict
@@ -13,8 +17,8 @@ from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscrip
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import GapReached
 
+# Per subscription. Older messages can no longer be acknowledged, and will be redelivered.
 MAX_ACKS = 16_384
-"""The maximum number of unacknowledged messages per subscription."""
 # The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
 # this, the oldest ones are echoed back to the client.
 _MAX_OWN_RANGES = 65_536
@@ -29,7 +33,6 @@ class Forwarder:
 
     Args:
         number: the number of the call that created the subscription.
-        messages: the node's subscription.
         own: whether the client also wants its own broadcasts.
         window: the maximum number of bytes sent but not yet read, or None for no limit.
     """
@@ -46,26 +49,25 @@ class Forwarder:
     ) -> None:
         self._node = node
         self._writer = writer
-        self._number = number
-        self._messages = messages
-        self._own = own
+        self._call_number = number
+        self._subscription = messages
+        self._include_own = own
         # The client's own broadcasts that have not reached this subscription yet.
-        self._own_pending = Intervals()
+        self._pending_echoes = Intervals()
         self._window = window
         self._unread_bytes = 0
         self._credit_received = asyncio.Event()
-        self._is_stopped = False
+        self._is_draining = False
         self._last_ack_id = 0
-        self._acks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
+        self._ack_callbacks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
 
     def on_published(self, topic: str, first: int, last: int) -> None:
         """Record the client's own broadcasts, so that they are not echoed back to it."""
-        if not self._own and self._messages.matches(topic):
-            self._own_pending.add(first, last)
-            if len(self._own_pending) > _MAX_OWN_RANGES:
-                self._own_pending.remove(
-                    self._own_pending.lowest, self._own_pending.end_of(self._own_pending.lowest)
-                )
+        if not self._include_own and self._subscription.matches(topic):
+            self._pending_echoes.add(first, last)
+            if len(self._pending_echoes) > _MAX_OWN_RANGES:
+                oldest = self._pending_echoes.lowest
+                self._pending_echoes.remove(oldest, self._pending_echoes.end_of(oldest))
 
     def on_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
@@ -75,17 +77,18 @@ class Forwarder:
     @property
     def unacknowledged(self) -> int:
         """The number of messages that the client has not acknowledged yet."""
-        return len(self._acks)
+        return len(self._ack_callbacks)
 
     def stop(self) -> None:
         """Stop sending messages that need an ack. They are redelivered after the node restarts."""
-        self._is_stopped = True
+        self._is_draining = True
 
     async def acknowledge(self, ack_id: object) -> None:
         """Acknowledge a message and wait until the ack is durable."""
-        if (ack := self._acks.pop(ack_id, None) if isinstance(ack_id, int) else None) is None:
+        ack = self._ack_callbacks.pop(ack_id, None) if isinstance(ack_id, int) else None
+        if ack is None:
             raise LocalProtocolError(
-                f"no message with place {ack_id!r:.40} is awaiting ack(): it was already "
+                f"no message with ack ID {ack_id!r:.40} is awaiting ack(): it was already "
                 f"acknowledged, or is older than the last {MAX_ACKS} and will be redelivered"
             )
         await ack()
@@ -115,28 +118,30 @@ class Forwarder:
                 async with asyncio.timeout(_POLL_INTERVAL_S):
                     await self._writer.wait_writable()
             except TimeoutError:
-                if not self._messages.is_open:
-                    raise LocalProtocolError("the subscription was closed because nothing was read")
+                if not self._subscription.is_open:
+                    raise LocalProtocolError("subscription closed: the client stopped reading")
         self._writer.write(frames)
 
     @property
     def _may_send(self) -> bool:
-        if self._is_stopped and self._last_ack_id:
+        # Only durable subscriptions assign ack IDs. Others keep sending while the node drains.
+        if self._is_draining and self._last_ack_id:
             return False
         return self._window is None or self._unread_bytes < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
         """Return (frames, whether the subscription has ended). Waits if no message is pending."""
-        messages, size = self._messages, 0
+        messages, size = self._subscription, 0
         frames: list[bytes] = []
         while size < _BATCH_BYTES and self._may_send and (messages.pending or not frames):
             try:
                 item = await anext(messages)
-                frame = self._encode(item) if self._may_send else b""  # `stop` may have been called
+                # The node may have started to drain while we waited.
+                frame = self._encode(item) if self._may_send else b""
             except StopAsyncIteration:
                 return frames, True
             except GapReached:
-                frame = pack({"number": self._number, "gap": True})
+                frame = pack({"number": self._call_number, "gap": True})
             if frame:
                 frames.append(frame)
                 size += len(frame)
@@ -144,14 +149,14 @@ class Forwarder:
 
     def close(self) -> None:
         """Close the node's subscription."""
-        self._messages.close()
+        self._subscription.close()
 
     def _encode(self, item: Message | Gap) -> bytes:
         """Encode an item for the client. Returns b"" for a suppressed echo."""
         if isinstance(item, Gap):
-            return pack({"number": self._number, "gap": True})
-        if self._own_pending and self._is_own(item):
-            self._own_pending.remove(item.seq, item.seq)
+            return pack({"number": self._call_number, "gap": True})
+        if self._pending_echoes and self._is_echo(item):
+            self._pending_echoes.remove(item.seq, item.seq)
             if item._acknowledge is not None:
                 item.ack()  # otherwise the durable subscription would redeliver it
             return b""
@@ -169,20 +174,19 @@ class Forwarder:
         if item.redelivered:
             fields["redelivered"] = True
         if item._acknowledge is not None:
-            self._last_ack_id = fields["place"] = self._last_ack_id + 1
-            self._acks[self._last_ack_id] = item._acknowledge
-            if len(self._acks) > MAX_ACKS:
-                self._acks.popitem(last=False)
+            self._last_ack_id = fields["place"] = self._last_ack_id + 1  # "place" is the ack ID
+            self._ack_callbacks[self._last_ack_id] = item._acknowledge
+            if len(self._ack_callbacks) > MAX_ACKS:
+                self._ack_callbacks.popitem(last=False)
         self._unread_bytes += len(item.payload) + MESSAGE_OVERHEAD_BYTES
-        return pack({"number": self._number, "message": fields}, item.payload)
+        return pack({"number": self._call_number, "message": fields}, item.payload)
 
-    def _is_own(self, message: Message) -> bool:
-        if message.origin != self._node.id or not self._own_pending.covers(
-            message.seq, message.seq
-        ):
+    def _is_echo(self, message: Message) -> bool:
+        seq = message.seq
+        if message.origin != self._node.id or not self._pending_echoes.covers(seq, seq):
             return False
         driver = driver_of(self._node)
-        # The store also holds messages from earlier epochs.
+        # A stored message from an earlier epoch (run of the node) may have the same number.
         return driver is not None and driver.signer.epoch == message.epoch
 
 

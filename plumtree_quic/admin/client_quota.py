@@ -1,14 +1,15 @@
-"""Memory limits for large calls from local clients and for the replies to them."""
+"""Memory limits for local clients: processes that use a node through its Unix socket.
+
+`MemoryBudget` bounds the calls above `LARGE_FRAME_BYTES` that the node reads at once, and
+`ReplyBacklog` bounds the replies that a client has not read.
+"""
 
 import asyncio
 from collections import deque
 
-from plumtree_quic.client import frames
 from plumtree_quic.errors import LocalProtocolError
 
-LARGE_BYTES = frames.LARGE_FRAME_BYTES
-"""Frames larger than this must reserve memory from a `MemoryBudget`."""
-# Both limits allow this many frames of max_message_size, or of 8 MiB if that is larger.
+# Each limit allows 8 frames of max_message_size, or 8 frames of 8 MiB if that is more.
 _MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _GRACE_S, _BYTES_PER_S = 5.0, 10_000_000
@@ -20,16 +21,16 @@ def upload_timeout(size: int) -> float:
 
 
 class MemoryBudget:
-    """A semaphore, counted in bytes, shared by the large calls of one class of clients."""
+    """A semaphore, counted in bytes, for the large calls of all clients with equal privileges."""
 
-    def __init__(self, payload_bytes_max: int) -> None:
-        self._available = _MAX_FRAMES * max(payload_bytes_max, _MIN_FRAME_BYTES)
+    def __init__(self, max_payload_bytes: int) -> None:
+        self._available_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def acquire(self, size: int) -> None:
         """Reserve `size` bytes, waiting until they are available. Waiters are served in order."""
-        if not self._waiters and size <= self._available:
-            self._available -= size
+        if not self._waiters and size <= self._available_bytes:
+            self._available_bytes -= size
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.append((size, waiter))
@@ -45,29 +46,29 @@ class MemoryBudget:
 
     def release(self, size: int) -> None:
         """Release `size` bytes and wake the waiters that now fit."""
-        self._available += size
+        self._available_bytes += size
         # A canceled waiter removes itself and then calls this method again.
-        while self._waiters and self._waiters[0][0] <= self._available:
+        while self._waiters and self._waiters[0][0] <= self._available_bytes:
             if self._waiters[0][1].cancelled():
                 return
             reserved, waiter = self._waiters.popleft()
-            self._available -= reserved
+            self._available_bytes -= reserved
             waiter.set_result(None)
 
 
 class ReplyBacklog:
     """Counts the bytes of replies that a client has not read yet."""
 
-    def __init__(self, payload_bytes_max: int) -> None:
-        self._bytes_max = _MAX_FRAMES * max(payload_bytes_max, _MIN_FRAME_BYTES)
-        self._bytes = 0
+    def __init__(self, max_payload_bytes: int) -> None:
+        self._max_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
+        self._unread_bytes = 0
 
     def add(self, size: int) -> None:
         """Count a queued reply. Raises LocalProtocolError if the client is too far behind."""
-        if self._bytes and self._bytes + size > self._bytes_max:
-            raise LocalProtocolError(f"{self._bytes} bytes of replies are unread")
-        self._bytes += size
+        if self._unread_bytes and self._unread_bytes + size > self._max_bytes:
+            raise LocalProtocolError(f"{self._unread_bytes} bytes of replies are unread")
+        self._unread_bytes += size
 
     def remove(self, size: int) -> None:
         """Record that a reply has been sent."""
-        self._bytes -= size
+        self._unread_bytes -= size

@@ -1,8 +1,8 @@
 """Serves local clients, such as `Client` and `AsyncClient`, over a Unix socket.
 
-The protocol is described in docs/clients.md. Each client has its own connection and bounded
-resources: the node stops reading from a client with MAX_CALLS calls in progress, and disconnects a
-client that does not read its messages.
+The protocol is described in docs/clients.md. Each call has an "op" and a "number" that its reply
+repeats. Each client has its own connection and bounded resources: the node stops reading from a
+client with MAX_CALLS calls in progress, and disconnects a client that does not read its messages.
 """
 
 import asyncio
@@ -18,11 +18,11 @@ from itertools import accumulate
 from typing import Any
 
 from plumtree_quic.admin.client_feed import Forwarder, parse_window
-from plumtree_quic.admin.client_quota import LARGE_BYTES, MemoryBudget, ReplyBacklog, upload_timeout
-from plumtree_quic.admin.peercred import NO_ID
+from plumtree_quic.admin.client_quota import MemoryBudget, ReplyBacklog, upload_timeout
 from plumtree_quic.admin.permissions import AccessControl, Permissions
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.frames import (
+    LARGE_FRAME_BYTES,
     MAX_BATCH_BYTES,
     READ_BYTES,
     RECV_BYTES,
@@ -46,54 +46,46 @@ from plumtree_quic.node import Node, Receipt
 from plumtree_quic.node.node import broadcast_with_callback, driver_of, subscribe_to
 from plumtree_quic.node.pubsub.receipt import covered_through
 from plumtree_quic.node.pubsub.subscription import raise_on_gap
+from plumtree_quic.system import NO_ID
 
 logger = logging.getLogger("plumtree_quic")
 
+# Connection limit for the node's owner (its own user, and root). Other users have a separate one.
 MAX_CLIENTS = 256
-"""Connection limit for the node's owner. Other users have a separate limit."""
+# Limits on a client's calls in progress; further calls wait in the socket. Large calls count
+# against the `MemoryBudget` instead. The hello frame announces both limits to the client.
 MAX_CALLS = 512
 MAX_CALL_BYTES = 4 << 20
-"""Limits on a client's calls in progress; further calls wait in the socket.
-
-Large calls count against the `MemoryBudget` instead. The hello frame announces both limits so that
-clients can stay within them.
-"""
 MAX_SUBSCRIPTIONS = 32
-MAX_MESSAGES = 16_384
-MAX_MESSAGE_BYTES = 8 << 20
-"""Limits on the node's buffer for each subscription, not counting the socket buffer."""
+# Limits on the node's buffer for each subscription, not counting the socket buffer.
+MAX_BUFFERED_MESSAGES = 16_384
+MAX_BUFFERED_BYTES = 8 << 20
+# A client can ask which members have received ("covered") only its most recent broadcasts.
 MAX_RECEIPTS = 1_024
-"""The number of recent broadcasts for which a client can query coverage."""
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
 _CONNECTION_BOUND_OPS = ("ack", "covered")
 
+_OpHandler = Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
 
-class _NothingSent(Exception):
-    """The node left while a broadcast was still queued, so it can be retried on another node."""
+
+class _RetryLater(Exception):
+    """The node is leaving and has not executed the call, so the client can retry it elsewhere."""
 
 
 class ClientListener:
     """Accepts and serves local clients.
 
-    Args:
-        access: decides what each client may do.
-        leaving: set when the node starts to leave. Clients then hold new calls until they
-            reconnect to a node.
+    `leaving` is set when the node starts to leave. Clients then hold calls until they reconnect.
     """
 
-    def __init__(
-        self,
-        node: Node,
-        access: AccessControl,
-        leaving: asyncio.Event,
-    ) -> None:
+    def __init__(self, node: Node, access: AccessControl, leaving: asyncio.Event) -> None:
         self._node = node
         self._access = access
         self._is_draining = False
         self._is_leaving = lambda: leaving.is_set() or self._is_draining
-        # Separate budgets for the owner, guests who may send payloads, and other guests, so that a
-        # stalled upload cannot block the connection and acks of a more privileged user.
+        # There are separate budgets for the owner, for other users who may send payloads, and for
+        # the rest. A stalled upload then cannot block the calls and acks of a more privileged user.
         self._budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
             partial(MemoryBudget, node.config.max_message_size)
         )
@@ -118,8 +110,8 @@ class ClientListener:
         ]
         for forwarder in forwarders:
             forwarder.stop()
-        is_writing = any(client.acks_in_progress for client in self._clients)
-        return is_writing or any(forwarder.unacknowledged for forwarder in forwarders)
+        is_storing_acks = any(client.acks_in_progress for client in self._clients)
+        return is_storing_acks or any(forwarder.unacknowledged for forwarder in forwarders)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -197,14 +189,12 @@ class _ClientSession:
         self._call_bytes = self.acks_in_progress = 0
         self._call_ended = asyncio.Event()
         self.forwarders: dict[int, Forwarder] = {}
-        self._forwarding: dict[int, asyncio.Task[None]] = {}
+        self._forward_tasks: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
         # (topic, first seq, last seq) of recent broadcasts, to suppress echoes on subscriptions
         # that start before the node has delivered them.
         self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
-        self._handlers: dict[
-            str, Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
-        ] = {
+        self._handlers: dict[str, _OpHandler] = {
             "publish": self._publish,
             "covered": self._covered,
             "subscribe": self._subscribe,
@@ -225,20 +215,20 @@ class _ClientSession:
             ConnectionError, EOFError: the client disconnected.
             ValueError: the client violated the protocol.
         """
-        size_max = self._node.config.max_message_size
+        max_size = self._node.config.max_message_size
         try:
             hello, _ = await self._frames.next()
             server_hello = {
                 "version": VERSION,
                 "node": self._node.id,
-                "payload_bytes_max": size_max,
+                "payload_bytes_max": max_size,
             }
             server_hello |= {"calls_max": MAX_CALLS, "call_bytes_max": MAX_CALL_BYTES}
             await self._writer.send(pack(server_hello))
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
-            self._frames.body_bytes_max = max(size_max, MAX_BATCH_BYTES)
+            self._frames.body_bytes_max = max(max_size, MAX_BATCH_BYTES)
             while True:
                 while len(self._calls) >= MAX_CALLS or self._call_bytes > MAX_CALL_BYTES:
                     self._call_ended.clear()
@@ -246,18 +236,18 @@ class _ClientSession:
                 frame = self._frames.next_buffered()
                 if frame is not None:
                     self._dispatch(*frame)
-                elif (size := await self._frames.next_size()) <= LARGE_BYTES:
+                elif (size := await self._frames.next_size()) <= LARGE_FRAME_BYTES:
                     self._dispatch(*await self._frames.next())
                 else:
                     await self._read_large_call(size)
         finally:
-            tasks = [*self._calls.values(), *self._forwarding.values()]
+            tasks = [*self._calls.values(), *self._forward_tasks.values()]
             for task in tasks:
                 # Let the task start first, so that an ack we have received is still processed.
                 task.get_loop().call_soon(task.cancel)
             await asyncio.gather(*tasks, return_exceptions=True)
             # One of those tasks may have started a subscription.
-            for task in self._forwarding.values():
+            for task in self._forward_tasks.values():
                 task.cancel()
             self._writer.close()
 
@@ -283,9 +273,9 @@ class _ClientSession:
         """Start a call and return its task, or None for the inline ops "cancel" and "read"."""
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
-            raise ValueError("a call needs a number")
+            raise ValueError("a call needs an integer 'number' field")
         if op == "cancel":
-            task = self._calls.get(number) or self._forwarding.get(number)
+            task = self._calls.get(number) or self._forward_tasks.get(number)
             if task is not None:
                 task.cancel()
             if (canceled := self.forwarders.get(number)) is not None:
@@ -295,15 +285,15 @@ class _ClientSession:
         if op == "read":
             size, forwarder = fields.get("bytes"), self.forwarders.get(number)
             if type(size) is not int or size < 0:
-                raise ValueError("read needs a number of bytes")
+                raise ValueError("'bytes' must be a non-negative integer")
             if forwarder is not None:
                 forwarder.on_read(size)
             return None
-        if number in self._calls or number in self._forwarding:
-            raise ValueError(f"number {number} is in use")
+        if number in self._calls or number in self._forward_tasks:
+            raise ValueError(f"call number {number} is in use")
         task = asyncio.create_task(self._execute(number, fields, payload))
         self._calls[number] = task
-        size = self._frames.last_size if self._frames.last_size <= LARGE_BYTES else 0
+        size = self._frames.last_size if self._frames.last_size <= LARGE_FRAME_BYTES else 0
         self._call_bytes += size
         task.add_done_callback(partial(self._on_call_done, number, size))
         return task
@@ -316,15 +306,14 @@ class _ClientSession:
     async def _execute(self, number: int, fields: dict[str, Any], payload: bytes) -> None:
         try:
             try:
-                if self._is_leaving() and not self._must_serve(fields.get("op")):
-                    await self._writer.send(pack({"number": number, "later": True}))
-                    return
+                if self._is_leaving() and not self._must_serve_while_leaving(fields.get("op")):
+                    raise _RetryLater
                 handler = self._handlers.get(str(fields.get("op")))
                 if handler is None:
                     raise ConfigError(f"unknown op {fields.get('op')!r:.40}")
                 self._permissions.check(fields["op"])
                 result, result_payload = await handler(number, fields, payload)
-            except _NothingSent:
+            except _RetryLater:
                 await self._writer.send(pack({"number": number, "later": True}))
                 return
             except Exception as error:
@@ -347,12 +336,13 @@ class _ClientSession:
         except ConnectionError:
             pass  # `run` handles the disconnect
         finally:
-            if number in self.forwarders and number not in self._forwarding:
+            if number in self.forwarders and number not in self._forward_tasks:
                 self.forwarders.pop(number).close()
 
-    def _must_serve(self, op: object) -> bool:
+    def _must_serve_while_leaving(self, op: object) -> bool:
         """Return whether this node must serve the call even though it is leaving."""
-        # Deferring this call could block the subscriber until it is too late to ack.
+        # A subscriber may need this call to finish processing a message. Deferring the call could
+        # block the subscriber until it is too late to ack.
         has_pending_acks = any(forwarder.unacknowledged for forwarder in self.forwarders.values())
         return op in _CONNECTION_BOUND_OPS or (has_pending_acks and op != "subscribe")
 
@@ -402,7 +392,7 @@ class _ClientSession:
         except NodeClosed as error:
             if is_sequenced or not self._is_leaving():
                 raise
-            raise _NothingSent from error
+            raise _RetryLater from error
         self._receipts[number] = receipt
         self._receipts.move_to_end(number)  # call numbers can be reused
         if len(self._receipts) > MAX_RECEIPTS:
@@ -411,18 +401,19 @@ class _ClientSession:
         return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
 
     async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
+        # "publish" and "through" are the call numbers of the first and last broadcast.
         first = self._receipts.get(fields["publish"])
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
             raise LocalProtocolError(
                 f"this broadcast is too old: the node tracks only a client's last {MAX_RECEIPTS}"
             )
+        # The threshold is a number of members ("count") or a fraction of them ("part").
         threshold = fields["count"] if "count" in fields else fields.get("part", 1.0)
         if "count" not in fields and type(threshold) is int:
             threshold = float(threshold)  # some languages serialize 1.0 as 1
         coverage = await covered_through(first, last, threshold, fields.get("timeout", 10.0))
-        missing = json.dumps(coverage.missing).encode()
-        return {"count": coverage.count}, missing
+        return {"count": coverage.count}, json.dumps(coverage.missing).encode()
 
     async def _request(self, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
         reply = await self._node.request(
@@ -504,15 +495,15 @@ class _ClientSession:
                 f"a client can have at most {MAX_SUBSCRIPTIONS} subscriptions: combine several "
                 "topics in one subscription, or use a pattern"
             )
-        patterns, literal = fields.get("topics"), fields.get("literal_topics", [])
-        if not isinstance(patterns, list | None) or not isinstance(literal, list):
+        patterns, literal_topics = fields.get("topics"), fields.get("literal_topics", [])
+        if not isinstance(patterns, list | None) or not isinstance(literal_topics, list):
             raise ConfigError("topics and literal_topics must be lists of strings")
         window = parse_window(fields.get("window"))
         options = SubscribeOptions.parse(
-            topic=[*(patterns or ()), *map(Topic, literal)] if literal else patterns,
+            topic=[*(patterns or ()), *map(Topic, literal_topics)] if literal_topics else patterns,
             own=True,
-            buffer=MAX_MESSAGES,
-            buffer_bytes=MAX_MESSAGE_BYTES,
+            buffer=MAX_BUFFERED_MESSAGES,
+            buffer_bytes=MAX_BUFFERED_BYTES,
             order=fields.get("order", "unordered"),
             since=fields.get("since"),
             ack=fields.get("ack", "auto"),
@@ -528,7 +519,7 @@ class _ClientSession:
             )
         messages = subscribe_to(self._node, options)
         if options.name and options.uid is not None:
-            # Log both values, because Node.forget_reader needs them.
+            # Log both values, because Node.forget_reader needs them to delete the subscription.
             logger.info(
                 "uid %d opened its durable subscription %r",
                 options.uid,
@@ -552,18 +543,18 @@ class _ClientSession:
             raise LocalProtocolError("this subscription has ended; the message will be redelivered")
         self.acks_in_progress += 1
         try:
-            await forwarder.acknowledge(fields.get("place"))
+            await forwarder.acknowledge(fields.get("place"))  # the message's ack ID
         finally:
             self.acks_in_progress -= 1
         return {}, b""
 
     def _forward(self, number: int) -> None:
         task = asyncio.create_task(self._send_messages(self.forwarders[number]))
-        self._forwarding[number] = task
+        self._forward_tasks[number] = task
 
         def on_done(_: object) -> None:
             self.forwarders.pop(number).close()
-            del self._forwarding[number]
+            del self._forward_tasks[number]
 
         task.add_done_callback(on_done)
 

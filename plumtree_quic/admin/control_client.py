@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from plumtree_quic import system
 from plumtree_quic.admin.peercred import get_peer_pid
@@ -22,7 +22,7 @@ CONDITIONS = ("healthy", "ready", "converged", "peers=N")
 # A working node answers a ping immediately. This timeout lets a command report an unresponsive node
 # within 5 s of starting, even on a busy machine.
 PING_TIMEOUT_S = 3.0
-# The response timeout, extended by one second for every 64 KiB of payload.
+# The response timeout is extended by one second for every 64 KiB of payload.
 RESPONSE_TIMEOUT_S = 30.0
 _PAYLOAD_BYTES_PER_S = 65_536
 # Extra time for the process to exit after its shutdown_timeout.
@@ -32,7 +32,7 @@ _EXIT_GRACE_S = 2.0
 class NodeFrozen(LinkError):
     """The node's process exists, but its event loop is not running.
 
-    `is_stopped` is true if the process has been suspended, so that waiting will not help.
+    `is_suspended` is true if a signal or a debugger has paused the process, so waiting is futile.
     """
 
     def __init__(self, text: str, *, is_stopped: bool = False) -> None:
@@ -74,7 +74,7 @@ def send_request(
 
     Raises:
         LinkError: no node is listening at `path`, or the node stopped.
-        NodeFrozen: the node's process is unresponsive.
+        NodeUnresponsive: the node's process is unresponsive.
         NotAllowed: this user lacks the required permission.
         PlumtreeError: the node rejected the request. Carries the node's error message.
     """
@@ -82,20 +82,18 @@ def send_request(
     with _connect(path, ping_timeout_s) as connection, connection.makefile("rb") as lines:
         connection.settimeout(timeout_s + len(payload) / _PAYLOAD_BYTES_PER_S)
         _send(connection, request, payload)
-        return _check_response(_read(lines.readline, path))
+        return _read_response(lines, path)
 
 
 def leave(path: Path) -> bool:
-    """Ask a node to leave and wait for it to stop.
-
-    Returns False if it is still running after its `shutdown_timeout`.
+    """Ask a node to leave, and return whether it stopped within its `shutdown_timeout`.
 
     Raises:
         LinkError: no node is listening at `path`.
     """
     with _connect(path) as connection, connection.makefile("rb") as lines:
         _send(connection, {"op": "leave"})
-        response = _check_response(_read(lines.readline, path))
+        response = _read_response(lines, path)
         # The node sends nothing more, and closes the socket as its last step.
         connection.settimeout(response["within_s"] + _EXIT_GRACE_S)
         try:
@@ -131,7 +129,7 @@ def stream(
         connection.settimeout(None)
         request = {"op": "subscribe", "topic": topic, "order": order, "since": since, "own": own}
         _send(connection, request)
-        _check_response(_read(lines.readline, path))
+        _read_response(lines, path)
         for line in lines:
             value = json.loads(line)
             yield _check_response(value) if "ok" in value else value
@@ -158,27 +156,27 @@ def _ping(connection: socket.socket, path: Path) -> None:
             if not byte:
                 raise ConnectionResetError
     except TimeoutError:
-        raise _frozen_error(connection, path)
+        raise _unresponsive_error(connection, path)
     except ConnectionError:
         raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
 
 
-def _frozen_error(connection: socket.socket, path: Path) -> NodeFrozen:
+def _unresponsive_error(connection: socket.socket, path: Path) -> NodeFrozen:
     pid = get_peer_pid(connection)
-    subject = f"the node at {path}" + (f" (process {pid})" if pid else "")
-    text = f"{subject} has not responded for {connection.gettimeout():.3g} s: "
+    node_name = f"the node at {path}" + (f" (process {pid})" if pid else "")
+    text = f"{node_name} has not responded for {connection.gettimeout():.3g} s: "
     if not pid:
         return NodeFrozen(f"{text}it is suspended, blocked or starved of CPU")
     match system.process_state(pid):
-        case "T" | "t":
+        case "T" | "t":  # process states, as shown by `ps`
             hint = f"it was stopped by a signal or a debugger; resume it with `kill -CONT {pid}`"
             return NodeFrozen(text + hint, is_stopped=True)
         case "D":
             return NodeFrozen(f"{text}it is blocked on disk I/O; check `dmesg` and its volumes")
-    top = system.SHOW_CPU.format(pid=pid)
+    cpu_command = system.SHOW_CPU.format(pid=pid)
     return NodeFrozen(
         f"{text}its event loop is blocked or it is starved of CPU; check its CPU usage with "
-        f"`{top}` and its stack with `py-spy dump --pid {pid}` (pip install py-spy)"
+        f"`{cpu_command}` and its stack with `py-spy dump --pid {pid}` (pip install py-spy)"
     )
 
 
@@ -187,37 +185,32 @@ def _open(path: Path, ping_timeout_s: float) -> socket.socket:
     connection.settimeout(ping_timeout_s)
     try:
         connection.connect(str(path))
-    except PermissionError:
-        connection.close()
-        raise LinkError(explain_permission_error(path))
-    except (TimeoutError, BlockingIOError):
-        connection.close()
-        raise NodeFrozen(
-            f"the node at {path} is not responding and its connection backlog is full: its event "
-            "loop is blocked or the process is suspended"
-        )
-    except ConnectionRefusedError:
-        connection.close()
-        raise LinkError(
-            f"no node is listening at {path}: it crashed or was killed; check the end of its log "
-            f"and restart it{_other_nodes_hint(path)}"
-        )
     except OSError as error:
         connection.close()
-        raise LinkError(
-            f"no node is listening at {path} ({error.strerror}): start one with "
-            f"`plumtree-quic node --state-dir {path.parent}`, or select another directory with "
-            f"--state-dir{_other_nodes_hint(path)}"
-        )
+        raise _connect_error(error, path)
     return connection
 
 
-def _other_nodes_hint(path: Path) -> str:
-    """Return a hint that lists subdirectories with a socket, such as those of other workers."""
-    directories = sorted(
-        str(socket_file.parent) for socket_file in path.parent.glob(f"*/{SOCKET_NAME}")
+def _connect_error(error: OSError, path: Path) -> LinkError:
+    if isinstance(error, PermissionError):
+        return LinkError(explain_permission_error(path))
+    if isinstance(error, TimeoutError | BlockingIOError):
+        return NodeFrozen(
+            f"the node at {path} is not responding and its connection backlog is full: its event "
+            "loop is blocked or the process is suspended"
+        )
+    # Point to subdirectories with a socket, such as those of other workers.
+    directories = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
+    hint = f"; there are nodes in {', '.join(directories[:5])}" if directories else ""
+    if isinstance(error, ConnectionRefusedError):
+        return LinkError(
+            f"no node is listening at {path}: it crashed or was killed; check the end of its log "
+            f"and restart it{hint}"
+        )
+    return LinkError(
+        f"no node is listening at {path} ({error.strerror}): start one with `plumtree-quic node "
+        f"--state-dir {path.parent}`, or select another directory with --state-dir{hint}"
     )
-    return f"; there are nodes in {', '.join(directories[:5])}" if directories else ""
 
 
 def _send(connection: socket.socket, request: dict[str, Any], payload: bytes = b"") -> None:
@@ -227,9 +220,9 @@ def _send(connection: socket.socket, request: dict[str, Any], payload: bytes = b
         connection.sendall(payload)
 
 
-def _read(readline: Any, path: Path) -> dict[str, Any]:
+def _read_response(lines: IO[bytes], path: Path) -> dict[str, Any]:
     try:
-        line = readline()
+        line = lines.readline()
     except ConnectionResetError:
         line = b""
     except TimeoutError:
@@ -241,9 +234,7 @@ def _read(readline: Any, path: Path) -> dict[str, Any]:
         raise LinkError(f"the node at {path} did not respond: {error}")
     if not line:
         raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
-    value = json.loads(line)
-    assert isinstance(value, dict)
-    return value
+    return _check_response(json.loads(line))
 
 
 def _check_response(response: dict[str, Any]) -> dict[str, Any]:

@@ -22,18 +22,10 @@ from typing import Any
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from plumtree_quic.admin import reports
 from plumtree_quic.admin.client_sessions import ClientListener
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.permissions import AccessControl, PermissionDenied, Permissions
-from plumtree_quic.admin.reports import (
-    members,
-    peers,
-    pulse,
-    status,
-    tree,
-    unmet_conditions,
-    update_order,
-)
 from plumtree_quic.api.results import Reply
 from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
@@ -55,7 +47,13 @@ _MAX_LINE_BYTES = 128 * 1024
 # A subscriber that falls further behind is disconnected with an error. The values are not tuned.
 _MAX_SUBSCRIPTION_MESSAGES = 1_024
 _MAX_SUBSCRIPTION_BYTES = 64 << 20
-_REPORTS = {"status": status, "members": members, "peers": peers, "tree": tree, "pulse": pulse}
+_REPORTS = {
+    "status": reports.status,
+    "members": reports.members,
+    "peers": reports.peers,
+    "tree": reports.tree,
+    "pulse": reports.pulse,
+}
 
 
 class StateDirInUse(ConfigError):
@@ -63,14 +61,15 @@ class StateDirInUse(ConfigError):
 
 
 class ControlServer:
-    """Serves a node's control socket and, next to it, the socket for local clients.
+    """Serves a node's control socket, and starts the separate socket for `Client` connections.
 
     Args:
         groups: the groups that may use the node, in the format of the `socket_group` setting.
 
     Attributes:
-        path: the control socket. If several processes share the state directory, `start` changes it
-            to this process's subdirectory.
+        path: the control socket. If several processes share the state directory, `start` moves this
+            path into the process's own subdirectory.
+        leave_asked: set when a client asks the node to leave.
     """
 
     def __init__(self, node: Node, state_dir: str | Path, groups: Sequence[str] = ()) -> None:
@@ -133,7 +132,16 @@ class ControlServer:
         self._server = None  # another process may claim the paths now
 
     def _bind(self, path: Path) -> socket.socket:
-        sock = _bind(path, self._access.socket_mode)
+        """Bind a Unix socket at `path` and set its mode and group. Raises ConfigError."""
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        previous_umask = os.umask(0o777 & ~self._access.socket_mode)
+        try:
+            sock.bind(str(path))
+        except OSError as error:
+            sock.close()
+            raise ConfigError(f"cannot create {path}: {error.strerror}")
+        finally:
+            os.umask(previous_umask)
         try:
             self._access.set_socket_group(path)
         except ConfigError:
@@ -188,18 +196,18 @@ class ControlServer:
         match request.get("op"):
             case "ping":
                 return {}
-            case "status" | "members" | "peers" | "tree" | "pulse" as view:
-                return _REPORTS[view](node)
+            case "status" | "members" | "peers" | "tree" | "pulse" as name:
+                return _REPORTS[name](node)
             case "update_order":
-                return {"update_order": update_order(node)}
-            case "lacks":
-                return {"lacks": unmet_conditions(node, str(request.get("wanted")))}
+                return {"update_order": reports.update_order(node)}
+            case "lacks":  # for `plumtree-quic wait`: why the "wanted" condition does not hold yet
+                return {"lacks": reports.unmet_conditions(node, str(request.get("wanted")))}
             case "publish":
                 payload = await self._read_payload(request, reader)
                 topic, headers = str(request.get("topic", "")), request.get("headers")
                 receipt = await node.broadcast(payload, topic, headers=headers)
                 return {"id": str(receipt.id)}
-            case "describe":
+            case "describe":  # set the node's metadata
                 data = request.get("data")
                 if not isinstance(data, dict):
                     raise ValueError("data must be an object")
@@ -234,27 +242,25 @@ class ControlServer:
         size = request.get("bytes")
         if size is None:
             try:
+                # The default is invalid base64, so that a missing payload fails too.
                 return base64.b64decode(request.get("payload", "!"), validate=True)
             except (binascii.Error, TypeError):
                 raise ValueError("payload is missing or not base64")
         if type(size) is not int or size < 0:
             raise ValueError("bytes must be a non-negative integer")
-        size_max = self._node.config.max_message_size
-        if size > size_max:
+        max_size = self._node.config.max_message_size
+        if size > max_size:
             # Discard the oversized payload, so that the client gets to read the error.
             while size and (chunk := await reader.read(min(size, _MAX_LINE_BYTES))):
                 size -= len(chunk)
             raise MessageTooLarge(
-                f"payload exceeds max_message_size ({size_max}); split it, or raise the limit on "
+                f"payload exceeds max_message_size ({max_size}); split it, or raise the limit on "
                 "every node (PLUMTREE_MAX_MESSAGE_SIZE)"
             )
         return await reader.readexactly(size)
 
     async def _subscribe(
-        self,
-        request: dict[str, Any],
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
+        self, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         async with self._open_subscription(request) as messages:
             # The client sends nothing more. Watch for EOF so that the subscription ends even if no
@@ -264,10 +270,8 @@ class ControlServer:
             try:
                 await _write(writer, {"ok": True})
                 async for item in messages:
-                    await _write(
-                        writer,
-                        _encode_gap(item) if isinstance(item, Gap) else _encode_message(item),
-                    )
+                    encoded = _encode_gap(item) if isinstance(item, Gap) else _encode_message(item)
+                    await _write(writer, encoded)
             finally:
                 eof.cancel()
                 await asyncio.gather(eof, return_exceptions=True)
@@ -276,14 +280,13 @@ class ControlServer:
         topic, order = request.get("topic"), request.get("order", "unordered")
         topics = topic if topic is None or isinstance(topic, list) else str(topic)
         since = request.get("since")
-        since_time = float(since) if since is not None else None
         subscribe = partial(
             self._node.subscribe,
             topics,
             own=request.get("own", False),
             buffer=_MAX_SUBSCRIPTION_MESSAGES,
             buffer_bytes=_MAX_SUBSCRIPTION_BYTES,
-            since=since_time,
+            since=float(since) if since is not None else None,
         )
         if order == "fifo":
             return subscribe(order="fifo")
@@ -341,25 +344,11 @@ async def _write(writer: asyncio.StreamWriter, value: dict[str, Any]) -> None:
     await writer.drain()
 
 
-def _bind(path: Path, mode: int) -> socket.socket:
-    """Bind a Unix socket at `path` with the given file mode. Raises ConfigError."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    mask = os.umask(0o777 & ~mode)
-    try:
-        sock.bind(str(path))
-    except OSError as error:
-        sock.close()
-        raise ConfigError(f"cannot create {path}: {error.strerror}")
-    finally:
-        os.umask(mask)
-    return sock
-
-
 def _is_listening(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        probe.settimeout(1.0)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        sock.settimeout(1.0)
         try:
-            probe.connect(str(path))
+            sock.connect(str(path))
         except OSError:
             return False
         return True

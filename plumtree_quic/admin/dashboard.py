@@ -1,7 +1,8 @@
-"""Data for the live page: one node's view of the cluster and its recent history.
+"""Data for the live page (web dashboard): one node's view of the cluster and its recent history.
 
-http.py serves the data and admin/page renders it. Its size is bounded: above MAX_MEMBERS members,
-only neighbors and suspect or dead members are listed, and the rest are counted by zone.
+http.py serves the data and admin/page renders it. The data is bounded in size: above MAX_MEMBERS
+members, only this node, its neighbors and suspect or dead members are listed, and the rest are
+counted by zone.
 """
 
 import asyncio
@@ -55,8 +56,8 @@ _MEMBER_EVENT_TEXT = {
 
 @attrs.frozen
 class _Sample:
-    at: float
-    counts: tuple[int, ...]
+    taken_at: float
+    counts: tuple[int, ...]  # the counters in _RATES
     lost: int
     latencies: list[tuple[float, int]]
 
@@ -83,18 +84,15 @@ class Recorder:
         await asyncio.gather(*(job.task for job in self._tasks), return_exceptions=True)
 
     async def _record_samples(self) -> None:
-        try:
+        with contextlib.suppress(PlumtreeError):  # the node has stopped
             while True:
                 self._samples.append(_sample(self._node))
                 await asyncio.sleep(SAMPLE_INTERVAL_S)
-        except PlumtreeError:
-            return  # the node has stopped
 
     async def _record_events(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
             async for event in self._node.events():
-                entry = _event(event)
-                if entry is not None:
+                if (entry := _event(event)) is not None:
                     self._events.appendleft(entry)
 
     def events(self) -> list[dict[str, Any]]:
@@ -103,11 +101,14 @@ class Recorder:
 
     def rates(self) -> dict[str, list[float]]:
         """Return the per-second rates between consecutive samples, oldest first."""
-        samples = list(self._samples)
-        pairs = list(itertools.pairwise(samples))
+        pairs = list(itertools.pairwise(self._samples))
         return {
             name: [
-                round((after.counts[index] - before.counts[index]) / (after.at - before.at), 1)
+                round(
+                    (after.counts[index] - before.counts[index])
+                    / (after.taken_at - before.taken_at),
+                    1,
+                )
                 for before, after in pairs
             ]
             for index, name in enumerate(_RATES)
@@ -164,15 +165,15 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "members_known": len(members),
         "zones": _zones(members),
         "trees": [_branch(branch) for branch in branches[:MAX_BRANCHES]],
-        "every_s": SAMPLE_INTERVAL_S,
+        "every_s": SAMPLE_INTERVAL_S,  # the interval between the values in "rates"
         "rates": recorder.rates(),
         "messages_delivered": stats["messages_delivered"],
         "messages_broadcast": stats["messages_accepted"],
         "lost": _count_lost(stats),
         "lost_lately": recorder.lost(),
         "latency_ms": {
-            "half": _percentile_ms(0.5, latencies),
-            "most": _percentile_ms(0.99, latencies),
+            "half": _percentile_ms(0.5, latencies),  # p50
+            "most": _percentile_ms(0.99, latencies),  # p99
         },
         "events": recorder.events(),
     }
@@ -189,7 +190,7 @@ def _sample(node: Node) -> _Sample:
 
 
 def _count_lost(stats: Mapping[str, int]) -> int:
-    # Bundles that the policy rejects are already counted in tree_refused.
+    # Bundles that the policy rejects are already counted in the tree_refused counter.
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 
@@ -209,17 +210,18 @@ def _members_to_show(
 
 
 def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
+    address, link_info = member.addresses[0] if member.addresses else "", None
+    if link is not None:
+        address += " (cannot be dialed)" if link.undialable else ""
+        link_info = {"carries": is_active, "rtt_ms": round(link.rtt_s * 1000, 2)}
     return {
         "id": member.node_id,
         "name": member.node_id.name,
         "state": member.state.name.lower(),
         "zone": member.zone,
         "data": member.data,
-        "address": (member.addresses[0] if member.addresses else "")
-        + (" (cannot be dialed)" if link is not None and link.undialable else ""),
-        "link": None
-        if link is None
-        else {"carries": is_active, "rtt_ms": round(link.rtt_s * 1000, 2)},
+        "address": address,
+        "link": link_info,
     }
 
 
@@ -250,33 +252,22 @@ def _percentile_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> f
 
 def _event(event: ClusterEvent) -> dict[str, Any] | None:
     """Format an event for display, or return None for routine events."""
-    at = time.time() - (time.monotonic() - event.at)
+    member_name = ""
     if event.kind in _MEMBER_EVENT_TEXT:
         assert event.node_id is not None
-        name, description = event.node_id.name, _MEMBER_EVENT_TEXT[event.kind]
-        return {
-            "at": at,
-            "kind": "member",
-            "who": name,
-            "what": description,
-            "detail": event.node_id,
-        }
-    if event.kind == "on_loss":
+        kind, description, detail = "member", _MEMBER_EVENT_TEXT[event.kind], str(event.node_id)
+        member_name = event.node_id.name
+    elif event.kind == "on_loss":
         kind = "loss" if event.detail["is_final"] else "delay"
-        count = event.detail["count"]
-        occurrences = "once" if count == 1 else f"{count} times"
-        return {
-            "at": at,
-            "kind": kind,
-            "who": "",
-            "what": event.detail["what"],
-            "detail": occurrences,
-        }
-    if event.kind == "on_security_event":
-        kind = str(event.detail["kind"])
+        description, count = str(event.detail["what"]), event.detail["count"]
+        detail = "once" if count == 1 else f"{count} times"
+    elif event.kind == "on_security_event":
+        kind, description = "security", KINDS[str(event.detail["kind"])]
         fields = ", ".join(f"{k}={v}" for k, v in event.detail.items() if k != "kind")
         detail = ascii(fields)[1:-1]
         if len(detail) > MAX_DETAIL_CHARACTERS:
             detail = f"{detail[: MAX_DETAIL_CHARACTERS - 1]}…"
-        return {"at": at, "kind": "security", "who": "", "what": KINDS[kind], "detail": detail}
-    return None
+    else:
+        return None
+    at = time.time() - (time.monotonic() - event.at)  # convert to Unix time
+    return {"at": at, "kind": kind, "who": member_name, "what": description, "detail": detail}

@@ -1,7 +1,7 @@
-"""Read-only HTTP server for a node: health checks, metrics and the live page.
+"""Read-only HTTP server for a node: health checks, metrics and the live dashboard page.
 
-Only the Unix socket (control_server.py) can modify a node. Anyone who can reach the address can
-read. The Host header is validated to prevent DNS rebinding.
+There is no authentication: anyone who can reach the address can read. Only the Unix socket
+(control_server.py) can modify a node. The Host header is validated to prevent DNS rebinding.
 
 Slow clients must not delay the node, so each connection carries one request and is closed after
 REQUEST_TIMEOUT_S. At the connection limit, the oldest connection is dropped.
@@ -21,7 +21,7 @@ import attrs
 
 from plumtree_quic.admin.dashboard import Recorder, view
 from plumtree_quic.admin.reports import status
-from plumtree_quic.config.addresses import Address, parse_address
+from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.node import HealthStatus, Node
 from plumtree_quic.node.instance import is_address_in_use, next_ports
@@ -39,8 +39,7 @@ logger = logging.getLogger("plumtree_quic")
 
 PROBES = ("/healthz", "/readyz", "/metrics")
 """The only paths served when `probes_only` is set."""
-HTTP_PORT = 9464
-"""The port used in examples."""
+HTTP_PORT = 9464  # suggested in error messages
 
 # Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
 REQUEST_TIMEOUT_S = 10.0
@@ -53,8 +52,8 @@ LISTEN_BACKLOG = 128
 MAX_UNREAD_BYTES = 16 << 20
 MAX_HEADER_BYTES = 8_190
 MAX_HEADERS = 64
-# A response is cached for this multiple of the time it took to build. That caps each path at 2% of
-# the event loop, regardless of the number of clients or the size of the cluster.
+# A response is cached for this many times as long as it took to build. Each path then uses at most
+# 2% of the event loop's time, regardless of the number of clients or the size of the cluster.
 CACHE_TTL_FACTOR = 50
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -98,11 +97,10 @@ class HttpServer:
     """Serves HTTP for a running node.
 
     Args:
-        node: the node to serve.
         listen: "host:port". The host defaults to 127.0.0.1, or to all interfaces with
             `probes_only`. Port 0 picks a free port. Nodes with an instance name may share this
-            setting, so they try the next 15 ports if it is in use.
-        probes_only: serve only PROBES, for remote clients such as the kubelet and Prometheus.
+            setting, so they try the next 15 ports if the port is in use.
+        probes_only: serve only PROBE_PATHS, for remote clients such as the kubelet and Prometheus.
         names: additional accepted Host values, besides loopback, the bound address and the node's
             advertised address.
 
@@ -111,12 +109,7 @@ class HttpServer:
     """
 
     def __init__(
-        self,
-        node: Node,
-        listen: str,
-        *,
-        probes_only: bool = False,
-        names: Iterable[str] = (),
+        self, node: Node, listen: str, *, probes_only: bool = False, names: Iterable[str] = ()
     ) -> None:
         self._node = node
         self.probes_only = probes_only
@@ -129,15 +122,11 @@ class HttpServer:
         self._cache: dict[str, _CacheEntry] = {}
         self._server: asyncio.Server | None = None
         self._web_server: web.Server | None = None
-        self._connections: dict[_Connection, None] = {}
+        self._connections: dict[_Connection, None] = {}  # an ordered set, oldest first
         self.address = ""
 
     async def start(self) -> None:
-        """Bind and start serving. Sets `address`.
-
-        Raises:
-            ConfigError, LinkError: see `open_server`.
-        """
+        """Bind, start serving and set `address`. Raises the same errors as `open_server`."""
         self._allowed_hosts.add(_normalize_host(parse_address(self._node.address)[0]))
         self._web_server = web.Server(self._respond)
         try:
@@ -150,8 +139,7 @@ class HttpServer:
             # asyncio also uses `backlog` as its accept batch size, so set the real one here.
             with sock.dup() as listening:
                 listening.listen(LISTEN_BACKLOG)
-        host, port = self._server.sockets[0].getsockname()[:2]
-        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address = join_address(*self._server.sockets[0].getsockname()[:2])
         if self._recorder is not None:
             self._recorder.start()
 
@@ -204,15 +192,12 @@ class HttpServer:
 
     def _limit_buffered(self, size: int) -> None:
         """Close the connections with the most unread bytes until `size` more bytes fit."""
-        unread = sorted(
-            ((conn.unsent_bytes, conn) for conn in self._connections), key=lambda pair: -pair[0]
-        )
-        total = size + sum(count for count, _ in unread)
-        for count, connection in unread:
-            if total <= MAX_UNREAD_BYTES or not count:
+        total = size + sum(connection.unsent_bytes for connection in self._connections)
+        for connection in sorted(self._connections, key=lambda each: -each.unsent_bytes):
+            if total <= MAX_UNREAD_BYTES or not connection.unsent_bytes:
                 return
+            total -= connection.unsent_bytes
             connection.abort()
-            total -= count
 
     def _route(self, request: web.BaseRequest) -> _Response:
         hosts = request.headers.getall("Host", [])
@@ -260,9 +245,8 @@ class HttpServer:
         if entry is None or now >= entry.expires_at:
             result = build()
             built_at = time.monotonic()
-            entry = self._cache[key] = _CacheEntry(
-                result, built_at + CACHE_TTL_FACTOR * (built_at - now)
-            )
+            expires_at = built_at + CACHE_TTL_FACTOR * (built_at - now)
+            entry = self._cache[key] = _CacheEntry(result, expires_at)
         return entry.response
 
 
@@ -277,8 +261,8 @@ async def open_server(
 ) -> asyncio.Server:
     """Listen on an address returned by `listen_address`.
 
-    With `shared`, other processes may use the same setting, so try the next 15 ports if it is in
-    use.
+    With `shared`, other processes may use the same setting, so try the next 15 ports if the port is
+    in use.
 
     Raises:
         ConfigError: the host name is invalid.
@@ -383,12 +367,12 @@ def _to_aiohttp(result: _Response) -> web.Response:
     return response
 
 
-def _text(status_: int, text: str) -> _Response:
-    return _Response(status_, text.encode() + b"\n", "text/plain; charset=utf-8")
+def _text(status_code: int, text: str) -> _Response:
+    return _Response(status_code, text.encode() + b"\n", "text/plain; charset=utf-8")
 
 
-def _json(status_: int, value: object) -> _Response:
-    return _Response(status_, json.dumps(value).encode() + b"\n", "application/json")
+def _json(status_code: int, value: object) -> _Response:
+    return _Response(status_code, json.dumps(value).encode() + b"\n", "application/json")
 
 
 def _health(node: Node) -> _Response:
@@ -404,8 +388,7 @@ def _readiness(node: Node) -> _Response:
 
 
 def _metrics(node: Node, accept: str) -> _Response:
-    body, content_type = render(node, accept)
-    return _Response(200, body, content_type)
+    return _Response(200, *render(node, accept))
 
 
 def _metrics_format(accept: str) -> str:
@@ -420,9 +403,6 @@ def _load_static_files() -> dict[str, _Response]:
         path: _Response(200, (directory / name).read_bytes(), f"{content_type}; charset=utf-8")
         for path, (name, content_type) in _STATIC_FILES.items()
     }
-
-
-# --- hosts --------------------------------------------------------------------------------------
 
 
 def _without_port(text: str) -> str:

@@ -3,7 +3,8 @@
     body, content_type = render(node)                       # one scrape
     prometheus_client.REGISTRY.register(NodeMetrics(node))  # alongside the application's metrics
 
-docs/monitoring.md explains each metric.
+docs/monitoring.md explains each metric. A bundle is a batch of messages from one publisher (its
+origin), and a lane is the QUIC stream that a link uses for one priority class.
 """
 
 import time
@@ -66,9 +67,7 @@ class _StatsMetric:
 _STATS_METRICS = (
     # --- messages
     _StatsMetric(
-        "plumtree_messages_broadcast_total",
-        "Messages broadcast by this node",
-        "messages_accepted",
+        "plumtree_messages_broadcast_total", "Messages broadcast by this node", "messages_accepted"
     ),
     _StatsMetric(
         "plumtree_messages_delivered_total",
@@ -88,7 +87,7 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_losses_total",
-        "Messages lost or rejected before reaching some or all of the application",
+        "Messages lost or rejected before reaching a subscriber",
         {reason: reason for reason in LOSSES},
         "reason",
     ),
@@ -111,7 +110,7 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_request_pieces_total",
-        "Pieces of large requests and replies",
+        "Fragments of large requests and replies",
         {"sent": "pieces_sent", "received": "pieces_received", "dropped": "pieces_dropped"},
         "result",
     ),
@@ -149,20 +148,16 @@ _STATS_METRICS = (
         "members_left_behind",
     ),
     _StatsMetric(
-        "plumtree_members_caught_up_total",
-        "Times a lagging member caught up",
-        "members_caught_up",
+        "plumtree_members_caught_up_total", "Times a lagging member caught up", "members_caught_up"
     ),
     _StatsMetric(
         "plumtree_fell_behind_total",
         "Times a publisher stopped waiting for this node",
         "fell_behind",
     ),
-    # broadcast tree
+    # --- broadcast tree
     _StatsMetric(
-        "plumtree_gossip_sent_total",
-        "Bundles pushed, counted once per link",
-        "bundles_sent",
+        "plumtree_gossip_sent_total", "Bundles pushed, counted once per link", "bundles_sent"
     ),
     _StatsMetric("plumtree_ihave_sent_total", "IHAVE announcements sent", "announcements_sent"),
     _StatsMetric(
@@ -171,9 +166,7 @@ _STATS_METRICS = (
     _StatsMetric("plumtree_graft_sent_total", "Grafts sent", "grafts_sent"),
     _StatsMetric("plumtree_graft_received_total", "Grafts received", "grafts_received"),
     _StatsMetric(
-        "plumtree_graft_success_total",
-        "Message ranges recovered by a graft",
-        "graft_successes",
+        "plumtree_graft_success_total", "Message ranges recovered by a graft", "graft_successes"
     ),
     _StatsMetric(
         "plumtree_graft_failed_total",
@@ -185,14 +178,10 @@ _STATS_METRICS = (
     _StatsMetric("plumtree_prune_sent_total", "Prunes sent", "prunes_sent"),
     _StatsMetric("plumtree_prune_received_total", "Prunes received", "prunes_received"),
     _StatsMetric(
-        "plumtree_peer_promotions_total",
-        "Links promoted from lazy to eager",
-        "eager_promotions",
+        "plumtree_peer_promotions_total", "Links promoted from lazy to eager", "eager_promotions"
     ),
     _StatsMetric(
-        "plumtree_peer_demotions_total",
-        "Links demoted from eager to lazy",
-        "eager_demotions",
+        "plumtree_peer_demotions_total", "Links demoted from eager to lazy", "eager_demotions"
     ),
     _StatsMetric(
         "plumtree_parent_changes_total",
@@ -213,11 +202,9 @@ _STATS_METRICS = (
         "Streams (one per origin and epoch) tracked for deduplication",
         "streams",
     ),
-    # compression
+    # --- compression
     _StatsMetric(
-        "plumtree_compression_messages_total",
-        "Messages compressed by this node",
-        "packed_messages",
+        "plumtree_compression_messages_total", "Messages compressed by this node", "packed_messages"
     ),
     _StatsMetric(
         "plumtree_compression_bytes_in_total", "Bytes before compression", "packed_bytes_in"
@@ -310,9 +297,7 @@ _STATS_METRICS = (
     ),
     # --- signatures and credentials
     _StatsMetric(
-        "plumtree_signatures_checked_total",
-        "Signatures verified",
-        "keys_signatures_checked",
+        "plumtree_signatures_checked_total", "Signatures verified", "keys_signatures_checked"
     ),
     _StatsMetric(
         "plumtree_signature_verdicts_total",
@@ -399,7 +384,7 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_members_missing",
-        "Members lost in a failure of at least half the cluster that have not returned",
+        "Members still missing after at least half of the cluster failed",
         "members_missing",
     ),
     _StatsMetric(
@@ -407,7 +392,7 @@ _STATS_METRICS = (
         "Lifeguard local health score, from 0 (best) to 8 (worst)",
         "local_health",
     ),
-    # process
+    # --- process
     _StatsMetric(
         "plumtree_errors_total",
         "Errors in the node, in the application's delegate, and in writing the security log",
@@ -452,12 +437,12 @@ class NodeMetrics(Collector):
 
     def describe(self) -> list[Metric]:
         """Return every metric family, without samples."""
-        return [_health(), *_families(None, None, None)]
+        return [_health_family(), *_families(None, None, None)]
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics. A node that is not running reports only its health."""
         node = self._node
-        health = _health()
+        health = _health_family()
         health.add_metric((), _HEALTH[node.health().status])
         yield health
         try:
@@ -468,7 +453,7 @@ class NodeMetrics(Collector):
         yield from _families(stats, measures, states)
 
 
-def _health() -> GaugeMetricFamily:
+def _health_family() -> GaugeMetricFamily:
     text = "0 healthy, 1 degraded, 2 unhealthy; see Node.health() for the reasons"
     return GaugeMetricFamily("plumtree_health_status", text)
 
@@ -489,8 +474,7 @@ def _families(
             members.add_metric((state.name.lower(),), states[state])
     yield members
     pause = GaugeMetricFamily(
-        "plumtree_loop_pause_seconds",
-        "Longest event loop stall in the last minute, if above 0.1 s",
+        "plumtree_loop_pause_seconds", "Longest event loop stall in the last minute, if above 0.1 s"
     )
     if measures is not None:
         pause.add_metric((), measures.pauses.largest(time.monotonic()))
@@ -499,12 +483,12 @@ def _families(
         family = HistogramMetricFamily(name, help_text)
         if measures is not None:
             histogram = get_histogram(measures)
-            buckets = [(_le(bound), count) for bound, count in histogram.cumulative()]
+            buckets = [(_format_bound(bound), count) for bound, count in histogram.cumulative()]
             family.add_metric((), buckets, histogram.total)
         yield family
 
 
-def _le(bound: float) -> str:
+def _format_bound(bound: float) -> str:
     """Format a bucket bound as prometheus_client does, so that `le` labels are consistent."""
     return "+Inf" if bound == float("inf") else repr(float(bound))
 

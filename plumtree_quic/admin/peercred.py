@@ -8,8 +8,6 @@ from typing import NamedTuple
 from plumtree_quic import system
 from plumtree_quic.system import NO_ID
 
-__all__ = ["NO_ID", "PeerUser", "get_peer_pid", "get_peer_user", "untrusted_reason"]
-
 
 class PeerUser(NamedTuple):
     """The user and groups of a process at the time it connected.
@@ -24,29 +22,26 @@ class PeerUser(NamedTuple):
 def untrusted_reason() -> str:
     """Return why peer credentials cannot be trusted on this system, or "" if they can."""
     try:
-        first, second = socket.socketpair()
-        with first, second, socket.socket(socket.AF_UNIX) as unconnected:
-            pid, actual = system.peer_pid(first), system.peer_credentials(first)
-            no_peer = system.peer_credentials(unconnected)
+        end, other_end = socket.socketpair()
+        with end, other_end, socket.socket(socket.AF_UNIX) as unconnected:
+            pid, credentials = system.peer_pid(end), system.peer_credentials(end)
+            unconnected_uid = system.peer_credentials(unconnected).uid
     except OSError as error:
         return f"{system.CREDENTIALS_OPTION} fails ({error.strerror or error})"
-    is_correct = (pid, actual.uid, actual.gids[0]) == (
-        os.getpid(),
-        os.geteuid(),
-        os.getegid(),
-    )
+    uid, gid = credentials.uid, credentials.gids[0]
+    is_correct = (pid, uid, gid) == (os.getpid(), os.geteuid(), os.getegid())
     # A kernel that reports a user for an unconnected socket is not looking at the peer at all.
-    if not is_correct or no_peer.uid != NO_ID:
+    if not is_correct or unconnected_uid != NO_ID:
         return f"{system.CREDENTIALS_OPTION} does not report the real peer, as in some sandboxes"
     if os.geteuid() == system.overflow_id("uid"):
-        return f"users outside this user namespace appear as uid {os.geteuid()}, like the node"
+        return f"users outside this user namespace appear as the node's own uid, {os.geteuid()}"
     return ""
 
 
 def get_peer_user(connection: socket.socket) -> PeerUser:
     """Return the peer's credentials. Check `untrusted_reason` first. Raises OSError."""
     uid, gids, has_all_groups = system.peer_credentials(connection)
-    if uid == system.overflow_id("uid"):
+    if uid == system.overflow_id("uid"):  # how the kernel reports an unmapped user
         uid = NO_ID
     if not has_all_groups:
         gids += _groups_of_user(uid, gids[0])

@@ -20,13 +20,15 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import system
-from plumtree_quic.admin.peercred import NO_ID, PeerUser, get_peer_user, untrusted_reason
+from plumtree_quic.admin.peercred import PeerUser, get_peer_user, untrusted_reason
 from plumtree_quic.config.groups import PERMISSIONS, parse_groups
 from plumtree_quic.errors import ConfigError, NotAllowed
+from plumtree_quic.system import NO_ID
 
 logger = logging.getLogger("plumtree_quic")
 
-# The permission that each op requires. _ANY accepts any permission; unlisted ops need `operate`.
+# The permission that each op (type of request) requires. _ANY accepts any permission, and unlisted
+# ops need `operate`. "covered" asks who has received a broadcast; "lacks" serves `wait`.
 _ANY = ""
 _REQUIRED_PERMISSION = {
     "publish": "publish",
@@ -94,20 +96,21 @@ class AccessControl:
     """
 
     def __init__(self, groups: Sequence[str] = ()) -> None:
-        untrusted = untrusted_reason()
-        if groups and untrusted:
+        reason = untrusted_reason()
+        if groups and reason:
             raise ConfigError(
-                f"socket_group needs peer credentials to tell users apart, but {untrusted}; remove "
+                f"socket_group needs peer credentials to tell users apart, but {reason}; remove "
                 "socket_group and run the clients as the node's user"
             )
-        self._has_credentials = not untrusted
+        self._has_credentials = not reason
         self._groups = [
             _Group(_gid_of(name), name, frozenset(rights))
             for name, rights in parse_groups(groups).items()
         ]
-        # Maps each guest connection's timeout, which can close it, to its uid. Oldest first.
+        # The uid of each guest connection, oldest first. The key is the connection's timeout,
+        # because expiring it is how a connection is evicted.
         self._guests: dict[asyncio.Timeout, int] = {}
-        self._unauthorized = 0
+        self._unauthorized_count = 0
 
     # --- connections ------------------------------------------------------------------------------
 
@@ -137,7 +140,7 @@ class AccessControl:
                 _user_name(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
-            if not self._groups or self._unauthorized >= _MAX_UNAUTHORIZED:
+            if not self._groups or self._unauthorized_count >= _MAX_UNAUTHORIZED:
                 raise ConnectionRefusedError  # without groups, there is nothing to explain
         if len(self._guests) >= MAX_GUEST_CONNECTIONS and (
             is_unauthorized or not self._evict_for(peer.uid)
@@ -150,7 +153,7 @@ class AccessControl:
             raise ConnectionRefusedError
         timeout = asyncio.timeout(_UNAUTHORIZED_TIMEOUT_S if is_unauthorized else None)
         self._guests[timeout] = peer.uid
-        self._unauthorized += is_unauthorized
+        self._unauthorized_count += is_unauthorized
         try:
             async with timeout:
                 yield permissions
@@ -160,17 +163,21 @@ class AccessControl:
             raise ConnectionAbortedError
         finally:
             self._guests.pop(timeout, None)
-            self._unauthorized -= is_unauthorized
+            self._unauthorized_count -= is_unauthorized
             if writer.transport.get_write_buffer_size():
-                # `close` would keep the socket open, uncounted, until the peer reads its data.
+                # `close` would keep the socket open until the peer reads its data, although the
+                # socket no longer counts toward the limit.
                 writer.transport.abort()
 
     def _evict_for(self, uid: int) -> bool:
-        """Evict the newest connection of the heaviest user, if `uid` has at least two fewer."""
+        """Make room for `uid` by evicting the newest connection of the user who has the most.
+
+        Returns False, and evicts nothing, unless that user has at least two more than `uid`.
+        """
         counts = Counter(self._guests.values())
-        highest = max(counts.values(), default=0)
+        max_count = max(counts.values(), default=0)
         for timeout, other_uid in reversed(self._guests.items()):
-            if counts[uid] + 1 < counts[other_uid] == highest:
+            if counts[uid] + 1 < counts[other_uid] == max_count:
                 del self._guests[timeout]
                 if not timeout.expired():
                     timeout.reschedule(0)
@@ -184,8 +191,7 @@ class AccessControl:
         return False
 
     def _permissions_of(self, peer: PeerUser) -> Permissions:
-        groups = [group for group in self._groups if group.gid in peer.gids]
-        if groups:
+        if groups := [group for group in self._groups if group.gid in peer.gids]:
             names = ", ".join(group.name for group in groups)
             granted = frozenset().union(*(group.permissions for group in groups))
             listed = ", ".join(name for name in PERMISSIONS if name in granted)
@@ -218,9 +224,10 @@ class AccessControl:
             return
         for directory in dict.fromkeys((state_dir, node_dir)):
             if stat.S_IMODE(directory.stat().st_mode) & 0o011 == 0:
-                _check_files(directory)
-            self._grant_access(directory, 0o5 if is_shared and directory == state_dir else 0o1)
-        self._check_parents(state_dir)
+                _check_files_are_private(directory)
+            bits = 0o5 if is_shared and directory == state_dir else 0o1  # r-x or --x
+            self._grant_access(directory, bits)
+        self._warn_if_unreachable(state_dir)
 
     @property
     def socket_mode(self) -> int:
@@ -267,7 +274,7 @@ class AccessControl:
                 "login session"
             )
 
-    def _check_parents(self, directory: Path) -> None:
+    def _warn_if_unreachable(self, directory: Path) -> None:
         for group in self._groups:
             for parent in reversed(directory.resolve().parents):
                 info = parent.stat()
@@ -292,7 +299,7 @@ def _directory_fd(directory: Path) -> Iterator[int]:
         os.close(fd)
 
 
-def _check_files(directory: Path) -> None:
+def _check_files_are_private(directory: Path) -> None:
     """Raise ConfigError if a file in `directory` is protected only by the directory's mode."""
     for entry in directory.iterdir():
         mode = entry.lstat().st_mode

@@ -1,6 +1,7 @@
-"""JSON-serializable reports about a node, for the CLI and the live page."""
+"""JSON-serializable reports about a node, for the CLI and the web dashboard."""
 
 import time
+from collections import Counter
 from typing import Any
 
 import attrs
@@ -59,15 +60,15 @@ def pulse(node: Node) -> dict[str, Any]:
 
     "latency" is a cumulative histogram of the time from signing to delivery since the node started,
     as [upper bound in seconds, count] pairs. The last bound is None. "at" is the node's monotonic
-    clock.
+    clock. "losses" lists the nonzero loss and delay counters, each with a description ("what") and
+    whether the messages are lost for good ("final").
     """
-    states = [member.state.name.lower() for member in node.members()]
     stats = node.stats()
     return {
         **_summary(node),
         **peers(node),
         "at": time.monotonic(),
-        "members": {state: states.count(state) for state in dict.fromkeys(states)},
+        "members": dict(Counter(member.state.name.lower() for member in node.members())),
         "stats": stats,
         "latency": [
             [None if bound == float("inf") else bound, count]
@@ -91,32 +92,28 @@ def update_order(node: Node) -> list[str]:
     """Return the live members in the restart order that disturbs the broadcast trees least.
 
     Members that relay the least come first, based on this node's view. They are sorted by the
-    number of other origins they relay to this node (for this node itself, the number it forwards),
-    then by the number of trees that use their link, then by name. This node's seeds come last,
-    sorted the same way, so that restarting nodes can find the cluster.
+    number of other publishers whose messages they relay to this node (for this node itself, the
+    number whose messages it forwards), then by the number of trees that use their link, then by
+    name. This node's seeds come last, sorted the same way, so that restarted nodes can rejoin.
     """
-    me, seeds = node.id, node.seeds()
-    relay_counts: dict[str, int] = {}
-    tree_counts: dict[str, int] = {}
+    local_id, seeds = node.id, node.seeds()
+    relay_counts: Counter[str] = Counter()
+    tree_counts: Counter[str] = Counter()
     for branch in node.tree():
-        relay = me if branch.children else None
+        relay = local_id if branch.children else None
         for node_id in (branch.parent, relay):
             if node_id is not None and node_id != branch.origin:
-                relay_counts[node_id] = relay_counts.get(node_id, 0) + 1
-        for node_id in (branch.parent, *branch.children, me):
+                relay_counts[node_id] += 1
+        for node_id in (branch.parent, *branch.children, local_id):
             if node_id is not None:
-                tree_counts[node_id] = tree_counts.get(node_id, 0) + 1
-    live = [
-        member.node_id
-        for member in node.members()
-        if member.state in (MemberState.ALIVE, MemberState.SUSPECT)
-    ]
+                tree_counts[node_id] += 1
+    live_states = (MemberState.ALIVE, MemberState.SUSPECT)
     return sorted(
-        live,
+        (member.node_id for member in node.members() if member.state in live_states),
         key=lambda node_id: (
             node_id in seeds,
-            relay_counts.get(node_id, 0),
-            tree_counts.get(node_id, 0),
+            relay_counts[node_id],
+            tree_counts[node_id],
             node_id,
         ),
     )
@@ -159,7 +156,7 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "zone": peer.zone,
         "eager": peer.eager,
         "rtt_ms": round(peer.rtt_s * 1000, 3),
-        "wire": peer.version,
+        "wire": peer.version,  # the wire protocol version
         "undialable": peer.undialable,
         "engine": peer.engine,
         "key_exchange": peer.key_exchange,

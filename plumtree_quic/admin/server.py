@@ -107,7 +107,7 @@ class AdminServer:
             with self._guard("the control socket"):
                 await self.control.start()
 
-    def _guard(self, component: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
+    def _guard(self, _component: str, /) -> contextlib.AbstractContextManager[None]:
         """Return a context for creating or starting a server. Subclasses may suppress errors."""
         return contextlib.nullcontext()
 
@@ -130,14 +130,14 @@ class AdminServer:
         """Return the sockets that a forked child must release (see `concurrency.fork.watch`)."""
         if not self._is_open:
             return None
-        held: list[OpenResource] = [
+        sockets: list[OpenResource] = [
             (socket.SOCK_STREAM, parse_address(server.address)[1])
             for server in self.http
             if server.address
         ]
         if self.control is not None:
-            held += [self.control.path, self.control.client_socket_path]
-        return held
+            sockets += [self.control.path, self.control.client_socket_path]
+        return sockets
 
 
 class AutomaticServer(AdminServer):

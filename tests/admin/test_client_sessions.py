@@ -130,7 +130,7 @@ async def write_until_closed(writer):
 
 
 async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_sessions, "MAX_MESSAGES", 10)
+    monkeypatch.setattr(client_sessions, "MAX_BUFFERED_MESSAGES", 10)
     monkeypatch.setattr(client_feed, "_POLL_INTERVAL_S", 0.01)
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
@@ -173,7 +173,7 @@ async def test_client_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, mo
 
 async def test_large_calls_wait_for_memory_in_order():
     shared = client_quota.MemoryBudget(1)
-    size = shared._available // 2
+    size = shared._available_bytes // 2
     await shared.acquire(size)
     waiters = [asyncio.create_task(shared.acquire(each)) for each in (2 * size, size, size)]
     await asyncio.sleep(0)
@@ -184,7 +184,7 @@ async def test_large_calls_wait_for_memory_in_order():
     shared.release(size)
     await waiters[2]
     shared.release(2 * size)
-    assert shared._available == 2 * size
+    assert shared._available_bytes == 2 * size
 
 
 async def test_flood_of_calls_with_unread_replies_gets_backpressure(node, tmp_path):

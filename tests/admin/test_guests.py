@@ -24,10 +24,11 @@ from plumtree_quic import (
 from plumtree_quic.admin import client_quota, client_sessions, permissions
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.admin.peercred import NO_ID, PeerUser
-from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
+from plumtree_quic.admin.peercred import PeerUser
+from plumtree_quic.client.frames import LARGE_FRAME_BYTES, FrameReader, control_socket_path, pack
 from plumtree_quic.store.contract import READERS_MAX
 from plumtree_quic.store.names import MAX_GUEST_USERS, key_of
+from plumtree_quic.system import NO_ID
 from tests.rigs import nodes, other_user
 from tests.rigs.clients import read
 from tests.rigs.other_user import GROUP
@@ -292,7 +293,7 @@ async def test_stalled_uploads_of_a_guest_do_not_hold_up_the_owner(host, monkeyp
             _, writer = await stack.enter_async_context(host.raw(ALICE))
             writer.write(size.to_bytes(4, "big"))
         async with host.client(OWNER) as owner:
-            await owner.broadcast(bytes(2 * client_quota.LARGE_BYTES))
+            await owner.broadcast(bytes(2 * LARGE_FRAME_BYTES))
 
 
 async def test_budget_survives_a_waiter_that_is_cancelled_as_memory_is_freed():

@@ -14,6 +14,7 @@ import pytest
 from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.admin import peercred
 from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.system import NO_ID
 from tests.rigs import nodes
 from tests.rigs.other_user import IS_ROOT, UID
 from tests.rigs.waiting import WAIT_S
@@ -118,7 +119,7 @@ def test_unmapped_ids_in_a_user_namespace_are_not_trusted():
         pytest.skip("needs root or unprivileged user namespaces")
     why, uid, gids = json.loads(done.stdout)
     assert "user namespace" in why
-    assert (uid, gids) == (peercred.NO_ID, [])
+    assert (uid, gids) == (NO_ID, [])
 
 
 def fail():
