@@ -6,6 +6,7 @@ The CA is in security/certs.py and the validation rules are in security/identity
 import datetime
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -47,9 +48,17 @@ from plumtree_quic.security.revocation import Revocation
 
 _STEP_REVOKED = 11  # step number in security.identity.CHECKS
 
+# Options that `certs` and `certs revoke` share.
+_out_option = partial(
+    click.option, "--out", metavar="DIR", type=file_path, default="certs/dev", show_default=True
+)
+_days_option = partial(
+    click.option, "--days", metavar="N", type=click.IntRange(1, MAX_DAYS), show_default=True
+)
+
 
 class _CertsCommand(click.Command):
-    """Dispatches `certs inspect` and `certs revoke`; other arguments are names to issue."""
+    """Dispatches `certs inspect` and `certs revoke`. Any other arguments are node names."""
 
     def make_context(
         self,
@@ -65,23 +74,9 @@ class _CertsCommand(click.Command):
 
 
 @click.command(cls=_CertsCommand, no_args_is_help=True)
-@click.option(
-    "--out",
-    metavar="DIR",
-    type=file_path,
-    default="certs/dev",
-    show_default=True,
-    help="Output directory. A CA is created there unless one exists.",
-)
+@_out_option(help="Output directory. A CA is created there unless one exists.")
 @click.option("--trust-domain", metavar="D", help="Trust domain for a new CA. Default: dev.")
-@click.option(
-    "--days",
-    type=click.IntRange(1, MAX_DAYS),
-    default=LEAF_DAYS,
-    show_default=True,
-    metavar="N",
-    help="Validity period of the certificates.",
-)
+@_days_option(default=LEAF_DAYS, help="Validity period of the certificates.")
 @click.option(
     "--key-type",
     type=click.Choice(KEY_TYPES),
@@ -114,45 +109,31 @@ def certs(
         if command in names:
             raise ConfigError(f"name {command!r} is a command (certs {command}); choose another")
     for name in names:
-        check_name(name)  # before creating a CA
+        check_name(name)  # so that an invalid name does not leave a new CA behind
         if names.count(name) > 1:
             raise ConfigError(f"name {name!r} is given twice")
     ca = DevCa.open_or_create(out, trust_domain=trust_domain)
     # Check every name before writing any file, so that an error leaves no partial result.
-    existing = {name: None if force else ca.issued(name) for name in names}
+    reusable = {name: None if force else ca.issued(name) for name in names}
     for name in names:
-        issued = existing[name] or ca.issue(name, key_type=key_type, days=days, force=force)
+        issued = reusable[name] or ca.issue(name, key_type=key_type, days=days, force=force)
         click.echo(
             f"{issued.cert_path}  {issued.key_path}  {issued.node_id}  "
-            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if existing[name] else ''}"
+            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if reusable[name] else ''}"
         )
     click.echo(f"CA: {ca.directory / 'ca.crt'} (trust domain {ca.trust_domain})")
 
 
 @click.command(no_args_is_help=True)
-@click.option(
-    "--out",
-    metavar="DIR",
-    type=file_path,
-    default="certs/dev",
-    show_default=True,
-    help="CA directory.",
-)
-@click.option(
-    "--days",
-    type=click.IntRange(1, MAX_DAYS),
-    default=CRL_DAYS,
-    show_default=True,
-    metavar="N",
-    help="Validity period of the CRL.",
-)
+@_out_option(help="CA directory.")
+@_days_option(default=CRL_DAYS, help="Validity period of the CRL.")
 @click.argument("names", metavar="[NAME...]", nargs=-1)
 def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
 
     Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
     nodes, reject their connections and ignore anything they have signed. Entries are never removed.
-    Revoke DIR/NAME.crt before reissuing NAME with --force, not after.
+    Revoke DIR/NAME.crt before you overwrite it by reissuing NAME with --force.
 
     The CRL expires after --days. To renew it, or to create an empty one, pass --out without any
     names. Requires the CA key, DIR/ca.key.
@@ -171,7 +152,6 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
 )
 @click.option(
     "--crl",
-    "crl",
     metavar="PATH",
     type=file_path,
     help="Revocation lists. Default: ca.crl next to the CA certificate, if present.",
@@ -194,10 +174,9 @@ def inspect(
 
 
 def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str | None) -> bool:
-    leaf, *chain = _load(path)
+    leaf, *chain = load_certificates(read_file(path), str(path), _password())
     click.echo(str(path))
-    uris = uris_of(leaf)
-    _print_field("identity", ", ".join(_sanitize(uri) for uri in uris) or "none")
+    _print_field("identity", ", ".join(map(_sanitize, uris_of(leaf))) or "none")
     _print_field("subject", _sanitize(leaf.subject.rfc4514_string()))
     _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
     _print_field("serial", f"{leaf.serial_number:x}")
@@ -240,8 +219,8 @@ def _validate(
     """
     anchors = [leaf]
     if ca_path is not None:
-        anchors, skipped = load_anchors(read_file(ca_path), str(ca_path), _password())
-        for warning in skipped:
+        anchors, warnings = load_anchors(read_file(ca_path), str(ca_path), _password())
+        for warning in warnings:
             _print_field("CA", _sanitize(warning))
     now = datetime.datetime.now(datetime.UTC)
     cert_path: list[x509.Certificate] = []
@@ -285,12 +264,8 @@ def _print_rejection(step_number: int, alert: int, reason: str) -> None:
     _print_field("", reason)
 
 
-def _load(path: Path) -> list[x509.Certificate]:
-    return load_certificates(read_file(path), str(path), _password())
-
-
 def _password() -> str | None:
-    """Return the password for PKCS#12 files, from the same variable that a node uses."""
+    """Return the password for PKCS#12 files, from the environment variable that a node uses."""
     return os.environ.get("PLUMTREE_KEY_PASSWORD") or None
 
 
@@ -305,10 +280,8 @@ def _validity(cert: x509.Certificate) -> str:
         state = f"{remaining.days} days left"
     else:
         state = f"{remaining.seconds // 60} minutes left"
-    dates = (
-        f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} to {cert.not_valid_after_utc:%Y-%m-%d %H:%M}"
-    )
-    return f"{dates} UTC ({state})"
+    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+    return f"{start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC ({state})"
 
 
 def _usages(cert: x509.Certificate) -> list[str]:
@@ -318,18 +291,14 @@ def _usages(cert: x509.Certificate) -> list[str]:
     }
     purposes = extension_of(cert, x509.ExtendedKeyUsage)
     usages = [names.get(oid, oid.dotted_string) for oid in purposes or ()]
-    usage = extension_of(cert, x509.KeyUsage)
-    if usage is not None:
-        usages += [
-            name
-            for name, is_set in (
-                ("digitalSignature", usage.digital_signature),
-                ("keyEncipherment", usage.key_encipherment),
-                ("keyCertSign", usage.key_cert_sign),
-                ("cRLSign", usage.crl_sign),
-            )
-            if is_set
-        ]
+    if (key_usage := extension_of(cert, x509.KeyUsage)) is not None:
+        bits = {
+            "digitalSignature": key_usage.digital_signature,
+            "keyEncipherment": key_usage.key_encipherment,
+            "keyCertSign": key_usage.key_cert_sign,
+            "cRLSign": key_usage.crl_sign,
+        }
+        usages += [name for name, is_set in bits.items() if is_set]
     return usages
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from plumtree_quic.cli.flags import read_settings, seconds, settings_flags
+from plumtree_quic.cli.flags import json_option, read_settings, seconds, settings_flags
 from plumtree_quic.config import Setting
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def config() -> None:
 
 @config.command(short_help="Show each setting and its source.")
 @settings_flags
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@json_option
 def show(as_json: bool, **flags: Any) -> None:
     """Print each setting and its source: flag, environment variable, file or preset.
 
@@ -43,7 +43,8 @@ def show(as_json: bool, **flags: Any) -> None:
         tables: dict[str, dict[str, object]] = {}
         for setting in settings:
             value = {"is_secret": True} if setting.is_secret else {"value": setting.value}
-            tables.setdefault(setting.table, {})[setting.key] = {**value, "from": setting.place}
+            source = setting.place  # the flag, variable, file or preset that supplied the value
+            tables.setdefault(setting.table, {})[setting.key] = {**value, "from": source}
         click.echo(json.dumps(tables))
         return
     lines = [(setting, _toml_line(setting)) for setting in settings]
@@ -51,7 +52,7 @@ def show(as_json: bool, **flags: Any) -> None:
     table = ""
     for setting, line in lines:
         if setting.table != table:
-            click.echo(f"{'' if not table else chr(10)}[{setting.table}]")
+            click.echo(f"\n[{setting.table}]" if table else f"[{setting.table}]")
             table = setting.table
         click.echo(f"{line:<{width}}  # {_escape(setting.place)}")
 
@@ -89,7 +90,7 @@ def _escape(text: str) -> str:
 
 
 def _without_logging(findings: "Iterator[Finding]") -> "Iterator[Finding]":
-    """Suppress logging while the checks run; it would only repeat the findings."""
+    """Suppress logging while the checks run; log lines would only repeat the findings."""
     logging.disable(logging.CRITICAL)
     try:
         yield from findings
@@ -108,7 +109,7 @@ def _wrap(text: str) -> str:
 
 @config.command(short_help="Run preflight checks on this host.")
 @settings_flags
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@json_option
 @click.option(
     "--timeout",
     type=seconds(0.1, 60.0),
@@ -132,20 +133,14 @@ def check(as_json: bool, timeout: float, **flags: Any) -> int:
     for finding in _without_logging(run_checks(settings, timeout)):
         severity = finding.severity.value
         counts[severity] += 1
-        findings.append(
-            {
-                "check": finding.check,
-                "verdict": severity,
-                "said": finding.message,
-                "fix": finding.fix,
-            }
-        )
+        message, fix = finding.message, finding.fix
+        # "said" is the JSON key for the message.
+        findings.append({"check": finding.check, "verdict": severity, "said": message, "fix": fix})
         if not as_json:
             label, color = _LABELS[severity]
-            message = _wrap(finding.message)
-            click.echo(f"{click.style(label, fg=color)}  {finding.check:<14}  {message}")
-            if finding.fix:
-                click.echo(f"{'fix:':>20}  {_wrap(finding.fix)}")
+            click.echo(f"{click.style(label, fg=color)}  {finding.check:<14}  {_wrap(message)}")
+            if fix:
+                click.echo(f"{'fix:':>20}  {_wrap(fix)}")
     if as_json:
         click.echo(json.dumps({"ok": not counts["failure"], "findings": findings}))
     else:

@@ -1,7 +1,8 @@
 """`plumtree-quic connect`: performs one handshake with a node and reports on each step.
 
-The steps are defined in security/identity.py. The command never joins the cluster: it closes the
-link as soon as the peer's Hello arrives, without sending its own.
+The steps are defined in security/identity.py. After the TLS handshake, nodes exchange Hello frames
+with their cluster name and wire version. This command never joins the cluster: it closes the link
+as soon as the peer's Hello arrives, without sending its own.
 """
 
 import contextlib
@@ -11,14 +12,15 @@ import os
 import select
 import socket
 import time
-from enum import Enum
+from enum import Enum, auto
+from functools import partial
 from random import Random
 
 import attrs
 import click
 
 from plumtree_quic.cli.flags import file_path, seconds
-from plumtree_quic.config.addresses import parse_address
+from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
@@ -35,21 +37,20 @@ from plumtree_quic.security.diagnostics import explain
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, CheckFailed, ValidationStep
 from plumtree_quic.wire import build_record
 
-Address = tuple[str, int]
-
-PEER_ACCEPTS = ValidationStep(14, "the peer accepts us and sends its Hello", "")
+HELLO_STEP = ValidationStep(14, "the peer accepts us and sends its Hello", "")
 CLOSE_TIMEOUT_S = 0.2
-_DATAGRAM_BYTES = 65_535
+_MAX_DATAGRAM_BYTES = 65_535
 # Step numbers in security.identity.CHECKS.
 _CERTIFICATE_STEPS = (5, 8, 9, 10)
 _EXPECTED_PEER_STEP = 12
 
 _COMPARE_HINT = "compare both certificates with `plumtree-quic certs inspect`"
+_VERSION_HINT = "run compatible versions of plumtree-quic on both sides"
 _ALERTS: dict[int, tuple[str, str]] = {
-    40: ("handshake_failure", "run compatible versions of plumtree-quic on both sides"),
+    40: ("handshake_failure", _VERSION_HINT),
     42: (
         "bad_certificate",
-        f"our certificate has another trust domain or no node ID; {_COMPARE_HINT}",
+        f"our certificate has the wrong trust domain or no node ID; {_COMPARE_HINT}",
     ),
     43: ("unsupported_certificate", "disallowed key type or key usage; reissue our certificate"),
     44: (
@@ -61,13 +62,16 @@ _ALERTS: dict[int, tuple[str, str]] = {
         "our certificate is not valid according to the peer's clock; renew it or fix the clocks",
     ),
     46: ("certificate_unknown", _COMPARE_HINT),
-    47: ("illegal_parameter", "run compatible versions of plumtree-quic on both sides"),
+    47: ("illegal_parameter", _VERSION_HINT),
     48: ("unknown_ca", "the peer does not trust our CA; issue both certificates from the same CA"),
     49: ("access_denied", "the peer's policy denies us, or the peer has the same identity"),
-    50: ("decode_error", "run compatible versions of plumtree-quic on both sides"),
+    50: ("decode_error", _VERSION_HINT),
     51: ("decrypt_error", "the peer reports that our key does not match our certificate"),
     80: ("internal_error", "check the peer's log"),
-    116: ("certificate_required", "the peer received no certificate; is it the only listener?"),
+    116: (
+        "certificate_required",
+        "the peer received no certificate; check for a proxy or a port conflict",
+    ),
     120: ("no_application_protocol", "the service at this address is not a plumtree-quic node"),
 }
 """Name and suggested fix for each TLS alert (RFC 8446, section 6) that a peer may send."""
@@ -76,11 +80,11 @@ _ALERTS: dict[int, tuple[str, str]] = {
 class DialResponse(Enum):
     """What came back from a dialed address."""
 
-    ANSWERED = "answered"
-    NO_RESPONSE = "no response"
-    PORT_CLOSED = "the port is closed"
-    OTHER_SERVICE = "not a plumtree-quic node"
-    UNREACHABLE = "unreachable"
+    ANSWERED = auto()
+    NO_RESPONSE = auto()
+    PORT_CLOSED = auto()
+    OTHER_SERVICE = auto()  # something other than a plumtree-quic node responded
+    UNREACHABLE = auto()
 
 
 @attrs.frozen
@@ -95,35 +99,14 @@ class DialAttempt:
     elapsed_s: float
 
 
+_file_option = partial(click.option, metavar="FILE", type=file_path, required=True)
+
+
 @click.command(no_args_is_help=True)
 @click.argument("where", metavar="HOST:PORT")
-@click.option(
-    "--cert",
-    "cert_file",
-    metavar="FILE",
-    type=file_path,
-    envvar="PLUMTREE_CERT",
-    required=True,
-    help="Certificate to present.",
-)
-@click.option(
-    "--key",
-    "key_file",
-    metavar="FILE",
-    type=file_path,
-    envvar="PLUMTREE_KEY",
-    required=True,
-    help="Private key of the certificate.",
-)
-@click.option(
-    "--ca",
-    "ca_file",
-    metavar="FILE",
-    type=file_path,
-    envvar="PLUMTREE_CA",
-    required=True,
-    help="CA certificate of the cluster.",
-)
+@_file_option("--cert", "cert_file", envvar="PLUMTREE_CERT", help="Certificate to present.")
+@_file_option("--key", "key_file", envvar="PLUMTREE_KEY", help="Private key of the certificate.")
+@_file_option("--ca", "ca_file", envvar="PLUMTREE_CA", help="CA certificate of the cluster.")
 @click.option(
     "--trust-domain",
     metavar="DOMAIN",
@@ -181,18 +164,18 @@ def connect(
         trust_domain=trust_domain,
         cluster=cluster,
     ).credentials
-    expected = NodeId.parse(expect) if expect is not None else None
+    expected_id = NodeId.parse(expect) if expect is not None else None
     self_test()
     click.echo(f"connecting as {credentials.node_id}, cluster {cluster!a}")
     attempt: DialAttempt | None = None
     for address, family in resolve(host, port):
-        attempt = dial(address, family, credentials, expected, timeout)
-        if attempt.link.features & Feature.UNSIGNED:
-            attempt = dial(address, family, credentials, expected, timeout, signs=False)
+        attempt = dial(address, family, credentials, expected_id, timeout)
+        if attempt.link.features & Feature.UNSIGNED:  # retry with the peer's signing mode
+            attempt = dial(address, family, credentials, expected_id, timeout, is_signing=False)
         if attempt.response is DialResponse.ANSWERED:
             break
         problem, fix = explain_no_response(attempt, timeout)
-        click.echo(f"FAIL  {_format_address(attempt.address)}: {problem}")
+        click.echo(f"FAIL  {join_address(*attempt.address)}: {problem}")
         click.echo(f"      fix: {fix}")
     assert attempt is not None
     if attempt.response is not DialResponse.ANSWERED:
@@ -210,33 +193,32 @@ def resolve(host: str, port: int) -> list[tuple[Address, int]]:
         raise ConfigError(
             f"{host!a} does not resolve ({reason}): check the name or use an IP address"
         )
-    return [
-        ((str(sockaddr[0]), int(sockaddr[1])), int(family)) for family, _, _, _, sockaddr in results
-    ]
+    return [((str(address[0]), int(address[1])), int(family)) for family, *_, address in results]
 
 
 def dial(
     address: Address,
     family: int,
     credentials: Credentials,
-    expected: NodeId | None,
+    expected_id: NodeId | None,
     timeout_s: float,
     *,
     is_instance: bool = False,
-    signs: bool = True,
+    is_signing: bool = True,
 ) -> DialAttempt:
     """Perform a handshake up to the peer's Hello, then close. Call `self_test` first.
 
     Args:
         is_instance: we have an instance name, so another process may share our identity.
-        signs: whether our cluster signs messages. Peers accept only nodes with the same setting.
+        is_signing: our cluster signs messages. Peers accept only nodes with the same setting.
     """
-    features = 0 if signs else Feature.UNSIGNED
-    attempt = _dial(address, family, credentials, expected, timeout_s, features, meets_self=True)
+    features = 0 if is_signing else Feature.UNSIGNED
+    handshake = partial(_dial, address, family, credentials, expected_id, timeout_s, features)
+    attempt = handshake(allow_own_identity=True)
     if attempt.up and attempt.link.peer == credentials.node_id and not is_instance:
-        # Without an instance name the identity must be unique. Redial so that the
-        # handshake reports the conflict at the right step.
-        return _dial(address, family, credentials, expected, timeout_s, features, meets_self=False)
+        # Without an instance name, the identity must be unique. Redial so that the handshake
+        # reports the conflict at the right step.
+        return handshake(allow_own_identity=False)
     return attempt
 
 
@@ -244,11 +226,11 @@ def _dial(
     address: Address,
     family: int,
     credentials: Credentials,
-    expected: NodeId | None,
+    expected_id: NodeId | None,
     timeout_s: float,
     features: int,
     *,
-    meets_self: bool,
+    allow_own_identity: bool,
 ) -> DialAttempt:
     started_at = time.monotonic()
     endpoint = Endpoint(
@@ -260,17 +242,15 @@ def _dial(
             inspect_only=True,
             loopback=ipaddress.ip_address(address[0].partition("%")[0]).is_loopback,
         ),
-        _Probe(credentials.node_id),
+        _HandshakeDelegate(credentials.node_id),
         rng=Random(),
         features=features,
-        allow_own_identity=meets_self,
+        allow_own_identity=allow_own_identity,
     )
-    response = DialResponse.NO_RESPONSE
-    error = ""
-    up = False
+    response, error, is_up = DialResponse.NO_RESPONSE, "", False
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
-        link = endpoint.dial(address, expected, started_at)
+        link = endpoint.dial(address, expected_id, started_at)
         try:
             # Connect the socket so that the kernel reports ICMP port unreachable.
             sock.connect(address)
@@ -283,7 +263,7 @@ def _dial(
             endpoint.advance(now)
             for event in endpoint.poll():
                 if isinstance(event, LinkUp):
-                    up = done = True
+                    is_up = done = True
                 elif isinstance(event, DialFailed):
                     error, done = str(event.error), True
             if done:
@@ -298,24 +278,19 @@ def _dial(
             except ConnectionRefusedError:
                 # ICMP errors can be forged, so ignore them once we have had a response.
                 if response is DialResponse.NO_RESPONSE:
+                    elapsed_s = time.monotonic() - started_at
                     return DialAttempt(
-                        address,
-                        link,
-                        False,
-                        "",
-                        DialResponse.PORT_CLOSED,
-                        time.monotonic() - started_at,
+                        address, link, False, "", DialResponse.PORT_CLOSED, elapsed_s
                     )
             except OSError as failure:
                 if response is DialResponse.NO_RESPONSE:
                     reason = failure.strerror or str(failure)
                     return DialAttempt(address, link, False, reason, DialResponse.UNREACHABLE, 0.0)
         now = time.monotonic()
-        seconds = now - started_at
         link.close(CloseCode.GOING_AWAY, "connect", now)
         with contextlib.suppress(OSError):
             _send(sock, endpoint.transmit(now))
-    return DialAttempt(address, link, up, error, response, seconds)
+    return DialAttempt(address, link, is_up, error, response, now - started_at)
 
 
 def _receive(
@@ -324,10 +299,10 @@ def _receive(
     """Feed all pending datagrams to `endpoint` and classify the response."""
     with contextlib.suppress(BlockingIOError):
         while True:
-            data = sock.recv(_DATAGRAM_BYTES)
-            filtered = endpoint.counters.filtered
+            data = sock.recv(_MAX_DATAGRAM_BYTES)
+            dropped_before = endpoint.counters.filtered  # datagrams that are not our protocol
             endpoint.receive(data, address, time.monotonic())
-            if endpoint.counters.filtered == filtered:
+            if endpoint.counters.filtered == dropped_before:
                 response = DialResponse.ANSWERED
             elif response is DialResponse.NO_RESPONSE:
                 response = DialResponse.OTHER_SERVICE
@@ -346,7 +321,7 @@ def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
 
 
 @attrs.frozen
-class _Probe:
+class _HandshakeDelegate:
     """The endpoint delegate of a handshake that carries no frames. It admits any verified peer."""
 
     node_id: NodeId
@@ -403,7 +378,7 @@ def explain_no_response(attempt: DialAttempt, timeout_s: float) -> tuple[str, st
 
 def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -> None:
     link = attempt.link
-    address = _format_address(attempt.address)
+    address = join_address(*attempt.address)
     click.echo(f"{address} responded")
     results = {result.step: result for result in link.engine.report}
     failure = link.engine.failure
@@ -411,7 +386,8 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
         result = results.get(check.step)
         remark = f" ({result.reason})" if result is not None and result.reason else ""
         if result is None and failure is not None and check.step < failure.step:
-            # Steps run in order, but the first has no result until the handshake completes.
+            # Steps run in order, so this one passed. The first records no result unless the
+            # handshake completes.
             click.echo(f"pass  {check.step:>2}  {check.name}")
         elif result is None:
             click.echo(f"----  {check.step:>2}  {check.name}: not reached")
@@ -420,11 +396,12 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
         else:
             assert failure is not None
             click.echo(f"FAIL  {check.step:>2}  {check.name}{remark}")
-            click.echo(f"          sent TLS alert {failure.alert}{_alert_name(failure.alert)}")
+            alert_name = f" ({_ALERTS[failure.alert][0]})" if failure.alert in _ALERTS else ""
+            click.echo(f"          sent TLS alert {failure.alert}{alert_name}")
             click.echo(f"          {_explain_failure(attempt, failure, credentials, ca_name)}")
             click.echo(f"          fix: {_suggest_fix(check, failure)}")
     if attempt.up:
-        click.echo(f"pass  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}")
+        click.echo(f"pass  {HELLO_STEP.step}  {HELLO_STEP.name}")
         hello = link.hello
         assert hello is not None
         click.echo(
@@ -436,7 +413,7 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
             click.echo('its cluster does not sign messages: nodes need sign = "off" to join')
         return
     if failure is not None:
-        click.echo(f"----  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}: not reached")
+        click.echo(f"----  {HELLO_STEP.step}  {HELLO_STEP.name}: not reached")
     else:
         _print_rejection(attempt, credentials)
     click.echo(f"cannot establish a link to {address}")
@@ -444,7 +421,7 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
 
 def _print_rejection(attempt: DialAttempt, credentials: Credentials) -> None:
     link = attempt.link
-    click.echo(f"FAIL  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}")
+    click.echo(f"FAIL  {HELLO_STEP.step}  {HELLO_STEP.name}")
     hello = link.hello
     if link.alert is not None:
         name, fix = _ALERTS.get(link.alert, ("unknown alert", "check the peer's log"))
@@ -453,13 +430,13 @@ def _print_rejection(attempt: DialAttempt, credentials: Credentials) -> None:
         return
     match link.close_code:
         case CloseCode.WRONG_CLUSTER if hello is not None:
-            ours = ascii(credentials.cluster)
-            click.echo(f"          the peer is in cluster {hello.cluster!a}, we are in {ours}")
+            cluster = credentials.cluster
+            click.echo(f"          the peer is in cluster {hello.cluster!a}, we are in {cluster!a}")
             click.echo("          fix: use the same cluster name on both sides (--cluster)")
         case CloseCode.VERSION if hello is not None:
             click.echo(f"          the peer speaks wire version {hello.versions}")
             click.echo("          fix: upgrade the older of the two")
-        case 0:
+        case 0:  # the link timed out
             click.echo("          the peer responded, but went silent before sending its Hello")
             click.echo(
                 "          fix: the peer may be at its link limit, or 1,200-byte packets may be "
@@ -477,20 +454,14 @@ def _explain_failure(
     certificates = attempt.link.engine.peer_certificates
     if failure.step in _CERTIFICATE_STEPS and certificates:
         leaf, *chain = certificates
-        return explain(
-            failure,
-            leaf,
-            chain,
-            credentials.anchors,
-            cert_name="the peer's certificate",
-            ca_name=ca_name,
-        )
+        cert_name, anchors = "the peer's certificate", credentials.anchors
+        return explain(failure, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)
     if failure.reason == OWN_IDENTITY:
         return f"the peer has the same identity as this node, {credentials.node_id}"
     detail = ascii(failure.detail)[1:-1][:200]
-    expected = attempt.link.policy.expected
-    if failure.step == _EXPECTED_PEER_STEP and expected is not None and detail:
-        return f"expected {expected}, but the peer is {detail}"
+    expected_id = attempt.link.policy.expected
+    if failure.step == _EXPECTED_PEER_STEP and expected_id is not None and detail:
+        return f"expected {expected_id}, but the peer is {detail}"
     return detail or failure.reason
 
 
@@ -498,13 +469,3 @@ def _suggest_fix(check: ValidationStep, failure: CheckFailed) -> str:
     if failure.reason == OWN_IDENTITY:
         return "give each node its own certificate, and check that this is not our own address"
     return check.fix
-
-
-def _alert_name(alert: int) -> str:
-    entry = _ALERTS.get(alert)
-    return f" ({entry[0]})" if entry is not None else ""
-
-
-def _format_address(address: Address) -> str:
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

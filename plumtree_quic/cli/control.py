@@ -1,6 +1,7 @@
 """`publish`, `subscribe`, `describe`, `reload`, `drain`, `leave` and `wait`.
 
-These commands act on a running node. The read-only views are in status.py and top.py.
+These commands act on a running node by sending JSON requests to the control socket in its state
+directory (admin/control_server.py). The read-only views are in status.py and top.py.
 """
 
 import base64
@@ -20,7 +21,7 @@ from plumtree_quic.admin.control_client import (
     stream,
 )
 from plumtree_quic.admin.control_client import leave as leave_node
-from plumtree_quic.cli.flags import file_path
+from plumtree_quic.cli.flags import file_path, json_option
 from plumtree_quic.config import parse_duration
 from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quote_name
@@ -29,7 +30,7 @@ from plumtree_quic.wire import MAX_MESSAGE_BYTES, pack_headers
 POLL_INTERVAL_S = 0.1
 # Hex digits of a SHA-256 fingerprint to print; enough to tell a cluster's CAs apart.
 FINGERPRINT_DIGITS = 16
-# Upper bound for a drain: half of the largest allowed shutdown_timeout.
+# The longest that a drain can take: half of the largest allowed shutdown_timeout.
 DRAIN_TIMEOUT_S = 150.0
 
 state_dir_option = click.option(
@@ -40,7 +41,6 @@ state_dir_option = click.option(
     required=True,
     help="State directory of the running node (PLUMTREE_STATE_DIR).",
 )
-as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 def parse_pairs(
@@ -64,7 +64,7 @@ def _check_headers(
     context: click.Context, param: click.Parameter, values: tuple[str, ...]
 ) -> dict[str, str]:
     headers = parse_pairs(context, param, values)
-    pack_headers(headers)
+    pack_headers(headers)  # raises if a header is invalid or too large
     return headers
 
 
@@ -98,7 +98,7 @@ def read_message(message: str | None) -> bytes:
 @state_dir_option
 @click.option("--topic", default="", help="Topic, at most 255 bytes. Default: none.")
 @header_option
-@as_json
+@json_option
 @click.argument("message", required=False)
 def publish(
     state_dir: str, topic: str, headers: dict[str, str], as_json: bool, message: str | None
@@ -145,21 +145,24 @@ def subscribe(
     """
     received = 0
     order = "fifo" if fifo else "unordered"
-    since = None
+    since_time = None
     if max_age is not None:
-        since = 0.0 if max_age == "all" else max(0.0, time.time() - parse_duration(max_age))
+        since_time = 0.0 if max_age == "all" else max(0.0, time.time() - parse_duration(max_age))
     for warning in lint_subscription(topics):
         click.echo(f"warning: {warning}", err=True)
     # Older nodes do not accept a list of topics.
     topic_filter = topics if len(topics) > 1 else next(iter(topics), None)
-    for message in stream(socket_path(state_dir), topic_filter, order, since, own):
+    for message in stream(socket_path(state_dir), topic_filter, order, since_time, own):
         gap = message.get("gap")
         received += gap is None
         if as_json:
             click.echo(json.dumps(message))
         elif gap is not None:
-            missing = f"{gap['first']} to {gap['last']} of {gap['origin']}/{gap['epoch']}"
-            click.echo(f"gap: {missing} did not arrive in time", err=True)
+            sequence_range = f"{gap['first']} to {gap['last']}"
+            publisher = f"{gap['origin']}/{gap['epoch']}"  # its node ID and start time
+            click.echo(
+                f"gap: messages {sequence_range} from {publisher} did not arrive in time", err=True
+            )
         else:
             text = escape_payload(base64.b64decode(message["payload"]))
             topic = f"[{message['topic']}] " if message.get("topic") else ""
@@ -173,7 +176,7 @@ def subscribe(
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 @click.argument("data", metavar="KEY=VALUE...", nargs=-1, required=True, callback=parse_pairs)
 def describe(state_dir: str, as_json: bool, data: dict[str, str]) -> None:
     """Set metadata on a node, such as version=1.4, and announce it to the cluster.
@@ -189,7 +192,7 @@ def describe(state_dir: str, as_json: bool, data: dict[str, str]) -> None:
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def reload(state_dir: str, as_json: bool) -> None:
     """Reload a node's certificate, key, CA and revocation lists.
 
@@ -204,21 +207,21 @@ def reload(state_dir: str, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(response))
     else:
-        outcome = (
-            "reloaded" if response["reloaded"] else "unchanged: these files are already loaded"
-        )
+        outcome = "unchanged: these files are already loaded"
+        if response["reloaded"]:
+            outcome = "reloaded"
         click.echo(f"{outcome}; the certificate in use expires {response['not_after']}")
         if sha256 := response.get("sha256"):  # not reported by 0.1.0 nodes
             click.echo(f"certificate in use: SHA-256 {sha256[:FINGERPRINT_DIGITS]}")
         for ca in response["cas"]:
-            # The subject is untrusted and may contain terminal escape sequences.
+            # The CA's subject name is untrusted and may contain terminal escape sequences.
             subject = ascii(ca["subject"])[1:-1]
             click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:FINGERPRINT_DIGITS]}")
 
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def drain(state_dir: str, as_json: bool) -> None:
     """Stop accepting broadcasts and flush the pending ones. The node remains a member.
 
@@ -226,15 +229,14 @@ def drain(state_dir: str, as_json: bool) -> None:
     half of shutdown_timeout, or if the node never joined and the messages reached no one. Draining
     cannot be undone: restart the node to broadcast again.
     """
-    path = socket_path(state_dir)
-    done = send_request(path, {"op": "drain"}, timeout_s=RESPONSE_TIMEOUT_S + DRAIN_TIMEOUT_S)[
-        "acknowledged"
-    ]
+    timeout_s = RESPONSE_TIMEOUT_S + DRAIN_TIMEOUT_S
+    response = send_request(socket_path(state_dir), {"op": "drain"}, timeout_s=timeout_s)
+    is_drained = response["acknowledged"]
     if as_json:
-        click.echo(json.dumps({"drained": done}))
-    elif done:
+        click.echo(json.dumps({"drained": is_drained}))
+    elif is_drained:
         click.echo("drained")
-    if not done:
+    if not is_drained:
         raise LinkError(
             "the node has stopped accepting broadcasts, but not all members have its messages; "
             "run `plumtree-quic status` to see whether it has joined and which members are slow"
@@ -243,15 +245,15 @@ def drain(state_dir: str, as_json: bool) -> None:
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def leave(state_dir: str, as_json: bool) -> None:
     """Make a node drain, leave the cluster and exit. Returns once it has stopped."""
-    stopped = leave_node(socket_path(state_dir))
+    has_stopped = leave_node(socket_path(state_dir))
     if as_json:
-        click.echo(json.dumps({"left": stopped}))
-    elif stopped:
+        click.echo(json.dumps({"left": has_stopped}))
+    elif has_stopped:
         click.echo("left")
-    if not stopped:
+    if not has_stopped:
         raise LinkError("the node is still running after its shutdown_timeout; check its log")
 
 
@@ -264,15 +266,16 @@ def leave(state_dir: str, as_json: bool) -> None:
     show_default=True,
     help="How long to wait, in seconds or with a unit (500ms, 2m).",
 )
-@as_json
+@json_option
 def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     """Wait until a node is healthy, ready or converged, or sees N other live members.
 
     "ready" means that /readyz reports success, so other services can use the node.
 
     "converged" means that the node has joined its cluster (if it has seeds or remembers members
-    from a previous run) and has not lost half of it. It has all its desired links, suspects no
-    member, knows every member that its neighbors know, and is not fetching older messages.
+    from a previous run) and is not cut off from half or more of the members. In addition, all its
+    links are up, it suspects no member of having failed, its member list is in sync with its
+    neighbors, and it is not fetching missed messages.
 
     The node does not have to be running yet. On timeout, the command prints the unmet conditions
     and exits with 1. It fails immediately if the node's process is suspended.
@@ -280,15 +283,15 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     check_condition(condition)
     path, started_at = socket_path(state_dir), time.monotonic()
     deadline, has_warned = started_at + parse_duration(timeout), False
+    # In the request and the JSON output, "wanted" is the condition and "lacks" lists the reasons
+    # why it does not hold yet.
+    request = {"op": "lacks", "wanted": condition}
     while True:
         is_suspended = False
         try:
             # Do not let an unresponsive process hold us past the deadline.
-            remaining_s = max(1.0, deadline - time.monotonic())
-            request = {"op": "lacks", "wanted": condition}
-            unmet = send_request(path, request, timeout_s=min(RESPONSE_TIMEOUT_S, remaining_s))[
-                "lacks"
-            ]
+            timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
+            unmet = send_request(path, request, timeout_s=timeout_s)["lacks"]
         except NodeFrozen as error:
             unmet, is_suspended = [str(error)], error.is_stopped
             if not is_suspended and not has_warned:
@@ -303,21 +306,20 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
         time.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
     waited_s = time.monotonic() - started_at
     if as_json:
-        response = {
-            "wanted": condition,
-            "reached": not unmet,
-            "waited_s": round(waited_s, 3),
-            "lacks": unmet,
-        }
-        click.echo(json.dumps(response))
+        result = {"wanted": condition, "reached": not unmet, "waited_s": round(waited_s, 3)}
+        click.echo(json.dumps({**result, "lacks": unmet}))
     elif not unmet:
         click.echo(condition)
     if unmet:
-        after = f"{waited_s:.0f}s" if is_suspended else timeout
-        raise PlumtreeError(f"not {condition} after {after}: {'; '.join(unmet)}")
+        waited_text = f"{waited_s:.0f}s" if is_suspended else timeout
+        raise PlumtreeError(f"not {condition} after {waited_text}: {'; '.join(unmet)}")
 
 
 def escape_payload(payload: bytes) -> str:
     """Decode a payload as one line of text, with terminal control characters escaped."""
-    text = payload.decode("utf-8", "backslashreplace")
+    return escape_controls(payload.decode("utf-8", "backslashreplace"))
+
+
+def escape_controls(text: str) -> str:
+    """Escape control characters, including newlines."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

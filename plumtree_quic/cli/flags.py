@@ -21,9 +21,10 @@ from plumtree_quic.errors import ConfigError, quote
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-_FLAGS = {
-    field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_of(field)) is not None
-}
+# The flag for each node setting that has one, by setting name.
+_FLAGS = {field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_of(field))}
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 def file_path(text: str) -> str:
@@ -35,7 +36,7 @@ def file_path(text: str) -> str:
 
 
 def seconds(low: float, high: float) -> Callable[[object], float]:
-    """Return a parameter type for durations such as 5, 500ms or 2m."""
+    """Return a parameter type for durations such as 5, 500ms or 2m. The bounds are in seconds."""
 
     def duration(text: object) -> float:
         try:
@@ -74,7 +75,7 @@ def settings_flags(command: _Command, without: Collection[str] = ()) -> _Command
                     field.name,
                     metavar=field.metadata["metavar"],
                     multiple=field.type == tuple[str, ...],
-                    help=field.metadata["told"],
+                    help=field.metadata["help"],
                 )
             )
     options += [
@@ -100,6 +101,7 @@ def read_settings(flags: dict[str, Any]) -> Settings:
     Raises:
         ConfigError: see `Settings.read`.
     """
+    # `Written` pairs a raw value with its source, which error messages name.
     arguments = {
         f"node.{name}": Written(flags[name], flag)
         for name, flag in _FLAGS.items()
@@ -108,15 +110,15 @@ def read_settings(flags: dict[str, Any]) -> Settings:
     for name in ("config", "preset"):
         if flags[name] is not None:
             arguments[name] = Written(flags[name], f"--{name}")
-    for field in flags["fields"]:
-        name, separator, value = field.partition("=")
+    for assignment in flags["fields"]:
+        name, separator, value = assignment.partition("=")
         # Do not echo the value before the name is validated: it could be a password.
         if not separator:
             raise ConfigError("--set: expected FIELD=VALUE, e.g. ihave_interval=50ms")
         path = name.strip().lower().replace("__", ".")
         if path not in PROTOCOL_PATHS and path != "preset":
-            known = {key: key for key in PROTOCOL_PATHS}
-            raise unknown_name_error("--set: unknown field", path, _FLAGS | known)
-        source = f"--set {quote(field)}"
+            protocol_names = {key: key for key in PROTOCOL_PATHS}
+            raise unknown_name_error("--set: unknown field", path, _FLAGS | protocol_names)
+        source = f"--set {quote(assignment)}"
         arguments[path] = Written(value, source, f"{source}: {path}")
     return Settings.read(arguments=arguments)

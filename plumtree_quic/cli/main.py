@@ -1,7 +1,6 @@
 """CLI entry point: loads subcommands lazily and maps errors to exit codes."""
 
 import importlib
-import importlib.util
 import io
 import os
 import re
@@ -75,13 +74,11 @@ Enable bash completion:
 class _LazyGroup(click.Group):
     """A group that imports each command on first use."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  (click's signature)
-        return [
-            name for name, (target, _) in COMMANDS.items() if _module_exists(target.split(":")[0])
-        ]
+    def list_commands(self, _ctx: click.Context) -> list[str]:
+        return list(COMMANDS)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in self.list_commands(ctx):
+    def get_command(self, _ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name][0].partition(":")
         command = getattr(importlib.import_module(module), attribute)
@@ -90,17 +87,11 @@ class _LazyGroup(click.Group):
             add_examples(command, cmd_name)
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        available = self.list_commands(ctx)
+    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
             for section, names in SECTIONS.items():
-                if rows := [(name, COMMANDS[name][1]) for name in names if name in available]:
-                    formatter.write(f"\n {section}\n")
-                    formatter.write_dl(rows)
-
-
-def _module_exists(module: str) -> bool:
-    return importlib.util.find_spec(module) is not None
+                formatter.write(f"\n {section}\n")
+                formatter.write_dl([(name, COMMANDS[name][1]) for name in names])
 
 
 @click.group(
@@ -131,26 +122,24 @@ def run(arguments: Sequence[str]) -> int:
         error.show()
         return 2
     except click.ClickException as error:
-        # A stray argument may be part of a secret: --header authorization=Bearer TOKEN.
+        # Do not echo extra arguments, which may be secrets: --header authorization=Bearer TOKEN
         message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
-        _print_error(message.rstrip(".") + _hint(error))
+        _print_error(message.rstrip(".") + _help_hint(error))
         return error.exit_code
-    except click.Abort:
-        return 130
-    except KeyboardInterrupt:
+    except (click.Abort, KeyboardInterrupt):
         return 130
     except OSError as error:
         if not isinstance(error, BrokenPipeError):  # a closed pipe (`| head`) needs no message
             prefix = f"{error.filename}: " if error.filename else ""
             _print_error(f"{prefix}{error.strerror or error}")
-        # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
+        # Redirect stdout so that the flush at exit cannot fail (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except PlumtreeError as error:
         _print_error(str(error))
         if isinstance(error, IdentityConflict):
-            # A distinct code, because restarting would make the two processes evict each other
-            # in a loop.
+            # This code tells a supervisor not to restart: the two processes would keep evicting
+            # each other.
             return 3
         is_usage_error = isinstance(error, ConfigError) and not isinstance(error, CredentialsError)
         return 2 if is_usage_error else 1
@@ -163,7 +152,7 @@ def _print_error(text: str) -> None:
     click.echo(f"error: {safe}", err=True)
 
 
-def _hint(error: click.ClickException) -> str:
+def _help_hint(error: click.ClickException) -> str:
     if isinstance(error, click.UsageError) and error.ctx is not None:
         return f" (see: {error.ctx.command_path} --help)"
     return ""

@@ -13,18 +13,17 @@ def matches_name(node_id: str, name: str) -> bool:
 
 
 def find_member(path: Path, name: str) -> str:
-    """Resolve `name` to a node ID, using the member list of the node at `path`.
+    """Resolve `name` to a node ID, using the members known to the node whose socket is at `path`.
 
     Raises:
         ConfigError: the name is unknown or ambiguous.
     """
     if "://" in name:
         return NodeId.parse(name)
-    members = [
-        NodeId(member["node_id"]) for member in send_request(path, {"op": "members"})["members"]
-    ]
+    response = send_request(path, {"op": "members"})
+    members = [NodeId(member["node_id"]) for member in response["members"]]
     matches = [member for member in members if matches_name(member, name)]
-    # Fall back to ignoring the instance name, which is enough if a service has one worker.
+    # Otherwise match without the "#instance" suffix. That is unambiguous for a single worker.
     matches = matches or [member for member in members if matches_name(member.identity, name)]
     if len(matches) == 1:
         return str(matches[0])

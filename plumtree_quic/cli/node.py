@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -41,9 +41,15 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("plumtree_quic.cli.node")
 _LISTENING_EVENT = "node.listens"
 
-# A dial fails after 5 s, so the first timeout is long enough to report why. The last matches the
-# maximum backoff between dials to a seed.
+# Timeouts of successive join attempts; the last one repeats. A dial fails after 5 s, so the first
+# is long enough to report why. The last matches the maximum backoff between dials to a seed.
 _JOIN_TIMEOUTS_S = (6.0, 30.0, 300.0)
+
+
+class _StdioOptions(NamedTuple):
+    print_messages: bool
+    read_stdin: bool
+    topic: str  # for the lines read from stdin
 
 
 @click.command()
@@ -75,51 +81,37 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
         if (flags["log_format"] or os.environ.get("PLUMTREE_LOG_FORMAT")) != "json":
             raise
         _configure_logging("json", verbose)
-        return _fail(error)
+        return _report_failure(error)
     _configure_logging(settings.node.log_format, verbose or settings.node.log_level == "info")
     try:
-        _serve(
-            settings,
-            print_messages=print_messages,
-            read_stdin=read_stdin or sys.stdin.isatty(),
-            topic=topic,
-        )
+        _serve(settings, _StdioOptions(print_messages, read_stdin or sys.stdin.isatty(), topic))
     except (PlumtreeError, OSError) as error:
         # Report usage errors like any other command does. Runtime errors go to the log.
-        is_misuse = isinstance(error, ConfigError) and exit_status(error) == MISCONFIGURED
-        if (is_misuse and settings.node.log_format != "json") or isinstance(error, BrokenPipeError):
+        is_usage_error = isinstance(error, ConfigError) and exit_status(error) == MISCONFIGURED
+        is_text_log = settings.node.log_format != "json"
+        if (is_usage_error and is_text_log) or isinstance(error, BrokenPipeError):
             raise
-        return _fail(error)
+        return _report_failure(error)
     return 0
 
 
-def _serve(settings: Settings, *, print_messages: bool, read_stdin: bool, topic: str) -> None:
-    if len(topic.encode("utf-8", "surrogateescape")) > MAX_TOPIC_BYTES:
-        raise ConfigError(
-            f"--topic {quote(topic)} is too long: the limit is {MAX_TOPIC_BYTES} bytes"
-        )
-    tracing = _configure_tracing(settings)
+def _serve(settings: Settings, stdio: _StdioOptions) -> None:
+    if len(stdio.topic.encode("utf-8", "surrogateescape")) > MAX_TOPIC_BYTES:
+        topic = quote(stdio.topic)
+        raise ConfigError(f"--topic {topic} is too long: the limit is {MAX_TOPIC_BYTES} bytes")
+    provider = _configure_tracing(settings)
     try:
-        tracer = tracing.get_tracer("plumtree_quic") if tracing is not None else None
+        tracer = provider.get_tracer("plumtree_quic") if provider is not None else None
         with SignalHandler() as signals:
-            asyncio.run(
-                _run(
-                    settings,
-                    signals,
-                    tracer,
-                    print_messages=print_messages,
-                    read_stdin=read_stdin,
-                    topic=topic,
-                )
-            )
+            asyncio.run(_run(settings, signals, tracer, stdio))
     finally:
-        if tracing is not None:
+        if provider is not None:
             from plumtree_quic.node.tracing import flush
 
-            flush(tracing)
+            flush(provider)
 
 
-def _fail(error: Exception) -> int:
+def _report_failure(error: Exception) -> int:
     # The node has already logged an identity conflict.
     if not isinstance(error, IdentityConflict):
         _log(str(error), logging.ERROR, event="node.failed")
@@ -130,7 +122,6 @@ class _TextFormatter(LogLines):
     """Text log format that leaves the "listens on" line undecorated, because scripts parse it."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Format the record, including any traceback."""
         if getattr(record, "event", "") == _LISTENING_EVENT:
             return record.getMessage()
         return super().format(record)
@@ -179,20 +170,14 @@ class _ReloadLogger(Delegate):
 
 
 async def _run(
-    settings: Settings,
-    signals: SignalHandler,
-    tracer: "Tracer | None",
-    *,
-    print_messages: bool,
-    read_stdin: bool,
-    topic: str,
+    settings: Settings, signals: SignalHandler, tracer: "Tracer | None", stdio: _StdioOptions
 ) -> None:
     node = Node.from_settings(settings, join=True, delegate=_ReloadLogger(), tracer=tracer)
     seeds = settings.node.seeds
     admin = AdminServer(node, settings)
-    stop = admin.leave_asked
+    stop_event = admin.leave_asked  # set by `plumtree-quic leave`
     loop = asyncio.get_running_loop()
-    signals.watch_signals(node, stop)
+    signals.watch_signals(node, stop_event)
     tasks: list[asyncio.Task[None]] = []
     join_task: asyncio.Task[None] | None = None
     await node.start()
@@ -206,30 +191,27 @@ async def _run(
         version = f"plumtree-quic {plumtree_quic.__version__}, process {os.getpid()}"
         engine = f"packet engine: {node.engine.name} ({node.engine.reason})"
         _log(f"{version}; {engine}", event="node.started")
-        if print_messages:
-            tasks.append(loop.create_task(_print_messages(node.subscribe(), stop)))
+        if stdio.print_messages:
+            tasks.append(loop.create_task(_print_messages(node.subscribe(), stop_event)))
         joined = asyncio.Event()
         if seeds:
             join_task = loop.create_task(_join(node, seeds, joined))
             tasks.append(join_task)
         else:
             joined.set()
-        if read_stdin:
-            _start_stdin_reader(loop, node, topic, joined, tasks)
+        if stdio.read_stdin:
+            tasks.append(_start_stdin_reader(node, stdio.topic, joined))
         # Start HTTP after the join has begun, so that the node does not report ready too early.
         await _start_http(admin.http)
-        watch_task = loop.create_task(_stop_when_closed(node, stop))
+        watch_task = loop.create_task(_stop_when_closed(node, stop_event))
         tasks.append(watch_task)
-        await stop.wait()
+        await stop_event.wait()
         signals.start_deadline(node.config.shutdown_timeout)
         if not watch_task.done():
             _log("leaving", event="node.leaving")
         await node.leave()
-        conflict = (
-            watch_task.exception() if watch_task.done() and not watch_task.cancelled() else None
-        )
-        if conflict is not None:
-            raise conflict
+        if watch_task.done() and not watch_task.cancelled():
+            watch_task.result()  # raises IdentityConflict if that is why the node stopped
     finally:
         if join_task is not None:
             join_task.cancel()  # otherwise the shutdown would be logged as a failed join
@@ -256,14 +238,14 @@ async def _start_http(servers: "list[HttpServer]") -> None:
             )
 
 
-async def _stop_when_closed(node: Node, stop: asyncio.Event) -> None:
-    """Set `stop` if the node shuts itself down because another process took its identity."""
+async def _stop_when_closed(node: Node, stop_event: asyncio.Event) -> None:
+    """Set `stop_event` if the node shuts itself down because another process took its identity."""
     try:
         async for _ in node.events():
             pass
-        node.members()
+        node.members()  # raises the error that closed the node
     finally:
-        stop.set()
+        stop_event.set()
 
 
 async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> None:
@@ -272,7 +254,7 @@ async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> No
     timeout_s = next(timeouts)
     while True:
         try:
-            count = await node.join(seeds, timeout=timeout_s)
+            reached_seeds = await node.join(seeds, timeout=timeout_s)
         except JoinError as error:
             _log(str(error), logging.WARNING, event="join.failed")
             timeout_s = next(timeouts, timeout_s)
@@ -284,40 +266,37 @@ async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> No
         else:
             # The seed list may include this node.
             other_seeds = len({*seeds}) - (node.id in node.seeds())
-            if count:
-                _log(f"joined through {count} of {other_seeds} seeds", event="join.done")
+            if reached_seeds:
+                _log(f"joined through {reached_seeds} of {other_seeds} seeds", event="join.done")
             elif node.peer_count():
                 _log("joined", event="join.done")
             elif other_seeds:
-                _log(
-                    f"none of the {other_seeds} other seeds responded; running alone and retrying",
-                    logging.WARNING,
-                    event="join.failed",
+                text = (
+                    f"none of the {other_seeds} other seeds responded; running alone and retrying"
                 )
+                _log(text, logging.WARNING, event="join.failed")
             joined.set()
             return
 
 
-async def _print_messages(subscription: Subscription, stop: asyncio.Event) -> None:
+async def _print_messages(subscription: Subscription, stop_event: asyncio.Event) -> None:
     """Print messages until the node stops. Stop the node if stdout is closed."""
     try:
         async with subscription:
             async for message in subscription:
                 print(format_message(message), flush=True)
-    except BrokenPipeError:
-        # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        stop.set()
     except OSError as error:
-        text = f"cannot write to standard output: {error.strerror}"
-        _log(text, logging.ERROR, event="stdout.failed")
+        if not isinstance(error, BrokenPipeError):
+            text = f"cannot write to standard output: {error.strerror}"
+            _log(text, logging.ERROR, event="stdout.failed")
+        # Redirect stdout so that the flush at exit cannot fail (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        stop.set()
+        stop_event.set()
     except IdentityConflict:
-        stop.set()  # the node logs the conflict and stops
+        stop_event.set()  # the node logs the conflict and stops
     except PlumtreeError as error:
         _log(str(error), logging.ERROR, event="print.ended")
-        stop.set()
+        stop_event.set()
 
 
 def format_message(message: Message) -> str:
@@ -326,13 +305,8 @@ def format_message(message: Message) -> str:
     return f"{message.origin.name}{topic}: {escape_payload(message.payload)}"
 
 
-def _start_stdin_reader(
-    loop: asyncio.AbstractEventLoop,
-    node: Node,
-    topic: str,
-    joined: asyncio.Event,
-    tasks: list[asyncio.Task[None]],
-) -> None:
+def _start_stdin_reader(node: Node, topic: str, joined: asyncio.Event) -> asyncio.Task[None]:
+    loop = asyncio.get_running_loop()
     batches: asyncio.Queue[list[bytes]] = asyncio.Queue()
     # Allow one batch in flight, so that a slow cluster applies backpressure to the pipe.
     in_flight = threading.Semaphore(1)
@@ -360,7 +334,7 @@ def _start_stdin_reader(
             return  # the event loop is closed, so the node has stopped
 
     threading.Thread(target=read, daemon=True, name="stdin").start()
-    tasks.append(loop.create_task(_broadcast_lines(batches, in_flight, node, topic, joined)))
+    return loop.create_task(_broadcast_lines(batches, in_flight, node, topic, joined))
 
 
 async def _broadcast_lines(
@@ -388,6 +362,6 @@ async def _broadcast_lines(
         in_flight.release()
 
 
-def _log(text: str, level: int = logging.INFO, *, event: str, **fields: object) -> None:
+def _log(text: str, level: int = logging.INFO, *, event: str) -> None:
     # The terminal may be gone (SIGHUP). logging ignores write errors, so the node can still leave.
-    _logger.log(level, "%s", text, extra={"event": event, **fields}, stacklevel=2)
+    _logger.log(level, "%s", text, extra={"event": event}, stacklevel=2)

@@ -33,10 +33,9 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on error.
     """
     if action is not None and (name is None) != (action in _ACTIONS_WITHOUT_NAME):
-        problem = (
-            "takes no name" if action in _ACTIONS_WITHOUT_NAME else "needs a topic or handler name"
-        )
-        raise click.UsageError(f"{action} {problem}")
+        if name is None:
+            raise click.UsageError(f"{action} needs a topic or handler name")
+        raise click.UsageError(f"{action} takes no name")
     text = read_text(Path(file), MAX_POLICY_BYTES, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
     rules = Policy(**parse_policy(text, file, domain))
@@ -51,13 +50,14 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
 
 
 def _with_domain(path: str, rules: Policy) -> str:
-    """Expand a path to a SPIFFE ID. The trust domain matters only for matching the deny list."""
-    denied = (NodeId(identity) for identity in rules.denied_identities)
-    lowered = path.lower().partition("#")[0]
-    domain = next(
-        (identity.trust_domain for identity in denied if identity.path == lowered), "cluster"
-    )
-    return f"spiffe://{domain}{path}"
+    """Expand a path to a SPIFFE ID.
+
+    Only the deny list depends on the trust domain, so use the domain of a matching entry, if any.
+    """
+    denied_ids = map(NodeId, rules.denied_identities)
+    identity_path = path.lower().partition("#")[0]
+    domains = (node_id.trust_domain for node_id in denied_ids if node_id.path == identity_path)
+    return f"spiffe://{next(domains, 'cluster')}{path}"
 
 
 def _print_decision(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool:
@@ -74,13 +74,11 @@ def _print_decision(rules: Policy, node_id: NodeId, action: str, name: str | Non
 
 
 def _print_rules(rules: Policy, node_id: NodeId) -> None:
-    for action in (
-        candidate for candidate in ALL_ACTIONS if candidate not in _ACTIONS_WITHOUT_NAME
-    ):
-        for kind, verb, rule_list in (
-            ("allow", "allows", rules.allow),
-            ("deny", "denies", rules.deny),
-        ):
+    sections = (("allow", "allows", rules.allow), ("deny", "denies", rules.deny))
+    for action in ALL_ACTIONS:
+        if action in _ACTIONS_WITHOUT_NAME:
+            continue
+        for kind, verb, rule_list in sections:
             for index, rule in enumerate(rule_list):
                 if rule.concerns(node_id, action, None):
                     names = rule.handlers if action in RPC_ACTIONS else rule.topics

@@ -1,4 +1,8 @@
-"""Preflight checks for `config check`. They leave no files or other changes behind."""
+"""Preflight checks for `config check`: files, ports, limits and seeds.
+
+The checks leave no files or other changes behind. A "named instance" is a node with the `instance`
+setting, which lets several processes share one certificate, state directory and port range.
+"""
 
 import asyncio
 import contextlib
@@ -53,8 +57,8 @@ EXPIRY_WARNING_DAYS = 30
 # One UDP socket serves all links. The store, logs and watched files need a few descriptors, and
 # each admin client needs one. The usual Linux default should be ample.
 MIN_OPEN_FILES = 1_024
-# Space for the epoch file, the known peers and the store's journal.
-STATE_BYTES = 16 << 20
+# Disk space for the epoch file, the list of known peers and the store's journal.
+MIN_STATE_DIR_BYTES = 16 << 20
 MAX_CONCURRENT_DIALS = 8
 
 
@@ -84,13 +88,13 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     """
     check_addresses(settings)
     for warning in settings.warnings:
-        yield _warning("settings", warning)
+        yield _warning_from("settings", warning)
     credentials = yield from _check_credentials(settings)
     if credentials is not None:
         yield from _check_node_settings(settings)
         if settings.node.policy is not None:
             yield from _check_policy(settings.node.policy, credentials)
-    yield from _check_extras(settings)
+    yield from _check_optional_packages(settings)
     yield from _check_tracing(settings)
     is_running = credentials is not None and _is_running(settings.node, credentials)
     addresses = yield from _check_port(settings.node, is_running=is_running)
@@ -111,7 +115,7 @@ def _passed(check: str, message: str) -> Finding:
     return Finding(check, Severity.PASSED, message)
 
 
-def _failure(check: str, error: Exception) -> Finding:
+def _failure_from(check: str, error: Exception) -> Finding:
     """Convert an error to a finding. Our error messages have the form "problem; fix"."""
     message, _, fix = str(error).partition("; ")
     return Finding(check, Severity.FAILURE, message, fix or "correct this and run the check again")
@@ -120,14 +124,12 @@ def _failure(check: str, error: Exception) -> Finding:
 def _bind_failure(check: str, error: LinkError, *, is_running: bool) -> Finding:
     """Report a bind error. A port in use is only a warning if this node is already running."""
     if not (is_running and is_address_in_use(error)):
-        return _failure(check, error)
-    message = str(error).partition("; ")[0]
-    return Finding(
-        check, Severity.WARNING, message, "none needed if the running node owns this port"
-    )
+        return _failure_from(check, error)
+    message, fix = str(error).partition("; ")[0], "none needed if the running node owns this port"
+    return Finding(check, Severity.WARNING, message, fix)
 
 
-def _warning(check: str, warning: str) -> Finding:
+def _warning_from(check: str, warning: str) -> Finding:
     message, _, fix = warning.partition("; ")
     return Finding(check, Severity.WARNING, message, fix or "correct this unless it is intentional")
 
@@ -139,7 +141,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     try:
         quic = QuicConfig.from_settings(settings)
     except ConfigError as error:
-        yield _failure("certificate", error)
+        yield _failure_from("certificate", error)
         return None
     credentials, now = quic.credentials, datetime.datetime.now(datetime.UTC)
     yield _check_expiry(
@@ -150,7 +152,8 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     )
     for anchor in credentials.anchors:
         name = ascii(anchor.subject.rfc4514_string())[1:-1]
-        if anchor.not_valid_after_utc <= now:  # not our own CA, or loading would have failed
+        if anchor.not_valid_after_utc <= now:
+            # This CA did not issue our certificate; otherwise loading would have failed.
             message = f"{settings.node.ca} contains {name}, which has expired and is ignored"
             yield Finding("CA", Severity.WARNING, message, "remove it from the file")
             continue
@@ -161,20 +164,17 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
             "add the new CA to that file on every node, issue new certificates, then remove the "
             "old CA",
         )
-    key_warnings = [
-        warning for warning in quic.warnings if warning.startswith(f"{settings.node.key} is open")
-    ]
+    # This matches the warning about loose file permissions in security/credentials.py.
+    key_prefix = f"{settings.node.key} is open"
+    key_warnings = [warning for warning in quic.warnings if warning.startswith(key_prefix)]
     for warning in quic.warnings:
         message, _, fix = warning.partition("; ")
         if message.endswith(TOO_LARGE):
-            signs = settings.config.sign == "all"
-            yield Finding(
-                "certificate", Severity.FAILURE if signs else Severity.WARNING, message, fix
-            )
+            severity = Severity.FAILURE if settings.config.sign == "all" else Severity.WARNING
+            yield Finding("certificate", severity, message, fix)
         else:
-            yield Finding(
-                "key file" if warning in key_warnings else "CA", Severity.WARNING, message, fix
-            )
+            check = "key file" if warning in key_warnings else "CA"
+            yield Finding(check, Severity.WARNING, message, fix)
     if not key_warnings:
         yield _passed("key file", f"{settings.node.key} is accessible only to its owner")
     if settings.node.crl is not None:
@@ -185,14 +185,10 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
 def _check_expiry(check: str, message: str, remaining: datetime.timedelta, fix: str) -> Finding:
     if remaining <= datetime.timedelta():
         return Finding(check, Severity.FAILURE, f"{message}; it has expired", fix)
-    days = (
-        f"{remaining.days} days left"
-        if remaining.days
-        else f"{remaining.seconds // 3600} hours left"
-    )
+    time_left = f"{remaining.days} days" if remaining.days else f"{remaining.seconds // 3600} hours"
     if remaining < datetime.timedelta(days=EXPIRY_WARNING_DAYS):
-        return Finding(check, Severity.WARNING, f"{message}; {days}", fix)
-    return _passed(check, f"{message}; {days}")
+        return Finding(check, Severity.WARNING, f"{message}; {time_left} left", fix)
+    return _passed(check, f"{message}; {time_left} left")
 
 
 def _check_revocation(
@@ -217,7 +213,7 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     try:
         Node.from_settings(attrs.evolve(settings, node=node))
     except PlumtreeError as error:
-        yield _failure("settings", error)
+        yield _failure_from("settings", error)
     else:
         yield _passed("settings", "the configuration is valid")
     if settings.node.security_log is not None:
@@ -227,19 +223,14 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
 def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
     """Report likely mistakes in the policy. `_check_node_settings` reports an invalid one."""
     try:
-        policy = Policy.from_toml(
-            read_text(Path(file), MAX_POLICY_BYTES), file, credentials.node_id
-        )
+        text = read_text(Path(file), MAX_POLICY_BYTES)
+        policy = Policy.from_toml(text, file, credentials.node_id)
     except ConfigError:
         return
-    yield from (_warning("policy", warning) for warning in policy.warnings)
+    yield from (_warning_from("policy", warning) for warning in policy.warnings)
     if policy.denies(credentials.path, credentials.node_id):
-        yield Finding(
-            "policy",
-            Severity.FAILURE,
-            f"{file} denies our own certificate",
-            "issue a new certificate",
-        )
+        message = f"{file} denies our own certificate"
+        yield Finding("policy", Severity.FAILURE, message, "issue a new certificate")
     ca_names = [attributes_of(ca.subject) for ca in (*credentials.anchors, *credentials.path[1:])]
     for issuer in sorted({issuer for issuer, _ in policy.denied_serials}):
         issuer_attributes = attributes_of(parse_issuer(issuer))
@@ -261,12 +252,9 @@ def _check_security_log(log: str) -> Finding:
         if not existed:
             path.unlink()
     except OSError as error:
-        return Finding(
-            "security log",
-            Severity.FAILURE,
-            f"{log} cannot be written: {error.strerror}",
-            f"choose a file that uid {os.geteuid()} can write, in an existing directory",
-        )
+        message = f"{log} cannot be written: {error.strerror}"
+        fix = f"choose a file that uid {os.geteuid()} can write, in an existing directory"
+        return Finding("security log", Severity.FAILURE, message, fix)
     return _passed("security log", f"{log} is writable")
 
 
@@ -292,53 +280,51 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
         )
         return
     directory = Path(settings.node.state_dir)
-    yield from (_warning("state_dir", warning) for warning in writable_by_others(directory))
+    yield from (_warning_from("state_dir", warning) for warning in writable_by_others(directory))
     if is_running:
-        yield Finding(
-            "state_dir",
-            Severity.WARNING,
-            f"this node is already running in {directory}",
-            "restart it to apply changed settings",
-        )
+        message = f"this node is already running in {directory}"
+        fix = "restart it to apply changed settings"
+        yield Finding("state_dir", Severity.WARNING, message, fix)
         return
     try:
         status = send_request(socket_path(directory), {"op": "status"})
     except LinkError:
         pass  # no node is using it, as expected
     except PlumtreeError as error:
-        yield _failure("state_dir", error)
+        yield _failure_from("state_dir", error)
         return
     else:
         # Named instances can share a state directory.
         if settings.node.instance is None:
-            yield Finding(
-                "state_dir",
-                Severity.FAILURE,
-                f"{status['node_id']} is already using {directory}",
-                "give each node its own directory, or stop that node first",
-            )
+            message = f"{status['node_id']} is already using {directory}"
+            fix = "give each node its own directory, or stop that node first"
+            yield Finding("state_dir", Severity.FAILURE, message, fix)
             return
-    existing = _nearest_existing(directory)
-    finding = _check_writable("state_dir", existing, f"{directory} is writable")
-    if finding.severity is Severity.PASSED:
-        try:
-            read_epoch(directory)
-        except ConfigError as error:
-            yield _failure("state_dir", error)
-            return
-        free = shutil.disk_usage(existing).free
-        storage = settings.config.storage
-        needed = STATE_BYTES + (storage.max_bytes if storage.enabled else 0)
-        message = f"{finding.message}; {free / 1e6:,.0f} MB free"
-        finding = _passed("state_dir", message)
-        if free < needed:
-            finding = Finding(
-                "state_dir",
-                Severity.WARNING,
-                f"{message}, but the node may need {needed / 1e6:,.0f} MB",
-                "free up disk space or lower storage.max_bytes",
-            )
-    yield finding
+    existing_dir = _nearest_existing(directory)
+    try:
+        # A test file detects permission, read-only, quota and disk space problems.
+        with tempfile.TemporaryFile(dir=existing_dir) as file:
+            file.write(bytes(4_096))
+            file.flush()
+    except OSError as error:
+        message = f"{existing_dir} cannot be written: {error.strerror}"
+        fix = f"grant uid {os.geteuid()} write permission, or choose another directory"
+        yield Finding("state_dir", Severity.FAILURE, message, fix)
+        return
+    try:
+        read_epoch(directory)
+    except ConfigError as error:
+        yield _failure_from("state_dir", error)
+        return
+    free_bytes, storage = shutil.disk_usage(existing_dir).free, settings.config.storage
+    needed_bytes = MIN_STATE_DIR_BYTES + (storage.max_bytes if storage.enabled else 0)
+    message = f"{directory} is writable; {free_bytes / 1e6:,.0f} MB free"
+    if free_bytes >= needed_bytes:
+        yield _passed("state_dir", message)
+        return
+    message += f", but the node may need {needed_bytes / 1e6:,.0f} MB"
+    fix = "free up disk space or lower storage.max_bytes"
+    yield Finding("state_dir", Severity.WARNING, message, fix)
 
 
 def _check_store(settings: Settings) -> Iterator[Finding]:
@@ -351,7 +337,7 @@ def _check_store(settings: Settings) -> Iterator[Finding]:
     try:
         verify_file(path, settings.config.storage.max_bytes)
     except StoreError as error:
-        yield _failure("store", error)
+        yield _failure_from("store", error)
     else:
         yield _passed("store", f"{path} is intact")
 
@@ -373,30 +359,14 @@ def _check_socket_groups(settings: Settings) -> Finding:
             with tempfile.NamedTemporaryFile(dir=_nearest_existing(Path(node.state_dir))) as file:
                 access.set_socket_group(Path(file.name))
     except (ConfigError, OSError) as error:
-        return _failure("socket_group", error)
+        return _failure_from("socket_group", error)
     return _passed("socket_group", f"{', '.join(node.socket_group)} can use the node's sockets")
-
-
-def _check_writable(check: str, directory: Path, message: str) -> Finding:
-    """Write a test file to detect permission, read-only, quota and disk space problems."""
-    try:
-        with tempfile.TemporaryFile(dir=directory) as file:
-            file.write(bytes(4_096))
-            file.flush()
-    except OSError as error:
-        return Finding(
-            check,
-            Severity.FAILURE,
-            f"{directory} cannot be written: {error.strerror}",
-            f"grant uid {os.geteuid()} write permission, or choose another directory",
-        )
-    return _passed(check, message)
 
 
 # --- local host -----------------------------------------------------------------------------------
 
 
-def _check_extras(settings: Settings) -> Iterator[Finding]:
+def _check_optional_packages(settings: Settings) -> Iterator[Finding]:
     """Report optional packages that the settings require but that are not installed."""
     node = settings.node
     for is_required, modules, extra in (
@@ -405,29 +375,26 @@ def _check_extras(settings: Settings) -> Iterator[Finding]:
     ):
         missing = [module for module in modules if is_required and find_spec(module) is None]
         if missing:
-            yield Finding(
-                "packages",
-                Severity.FAILURE,
-                f"{', '.join(missing)} not installed",
-                f"pip install 'plumtree-quic[{extra}]'",
-            )
+            message = f"{', '.join(missing)} not installed"
+            fix = f"pip install 'plumtree-quic[{extra}]'"
+            yield Finding("packages", Severity.FAILURE, message, fix)
     try:
         choose_engine(settings.config.engine)
     except ConfigError as error:
-        yield _failure("packages", error)
+        yield _failure_from("packages", error)
 
 
 def _check_tracing(settings: Settings) -> Iterator[Finding]:
     exporter = settings.node.tracing
     if exporter is None or find_spec("opentelemetry") is None:
-        return  # `_check_extras` reports the missing package
+        return  # `_check_optional_packages` reports the missing package
     from plumtree_quic.node.tracing import find_exporter
 
     try:
         with settings.naming("tracing"):
             find_exporter(exporter)
     except ConfigError as error:
-        yield _failure("tracing", error)
+        yield _failure_from("tracing", error)
     else:
         yield _passed("tracing", f"the exporter {exporter} is installed")
 
@@ -473,7 +440,7 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
     try:
         from plumtree_quic.admin.http import listen_address, open_server
     except ConfigError:
-        return []  # `_check_extras` reports the missing package
+        return []  # `_check_optional_packages` reports the missing package
     node, findings = settings.node, []
     with contextlib.ExitStack() as stack:
         for key, listen in (("http", node.http), ("http_probes", node.http_probes)):
@@ -489,7 +456,7 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
             except LinkError as error:
                 findings.append(_bind_failure(key, error, is_running=is_running))
             except PlumtreeError as error:
-                findings.append(_failure(key, error))
+                findings.append(_failure_from(key, error))
             else:
                 bound = _effective_address(listen, address, server.sockets[0].getsockname()[1])
                 findings.append(_passed(key, f"TCP {bound} is free"))
@@ -498,48 +465,41 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
 
 def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
     """Check that the kernel grants the socket buffer sizes that a node requests."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for option, name, which in (
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        for option, name, sysctl_letter in (
             (socket.SO_RCVBUF, "receive buffer", "r"),
             (socket.SO_SNDBUF, "send buffer", "w"),
         ):
             with contextlib.suppress(OSError):
-                probe.setsockopt(socket.SOL_SOCKET, option, requested_bytes)
-            granted = system.buffer_bytes(probe, option)
+                sock.setsockopt(socket.SOL_SOCKET, option, requested_bytes)
+            granted = system.buffer_bytes(sock, option)
             if granted >= requested_bytes:
                 yield _passed(name, f"{granted:,} bytes")
                 continue
-            yield Finding(
-                name,
-                Severity.WARNING,
-                f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss",
-                system.RAISE_BUFFER.format(
-                    which=which, size=requested_bytes, twice=2 * requested_bytes
-                ),
+            message = f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss"
+            fix = system.RAISE_BUFFER.format(
+                which=sysctl_letter, size=requested_bytes, twice=2 * requested_bytes
             )
+            yield Finding(name, Severity.WARNING, message, fix)
 
 
 def _check_open_files() -> Finding:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY or limit >= MIN_OPEN_FILES:
         return _passed("open files", "no limit" if limit < 0 else f"{limit:,} allowed")
-    return Finding(
-        "open files",
-        Severity.WARNING,
-        f"{limit:,} allowed: a few admin clients could exhaust them",
-        f"ulimit -n {MIN_OPEN_FILES} (systemd: LimitNOFILE={MIN_OPEN_FILES})",
-    )
+    message = f"{limit:,} allowed: a few admin clients could exhaust them"
+    fix = f"ulimit -n {MIN_OPEN_FILES} (systemd: LimitNOFILE={MIN_OPEN_FILES})"
+    return Finding("open files", Severity.WARNING, message, fix)
 
 
 def check_clock(is_synchronized: bool | None) -> Finding:
-    """Check clock synchronization, which certificates, records and stores depend on."""
+    """Check clock synchronization, which certificates, member records and stores depend on."""
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
     if is_synchronized:
         return _passed("clock", f"{now}, synchronized by a time service")
     problem = "cannot be checked on this system" if is_synchronized is None else "is not reported"
-    return Finding(
-        "clock", Severity.WARNING, f"{now}; synchronization {problem}", system.SYNCHRONIZE_CLOCK
-    )
+    message = f"{now}; synchronization {problem}"
+    return Finding("clock", Severity.WARNING, message, system.SYNCHRONIZE_CLOCK)
 
 
 # --- seeds ----------------------------------------------------------------------------------------
@@ -565,12 +525,8 @@ def _check_seeds(
             if rtt_s is not None:
                 max_rtt_s = max(rtt_s, max_rtt_s or 0.0)
     if max_rtt_s is None:
-        yield Finding(
-            "timeouts",
-            Severity.WARNING,
-            "not checked: no seed responded, so the round-trip time is unknown",
-            "check again when a seed is running",
-        )
+        message = "not checked: no seed responded, so the round-trip time is unknown"
+        yield Finding("timeouts", Severity.WARNING, message, "check again when a seed is running")
     return max_rtt_s
 
 
@@ -602,10 +558,10 @@ def _check_seed(
     handshake = partial(
         dial,
         credentials=credentials,
-        expected=None,
+        expected_id=None,
         timeout_s=timeout_s,
         is_instance=settings.node.instance is not None,
-        signs=settings.config.sign == "all",
+        is_signing=settings.config.sign == "all",
     )
     attempt: DialAttempt | None = None
     for address, family in addresses:
@@ -614,7 +570,7 @@ def _check_seed(
             break
     assert attempt is not None
     if attempt.up:
-        # RTT samples include the peer's handshake computation, so take the minimum of three.
+        # An RTT sample includes the peer's processing time, so take the minimum of three.
         repeats = [handshake(attempt.address, family) for _ in range(2)]
         rtt_s = min(sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.up)
         message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
@@ -627,18 +583,12 @@ def _check_seed(
         return Finding(check, severity, f"{seed}: {message}", fix), None
     failure = attempt.link.engine.failure
     if failure is not None and failure.reason == OWN_IDENTITY:
-        return Finding(
-            check,
-            Severity.FAILURE,
-            f"{seed} has the same identity as this node, {credentials.node_id}",
-            "stop it first if it is this node, or give each node its own certificate",
-        ), None
-    return Finding(
-        check,
-        Severity.FAILURE,
-        f"{seed} responded, but the handshake failed: {attempt.error}",
-        f"run `plumtree-quic connect {seed}` with the same files to see which step fails",
-    ), None
+        message = f"{seed} has the same identity as this node, {credentials.node_id}"
+        fix = "stop it first if it is this node, or give each node its own certificate"
+    else:
+        message = f"{seed} responded, but the handshake failed: {attempt.error}"
+        fix = f"run `plumtree-quic connect {seed}` with the same files to see which step fails"
+    return Finding(check, Severity.FAILURE, message, fix), None
 
 
 @attrs.frozen
@@ -654,13 +604,13 @@ _TIMEOUT_RULES = (
     # From the deployment guide: "graft_timeout > 2 * max_network_rtt + processing_time".
     _TimeoutRule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
-    # A shorter setting has no effect, because the link's own timeouts take precedence
+    # A shorter probe_timeout has no effect, because the link's own timeouts take precedence
     # (docs/architecture.md).
     _TimeoutRule(
         "probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"
     ),
-    # The two ends of a link send their IHAVEs up to half an interval apart (WAIT_SHARE_MIN in
-    # proto/broadcast/lazy_push.py). The first must arrive before the other end sends its own.
+    # The two ends of a link send their IHAVEs up to half an interval apart (see
+    # proto/broadcast/lazy_push.py). The earlier IHAVE must arrive before the later one is sent.
     _TimeoutRule(
         "ihave_interval", 1, "both ends of a link announce the same messages to each other"
     ),
@@ -677,7 +627,7 @@ def _check_timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
         if value >= minimum:
             yield _passed("timeouts", message)
             continue
-        # No message can arrive within such a timeout, so every graft would be spurious.
+        # No message can arrive in less than one round trip, so every graft would be spurious.
         is_fatal = rule.field == "graft_timeout" and value < rtt_s
         yield Finding(
             "timeouts",

@@ -46,8 +46,9 @@ def request(
     """Send MESSAGE to a handler and print the reply. Reads stdin if MESSAGE is omitted or '-'.
 
     With --all, each line shows a member and its reply, and failures go to stderr. Control
-    characters are escaped with --all and on a terminal. On a terminal, the member chosen by the
-    node is also printed to stderr. Exits with 1 if no member replies.
+    characters are escaped if --all is given or stdout is a terminal. On a terminal, the ID of the
+    member that replied is printed to stderr, unless you chose it with --to. Exits with 1 if no
+    member replies.
     """
     if member is not None and is_all:
         raise click.UsageError("--to and --all are mutually exclusive")

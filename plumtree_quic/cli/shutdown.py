@@ -7,18 +7,21 @@ import os
 import signal
 import threading
 import time
-from types import TracebackType
 from typing import Self
 
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import driver_of
 
-# timeout(1) signals the process and then its group. Signals this close together count as one.
+# Signals this close together count as one, because timeout(1) signals both the process and its
+# process group.
 SIGNAL_DEBOUNCE_S = 0.25
 
 
 class SignalHandler:
-    """Handles signals and enforces the shutdown deadline. Enter it outside the event loop."""
+    """Handles signals and enforces the shutdown deadline.
+
+    Use it as a context manager around `asyncio.run`, so that the deadline also covers loop cleanup.
+    """
 
     def __init__(self) -> None:
         self._timer: threading.Timer | None = None
@@ -26,17 +29,12 @@ class SignalHandler:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def watch_signals(self, node: Node, stop: asyncio.Event) -> None:
-        """Set `stop` on the first signal, and exit immediately on a second SIGTERM or SIGINT.
+    def watch_signals(self, node: Node, stop_event: asyncio.Event) -> None:
+        """Set `stop_event` on the first signal, and exit immediately on a second SIGTERM or SIGINT.
 
         `plumtree-quic leave` does not count as the first signal, because Kubernetes follows it with
         a SIGTERM. SIGHUP never forces an exit.
@@ -52,7 +50,7 @@ class SignalHandler:
                 driver = driver_of(node)
                 unsent = driver.drain.unsent_bytes() if driver is not None else 0
                 _force_exit(f"forced exit with {unsent} bytes unsent", 128 + signum)
-            stop.set()
+            stop_event.set()
 
         loop = asyncio.get_running_loop()
         for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):

@@ -17,12 +17,13 @@ def exit_on_signals(*, is_service: bool = False) -> None:
     def on_signal(signum: int, _frame: object) -> None:
         if not is_service:
             signal.signal(signum, signal.SIG_DFL)
-            signal.raise_signal(signum)  # returns only in PID 1
-        # SystemExit could be swallowed, for example by a weakref callback during an import.
+            signal.raise_signal(signum)  # returns only if this process is PID 1
+        # Use os._exit, because SystemExit could be swallowed, for example by a weakref callback
+        # during an import.
         os._exit(0 if is_service else 128 + signum)
 
     for signum in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(signum) is signal.SIG_DFL:  # nohup ignores SIGHUP
+        if signal.getsignal(signum) is signal.SIG_DFL:  # under nohup, SIGHUP stays ignored
             signal.signal(signum, on_signal)
     # The container image blocks SIGTERM so that it stays pending during interpreter startup.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 from plumtree_quic import system
-from plumtree_quic.cli.flags import file_path
+from plumtree_quic.cli.flags import file_path, json_option
 from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.sim.cluster import Cluster
@@ -34,15 +34,11 @@ from plumtree_quic.sim.scenarios.catalog import (
 )
 from plumtree_quic.sim.scenarios.chaos import run_chaos
 
-
-def _scenario_list() -> str:
-    return "\b\n" + "\n".join(
-        f"{name:<10} {scenario.description}" for name, scenario in SCENARIOS.items()
-    )
+_SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in SCENARIOS.items())
 
 
 @click.command(
-    epilog=_scenario_list(),
+    epilog=f"\b\n{_SCENARIO_LIST}",
     context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=True,
 )
@@ -61,9 +57,7 @@ def _scenario_list() -> str:
     help="Protocol preset.",
 )
 @click.option(
-    "--rings",
-    type=click.IntRange(5, 32),
-    help="Number of overlay rings. Default: from the preset.",
+    "--rings", type=click.IntRange(5, 32), help="Number of overlay rings. Default: from the preset."
 )
 @click.option(
     "--share",
@@ -77,7 +71,7 @@ def _scenario_list() -> str:
     type=click.FloatRange(1.0, 86_400.0),
     help="Duration of stalls and packet loss, in virtual time. Default: per scenario.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one line of JSON.")
+@json_option
 @click.option(
     "--pictures",
     type=file_path,
@@ -107,9 +101,9 @@ def sim(
     Runs are deterministic for a given seed, and invariants are checked throughout. Exits with 1 if
     an invariant is violated or a result is out of bounds.
     """
-    if pictures is not None and importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("--pictures needs matplotlib: pip install 'plumtree-quic[sim]'")
     if pictures is not None:
+        if importlib.util.find_spec("matplotlib") is None:
+            raise ConfigError("--pictures needs matplotlib: pip install 'plumtree-quic[sim]'")
         try:
             Path(pictures).mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -120,7 +114,7 @@ def sim(
     console = Console(stderr=True, highlight=False)
     started_at = time.monotonic()
 
-    def report(text: str) -> None:
+    def print_progress(text: str) -> None:
         console.print(f"[dim]{time.monotonic() - started_at:7.1f} s[/]  {text}")
 
     run = ScenarioRun(
@@ -130,14 +124,13 @@ def sim(
         fraction=share,
         rings=rings,
         seconds=seconds,
-        on_progress=report,
+        on_progress=print_progress,
     )
     if trace is None:
         outcome = run_scenario(definition, run)
     else:
-        trace_path = Path(trace)
         try:
-            trace_file = trace_path.open("w", encoding="ascii")
+            trace_file = Path(trace).open("w", encoding="ascii")  # noqa: SIM115 - closed below
         except OSError as error:
             raise ConfigError(f"--trace {trace} cannot be written: {error.strerror}")
         with trace_file:
@@ -146,16 +139,16 @@ def sim(
     elapsed_s = time.monotonic() - started_at
     rss_mb = system.peak_rss_mb()
     if run.cluster is None and (pictures is not None or trace is not None):
-        report(f"{scenario} creates its own clusters, so there is no trace or cluster plot")
+        print_progress(f"{scenario} creates its own clusters, so there is no trace or cluster plot")
     if pictures is not None:
         from plumtree_quic.sim.scenarios.plots import draw
 
         for path in draw(Path(pictures), run.cluster, origin_of(run), outcome):
-            report(f"wrote {path}")
+            print_progress(f"wrote {path}")
     if as_json:
         click.echo(json.dumps(_summary(scenario, run, outcome, elapsed_s, rss_mb)))
     else:
-        _print_results(Console(highlight=False), scenario, run, outcome, elapsed_s, rss_mb)
+        _print_results(scenario, run, outcome, elapsed_s, rss_mb)
     return 0 if outcome.passed else 1
 
 
@@ -167,9 +160,15 @@ def _trace_to(file: IO[str]) -> Callable[[Cluster], None]:
 
 
 def _summary(
-    scenario: str, run: ScenarioRun, outcome: ScenarioResult, seconds: float, rss_mb: float
+    scenario: str, run: ScenarioRun, outcome: ScenarioResult, elapsed_s: float, rss_mb: float
 ) -> dict[str, object]:
+    """Return the --json output.
+
+    "holds" is the overall verdict, "missed" lists the metrics that are out of bounds, "figures" has
+    the value of each metric, and "trace" is a hash of the run's events.
+    """
     cluster = run.cluster
+    virtual_s = cluster.time.now - cluster.started_at if cluster is not None else 0.0
     return {
         "scenario": scenario,
         "nodes": run.nodes,
@@ -177,48 +176,41 @@ def _summary(
         "preset": run.preset,
         "holds": outcome.passed,
         "violation": outcome.violation,
-        "missed": [figure.name for figure in outcome.metrics if not figure.passed],
+        "missed": [metric.name for metric in outcome.metrics if not metric.passed],
         "figures": {
-            figure.name: figure.value if math.isfinite(figure.value) else None
-            for figure in outcome.metrics
+            metric.name: metric.value if math.isfinite(metric.value) else None
+            for metric in outcome.metrics
         },
-        "virtual_s": round(cluster.time.now - cluster.started_at, 3)
-        if cluster is not None
-        else 0.0,
-        "elapsed_s": round(seconds, 3),
+        "virtual_s": round(virtual_s, 3),
+        "elapsed_s": round(elapsed_s, 3),
         "rss_mb": round(rss_mb, 1),
         "trace": cluster.journal.trace() if cluster is not None else "",
     }
 
 
 def _print_results(
-    console: Console,
-    scenario: str,
-    run: ScenarioRun,
-    outcome: ScenarioResult,
-    seconds: float,
-    rss_mb: float,
+    scenario: str, run: ScenarioRun, outcome: ScenarioResult, elapsed_s: float, rss_mb: float
 ) -> None:
+    console = Console(highlight=False)
     table = Table(title=f"{scenario}: {run.nodes} nodes, seed {run.seed}, preset {run.preset}")
     table.add_column("metric")
     table.add_column("value", justify="right")
     table.add_column("bound", justify="right")
-    for figure in outcome.metrics:
-        bound = "" if figure.bound is None else _format_bound(figure)
-        table.add_row(figure.name, f"{_format_number(figure.value)} {figure.unit}".rstrip(), bound)
+    for metric in outcome.metrics:
+        bound = "" if metric.bound is None else _format_bound(metric)
+        table.add_row(metric.name, f"{_format_number(metric.value)} {metric.unit}".rstrip(), bound)
     console.print(table)
     cluster = run.cluster
     if cluster is not None:
         virtual_s = cluster.time.now - cluster.started_at
         console.print(
-            f"{virtual_s:.0f} s of virtual time in {seconds:.0f} s, {rss_mb:.0f} MiB, "
+            f"{virtual_s:.0f} s of virtual time in {elapsed_s:.0f} s, {rss_mb:.0f} MiB, "
             f"trace {cluster.journal.trace()}"
         )
     if outcome.violation:
         console.print(f"invariant violated: {outcome.violation}", markup=False)
-    options = (
-        f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset} --share {run.fraction:g}"
-    )
+    options = f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset}"
+    options += f" --share {run.fraction:g}"
     if run.rings is not None:
         options += f" --rings {run.rings}"
     if run.seconds is not None:
@@ -226,10 +218,10 @@ def _print_results(
     console.print(f"replay: plumtree-quic sim {scenario} {options}", soft_wrap=True)
 
 
-def _format_bound(figure: Metric) -> str:
-    sign = "\u2265" if figure.at_least else "\u2264"
-    verdict = "" if figure.passed else "  MISSED"
-    return f"{sign} {_format_number(figure.bound or 0.0)}{verdict}"
+def _format_bound(metric: Metric) -> str:
+    sign = "≥" if metric.at_least else "≤"
+    verdict = "" if metric.passed else "  MISSED"
+    return f"{sign} {_format_number(metric.bound or 0.0)}{verdict}"
 
 
 def _format_number(value: float) -> str:
@@ -243,9 +235,7 @@ def _format_number(value: float) -> str:
 @click.option("--seeds", "count", type=int, default=1, show_default=True, help="Number of seeds.")
 @click.option("--minutes", type=float, help="Run for this long instead of a fixed number of seeds.")
 @click.option("--jobs", type=int, default=1, show_default=True, help="Number of worker processes.")
-@click.option(
-    "--chaos", is_flag=True, help="Run the chaos scenario, which kills nodes with stores."
-)
+@click.option("--chaos", is_flag=True, help="Run the chaos scenario, which crashes durable nodes.")
 @click.pass_context
 def seeds(
     context: click.Context, seed: int, count: int, minutes: float | None, jobs: int, chaos: bool
@@ -254,27 +244,25 @@ def seeds(
 
     Runs are deterministic for a given seed.
     """
-    seed_range = (
-        range(seed, seed + count) if minutes is None else _seeds_for_duration(minutes, seed)
-    )
-    is_single = minutes is None and count == 1
-    runs = failed = deliveries = 0
+    seed_range = range(seed, seed + count) if minutes is None else _seeds_for_minutes(minutes, seed)
+    is_single_run = minutes is None and count == 1
+    runs = failures = deliveries = 0
     for outcome in _run_all(run_chaos if chaos else randomized.run_randomized, seed_range, jobs):
         runs += 1
         deliveries += outcome.report.delivered
         click.echo(f"seed {outcome.seed}: {outcome.violation or 'ok'}")
-        if is_single or outcome.violation:
+        if is_single_run or outcome.violation:
             click.echo(f"  {outcome.options}")
-        if is_single:
+        if is_single_run:
             click.echo("\n".join(f"  {line}" for line in outcome.report.lines()))
         if outcome.violation:
-            failed += 1
+            failures += 1
             click.echo(f"  replay: {outcome.replay}")
-    click.echo(f"{runs} seeds from {seed}, {deliveries} deliveries: {failed} failed")
-    context.exit(1 if failed else 0)
+    click.echo(f"{runs} seeds from {seed}, {deliveries} deliveries: {failures} failed")
+    context.exit(1 if failures else 0)
 
 
-def _seeds_for_duration(minutes: float, seed: int) -> Iterator[int]:
+def _seeds_for_minutes(minutes: float, seed: int) -> Iterator[int]:
     deadline = time.monotonic() + 60 * minutes
     while time.monotonic() < deadline:
         yield seed

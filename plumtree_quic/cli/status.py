@@ -21,7 +21,8 @@ from rich.table import Table
 from rich.text import Text
 
 from plumtree_quic.admin.control_client import send_request, socket_path
-from plumtree_quic.cli.control import as_json, state_dir_option
+from plumtree_quic.cli.control import escape_controls, state_dir_option
+from plumtree_quic.cli.flags import json_option
 from plumtree_quic.cli.names import matches_name
 from plumtree_quic.ids import NodeId
 
@@ -66,7 +67,7 @@ def name_shortener(node_ids: Iterable[str]) -> Callable[[str], str]:
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def status(state_dir: str, as_json: bool) -> None:
     """Show a node's health, members and links. With --json, also include its counters."""
     response = _query(state_dir, "status", as_json)
@@ -82,7 +83,7 @@ def status(state_dir: str, as_json: bool) -> None:
     help="Show only members with this identity, given in full or by its last segment.",
 )
 @click.option("--update-order", is_flag=True, help="List members in rolling-restart order.")
-@as_json
+@json_option
 def members(state_dir: str, identity: str | None, update_order: bool, as_json: bool) -> None:
     """List the members known to a node.
 
@@ -91,8 +92,8 @@ def members(state_dir: str, identity: str | None, update_order: bool, as_json: b
 
     --update-order prints the live members in the best order for a rolling restart, based on this
     node's view. Members that relay the least come first: they are sorted by the number of other
-    origins they relay to this node, then by the number of trees that use their link. This node's
-    seeds come last.
+    publishers whose messages they relay to this node, then by the number of broadcast trees that
+    use their link. This node's seeds come last.
     """
     name = identity
     if identity is not None and "://" in identity:
@@ -120,11 +121,11 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
     shorten = name_shortener(_id_of(member).identity for member in members)
     has_instances = any(_id_of(member).instance for member in members)
     columns = ("member", *(["instance"] if has_instances else []), "state", "zone", "address")
-    has_data = any(member.get("data") for member in members)
+    has_metadata = any(member.get("data") for member in members)
     # Version 0.1 nodes do not report handlers.
     has_handlers = any(member.get("handlers") for member in members)
     has_policy = any(member.get("policy_digest") for member in members)
-    extra_columns = [*(["handlers"] if has_handlers else []), *(["data"] if has_data else [])]
+    extra_columns = [*(["handlers"] if has_handlers else []), *(["data"] if has_metadata else [])]
     table = _table(*columns, "started", "seed", *(["policy"] if has_policy else []), *extra_columns)
     for member in members:
         node_id = _id_of(member)
@@ -139,23 +140,21 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
             "seed" if member["seed"] else "",
             *([member["policy_digest"][:8] or "-"] if has_policy else []),
             *([", ".join(member["handlers"])] if has_handlers else []),
-            *([_format_metadata(member["data"])] if has_data else []),
+            *([_format_metadata(member["data"])] if has_metadata else []),
         )
     return table
 
 
 def _format_metadata(data: dict[str, Any]) -> str:
     """Format a member's metadata on one line, escaping control characters."""
-    text = ", ".join(
-        f"{key}={value if isinstance(value, str) else json.dumps(value)}"
-        for key, value in data.items()
-    )
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    values = (value if isinstance(value, str) else json.dumps(value) for value in data.values())
+    pairs = (f"{key}={value}" for key, value in zip(data, values, strict=True))
+    return escape_controls(", ".join(pairs))
 
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def peers(state_dir: str, as_json: bool) -> None:
     """List a node's links. Messages are pushed on eager links and announced on lazy links."""
     response = _query(state_dir, "peers", as_json)
@@ -166,17 +165,17 @@ def peers(state_dir: str, as_json: bool) -> None:
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def tree(state_dir: str, as_json: bool) -> None:
-    """Show a node's position in each origin's broadcast tree, most recently active first.
+    """Show a node's position in each publisher's broadcast tree, most recently active first.
 
-    "from" is the parent that delivers the origin's messages, and "to" lists the children they are
-    pushed to. "hops" and "age" describe the latest message.
+    "origin" is the publisher, "from" is the parent that delivers its messages, and "to" lists the
+    children that they are pushed to. "hops" and "age" describe the latest message.
     """
     response = _query(state_dir, "tree", as_json)
     if response is None:
         return
-    branches = response["branches"]
+    branches = response["branches"]  # this node's parent and children in each tree
     shorten = name_shortener(
         node_id
         for branch in branches
@@ -185,10 +184,9 @@ def tree(state_dir: str, as_json: bool) -> None:
     )
     table = _table("origin", "from", "to", "hops", "age")
     for branch in branches:
-        is_own = branch["origin"] == response["node_id"]
-        parent = (
-            "self" if is_own else "-" if branch["parent"] is None else shorten(branch["parent"])
-        )
+        parent = "-" if branch["parent"] is None else shorten(branch["parent"])
+        if branch["origin"] == response["node_id"]:
+            parent = "self"
         children = ", ".join(map(shorten, branch["children"])) or "-"
         age = f"{branch['age_s']:,.1f} s"
         _add_row(table, shorten(branch["origin"]), parent, children, str(branch["hops"]), age)
@@ -201,11 +199,11 @@ def tree(state_dir: str, as_json: bool) -> None:
 def show_status(console: Console, response: dict[str, Any]) -> None:
     """Print the status header and one line per member."""
     console.print(*status_header(response), sep="\n")
-    groups = Counter(
+    key_exchanges = Counter(
         entry["key_exchange"] for entry in response["peers"] if entry.get("key_exchange")
     )
-    if groups:
-        counts = ", ".join(f"{group} ({count})" for group, count in groups.most_common())
+    if key_exchanges:
+        counts = ", ".join(f"{group} ({count})" for group, count in key_exchanges.most_common())
         console.print(Text(f"links by key exchange: {counts}"))
     links = {entry["node_id"]: entry for entry in response["peers"]}
     shorten = name_shortener(entry["node_id"] for entry in response["members"])
@@ -230,7 +228,7 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
 def status_header(response: dict[str, Any]) -> list[RenderableType]:
     """Render the node's ID and health, followed by the indented reasons."""
     health = response["health"]
-    name = f"{response['node_id']}  {response['address']}  health: "
+    prefix = f"{response['node_id']}  {response['address']}  health: "
     # Version 0.1 nodes do not report readiness.
     not_ready = response.get("not_ready", ())
     reasons = [
@@ -240,9 +238,9 @@ def status_header(response: dict[str, Any]) -> list[RenderableType]:
             *(f"not ready: {reason}" for reason in not_ready),
         )
     ]
-    # They do not report their packet engine either.
+    # Version 0.1 nodes do not report their packet engine (the QUIC implementation).
     engine = f"  engine: {response['engine']['name']}" if "engine" in response else ""
-    return [Text.assemble(name, (health, _HEALTH_COLORS[health]), engine), *reasons]
+    return [Text.assemble(prefix, (health, _HEALTH_COLORS[health]), engine), *reasons]
 
 
 def link_table(links: list[dict[str, Any]], shorten: Callable[[str], str]) -> Table:

@@ -16,12 +16,12 @@ from typing import Any
 import click
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
 from plumtree_quic.admin.control_client import send_request, socket_path
-from plumtree_quic.cli.control import as_json, state_dir_option
+from plumtree_quic.cli.control import state_dir_option
+from plumtree_quic.cli.flags import json_option
 from plumtree_quic.cli.status import link_table, name_shortener, status_header, stdout_console
 from plumtree_quic.observe.histogram import quantile_bound
 
@@ -38,11 +38,13 @@ _RATES = (
     ("bytes_out", "KB out", "net_bytes_out"),
 )
 _PERCENTILES = (("p50", 0.5), ("p99", 0.99))
+# Terminal rows to reserve for everything except the list of links.
+_RESERVED_ROWS = 14
 
 
 @click.command()
 @state_dir_option
-@as_json
+@json_option
 def top(state_dir: str, as_json: bool) -> None:
     """Monitor a node's health, rates, latencies and links. Press q or Ctrl-C to quit.
 
@@ -51,13 +53,13 @@ def top(state_dir: str, as_json: bool) -> None:
     """
     path = socket_path(state_dir)
     if as_json or not sys.stdout.isatty():
-        before = _fetch_sample(path)
+        previous = _fetch_sample(path)
         time.sleep(REFRESH_INTERVAL_S)
-        now = _fetch_sample(path)
+        current = _fetch_sample(path)
         if as_json:
-            click.echo(json.dumps({**now, **compute_rates(before, now)}))
+            click.echo(json.dumps({**current, **compute_rates(previous, current)}))
         else:
-            stdout_console().print(render_screen(before, now, len(now["peers"])))
+            stdout_console().print(render_screen(previous, current, len(current["peers"])))
         return
     # Turn SIGTERM into SystemExit so that the terminal is restored.
     previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
@@ -73,7 +75,7 @@ def _watch(path: Path) -> None:
     samples = deque([_fetch_sample(path)], maxlen=WINDOW_S + 1)
     with _key_reader() as read_key, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            screen = render_screen(samples[0], samples[-1], console.height - 14)
+            screen = render_screen(samples[0], samples[-1], console.height - _RESERVED_ROWS)
             live.update(screen, refresh=True)
             if read_key(REFRESH_INTERVAL_S) in ("q", "Q"):
                 return
@@ -105,32 +107,34 @@ def _key_reader() -> Iterator[Callable[[float], str]]:
 
 
 def _fetch_sample(path: Path) -> dict[str, Any]:
+    """Fetch the node's current counters, links and latency histogram (see `reports.pulse`)."""
     return send_request(path, {"op": "pulse"})
 
 
-def compute_rates(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+def compute_rates(previous: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:
     """Compute per-second rates and latency percentiles between two samples.
 
-    Each percentile is the upper bound of its histogram bucket. It is None if no message arrived or
-    if it exceeds the last bound.
+    Each percentile is the upper bound of its histogram bucket. It is None if no message arrived, or
+    if the percentile exceeds the highest bound.
     """
-    seconds = now["at"] - before["at"]
+    elapsed_s = current["at"] - previous["at"]  # "at" is the node's monotonic clock
+    increases = {name: current["stats"][key] - previous["stats"][key] for name, _, key in _RATES}
     per_second = {
-        name: round((now["stats"][key] - before["stats"][key]) / seconds, 1) if seconds else 0.0
-        for name, _, key in _RATES
+        name: round(increase / elapsed_s, 1) if elapsed_s else 0.0
+        for name, increase in increases.items()
     }
-    buckets = [
-        (bound, count - earlier)
-        for (bound, count), (_, earlier) in zip(now["latency"], before["latency"], strict=True)
-    ]
+    pairs = zip(current["latency"], previous["latency"], strict=True)
+    buckets = [(bound, count - previous_count) for (bound, count), (_, previous_count) in pairs]
     bounds = {name: quantile_bound(quantile, buckets) for name, quantile in _PERCENTILES}
     latency_ms = {name: bound and bound * 1000 for name, bound in bounds.items()}
     return {"per_second": per_second, "latency_ms": latency_ms}
 
 
-def render_screen(before: dict[str, Any], now: dict[str, Any], links_max: int) -> RenderableType:
-    """Render the screen, listing at most `links_max` links, slowest first."""
-    summary = compute_rates(before, now)
+def render_screen(
+    previous: dict[str, Any], current: dict[str, Any], max_links: int
+) -> RenderableType:
+    """Render the screen, listing at most `max_links` links, slowest first."""
+    summary = compute_rates(previous, current)
     table = Table(box=None, pad_edge=False)
     row = []
     for name, title, _ in _RATES:
@@ -142,26 +146,28 @@ def render_screen(before: dict[str, Any], now: dict[str, Any], links_max: int) -
         row.append("-" if latency is None else f"≤{latency:g}")
     table.add_row(*row)
 
-    days = (now["stats"]["certificate_not_after"] - time.time()) / 86_400
-    states = ", ".join(f"{count} {state}" for state, count in now["members"].items())
+    days = (current["stats"]["certificate_not_after"] - time.time()) / 86_400
+    states = ", ".join(f"{count} {state}" for state, count in current["members"].items())
     expiry = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
-    links = sorted(now["peers"], key=lambda link: -link["rtt_ms"])
+    links = sorted(current["peers"], key=lambda link: -link["rtt_ms"])
+    max_links = max(1, max_links)
     parts: list[RenderableType] = [
-        *status_header(now),
+        *status_header(current),
         Text.assemble(f"members: {states}   links: {len(links)}   ", expiry),
         "",
         Text("rates per second; latency from signing to delivery", style="dim"),
         table,
         "",
-        link_table(links[: max(1, links_max)], name_shortener(link["node_id"] for link in links)),
+        link_table(links[:max_links], name_shortener(link["node_id"] for link in links)),
     ]
-    if len(links) > max(1, links_max):
-        parts.append(Text(f"and {len(links) - max(1, links_max)} more", style="dim"))
-    earlier = {loss["reason"]: loss["count"] for loss in before["losses"]}
-    for loss in now["losses"]:
-        increase = loss["count"] - earlier.get(loss["reason"], 0)
-        kind = "lost" if loss["final"] else "late"
+    if len(links) > max_links:
+        parts.append(Text(f"and {len(links) - max_links} more", style="dim"))
+    previous_counts = {loss["reason"]: loss["count"] for loss in previous["losses"]}
+    for loss in current["losses"]:
+        increase = loss["count"] - previous_counts.get(loss["reason"], 0)
+        description, is_permanent = loss["what"], loss["final"]
+        kind, color = ("lost", "red") if is_permanent else ("late", "yellow")
         suffix = f" (+{increase:,})" if increase else ""
-        style = ("bold red" if loss["final"] else "bold yellow") if increase else "dim"
-        parts.append(Text(f"{kind}: {loss['count']:,}{suffix} {escape(loss['what'])}", style=style))
+        style = f"bold {color}" if increase else "dim"
+        parts.append(Text(f"{kind}: {loss['count']:,}{suffix} {description}", style=style))
     return Group(*parts)

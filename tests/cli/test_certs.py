@@ -1,7 +1,6 @@
 """`plumtree-quic certs`: the files it writes, its output and its exit codes."""
 
 import datetime
-import importlib.util
 import os
 import re
 import stat
@@ -249,7 +248,7 @@ def test_revoke_usage_error_is_one_line(out, capsys, arguments):
 def test_revoke_help_explains_the_workflow(capsys):
     assert run(["certs", "revoke", "--help"]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    for expected in ("--crl DIR/ca.crl", "before reissuing NAME", "--days"):
+    for expected in ("--crl DIR/ca.crl", "before you overwrite it by reissuing NAME", "--days"):
         assert expected in text
 
 
@@ -382,20 +381,10 @@ def test_inspect_of_a_non_certificate_is_a_one_line_error(tmp_path, capsys, cont
 # --- the command group ----------------------------------------------------------------------------
 
 
-def test_help_lists_exactly_the_available_commands(capsys):
+def test_help_lists_every_command(capsys):
     assert run(["--help"]) == 0
     text = capsys.readouterr().out
-    for name, (target, _) in COMMANDS.items():
-        exists = importlib.util.find_spec(target.partition(":")[0]) is not None
-        assert (f"\n  {name} " in text) == exists
-
-
-def test_command_with_a_missing_module_is_hidden(capsys, monkeypatch):
-    monkeypatch.setitem(COMMANDS, "later", ("plumtree_quic.cli.later:later", "Not yet."))
-    assert run(["--help"]) == 0
-    assert "later" not in capsys.readouterr().out
-    assert run(["later"]) == 2
-    assert "later" in one_line(capsys.readouterr().err)
+    assert [name for name in COMMANDS if f"\n  {name} " not in text] == []
 
 
 def test_unknown_command_is_one_line_with_exit_code_2(capsys):

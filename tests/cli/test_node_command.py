@@ -220,7 +220,7 @@ def test_fifo_subscribe_reports_gaps_without_counting_them(monkeypatch, capsys):
     printed = capsys.readouterr()
     assert orders == ["fifo"]
     assert printed.out == "a/1/1 one\na/1/4 four\n"
-    assert printed.err == "gap: 2 to 3 of a/1 did not arrive in time\n"
+    assert printed.err == "gap: messages 2 to 3 from a/1 did not arrive in time\n"
 
 
 @pytest.mark.parametrize(

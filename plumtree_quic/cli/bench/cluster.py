@@ -1,6 +1,7 @@
 """`plumtree-quic cluster`: benchmarks a cluster of node processes on loopback.
 
-Starts the worker processes (worker.py) and aggregates their reports.
+Starts the worker processes (worker.py) and aggregates their reports. Redundancy is measured as RMR,
+the Plumtree paper's relative message redundancy: copies received per delivery, minus 1.
 """
 
 import asyncio
@@ -22,7 +23,8 @@ from rich.console import Console
 from rich.table import Table
 
 from plumtree_quic.cli.bench.worker import TIMESTAMP_BYTES, latency_of
-from plumtree_quic.cli.flags import with_options
+from plumtree_quic.cli.flags import json_option, with_options
+from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.certs import DevCa
@@ -39,6 +41,11 @@ REPORT_PREFIX = '{"event": "member"'
 MAX_STDERR_LINES = 200
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+def expected_links(nodes: int) -> int:
+    """Return how many links each node must have before a benchmark on `nodes` nodes starts."""
+    return nodes - 1 if nodes <= MAX_FULL_MESH_MEMBERS else 8
 
 
 class WorkerProcess:
@@ -95,14 +102,14 @@ class WorkerProcess:
             async with asyncio.timeout(timeout_s):
                 while (event := self.latest(*kinds)) is None:
                     if self._stdout_task.done():
-                        raise PlumtreeError(
-                            f"node process {self.name} exited: {await self.exit_reason()}"
-                        )
+                        reason = await self.exit_reason()
+                        raise PlumtreeError(f"node process {self.name} exited: {reason}")
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
+            event_names = " or ".join(kinds)
             raise PlumtreeError(
-                f"node process {self.name} did not report {' or '.join(kinds)} in {timeout_s:g} s"
+                f"node process {self.name} did not report {event_names} in {timeout_s:g} s"
             )
         return event
 
@@ -200,10 +207,9 @@ class LocalCluster:
 
     async def converge(self, nodes: int) -> None:
         """Wait until every live worker knows `nodes` members and has its links."""
-        links = nodes - 1 if nodes <= MAX_FULL_MESH_MEMBERS else min(nodes - 1, 8)
         for worker in self.live():
             worker.clear_events("converged")
-            worker.send("converge", members=nodes - 1, links=links)
+            worker.send("converge", members=nodes - 1, links=expected_links(nodes))
         await asyncio.gather(*(worker.wait("converged") for worker in self.live()))
 
     def live(self) -> list[WorkerProcess]:
@@ -231,7 +237,7 @@ async def local_cluster(preset: str = "lan") -> AsyncIterator[LocalCluster]:
             terminated = True
             task.cancel()
 
-    # Signal handlers work only on the main thread, and not on Windows.
+    # Signal handlers can be installed only on the main thread.
     with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
         loop.add_signal_handler(signal.SIGTERM, terminate)
     with tempfile.TemporaryDirectory(prefix="plumtree-cluster-") as directory:
@@ -260,20 +266,19 @@ class Workload:
     restart: bool = False
 
 
-Progress = Callable[[int, int, float], None]
+# Called with (delivered, expected, redundancy since the previous call).
+ProgressCallback = Callable[[int, int, float], None]
 
 
 async def measure(
     cluster: LocalCluster,
     workload: Workload,
-    progress: Progress,
+    progress: ProgressCallback,
     bases: dict[str, int] | None = None,
 ) -> dict[str, Any]:
     """Publish, wait until all surviving nodes have every message, and aggregate the reports.
 
-    Args:
-        progress: called with (delivered, expected, redundancy since the last call).
-        bases: each publisher's last sequence number from a previous run.
+    `bases` has each publisher's last sequence number from a previous run.
     """
     workers = cluster.live()
     publishers = workers[: workload.publishers]
@@ -285,20 +290,20 @@ async def measure(
         worker.clear_events("done", "report", "expecting", "published", "suspected", "failed")
         worker.send("expect", expected=counts, base=bases or {}, warm=warmup)
     await asyncio.gather(*(worker.wait("expecting") for worker in workers))
-    expected = workload.messages * (len(survivors) - 1)
+    expected_total = workload.messages * (len(survivors) - 1)
     started_at = time.monotonic()
     for worker in publishers:
         rate = workload.rate / workload.publishers if workload.rate else None
         worker.send("publish", count=counts[worker.node_id], size=workload.size, rate=rate)
     if victims:
-        await _wait_for_fraction(survivors, expected, 0.3)
+        await _wait_for_deliveries(survivors, 0.3 * expected_total)
         for worker in victims:
             await worker.kill()
         if workload.restart:
             for worker in victims:
                 restarted = await cluster.spawn(worker.name, listen=worker.address)
                 restarted.send("join", seeds=[survivor.address for survivor in survivors[:3]])
-    await _wait_until_done(survivors, expected, progress)
+    await _wait_until_done(survivors, expected_total, progress)
     for worker in survivors:
         worker.send("report")
     reports = await asyncio.gather(*(worker.wait("report") for worker in survivors))
@@ -349,22 +354,16 @@ def split_messages(
 
     Warm-up messages build the trees, so their duplicates are excluded from the redundancy figure.
     """
-    counts = {
-        node_id: workload.messages // workload.publishers
-        + (index < workload.messages % workload.publishers)
-        for index, node_id in enumerate(publishers)
-    }
-    return counts, {
-        publisher: math.ceil(count * WARMUP_FRACTION) for publisher, count in counts.items()
-    }
+    quotient, remainder = divmod(workload.messages, workload.publishers)
+    counts = {node_id: quotient + (index < remainder) for index, node_id in enumerate(publishers)}
+    warmup = {node_id: math.ceil(count * WARMUP_FRACTION) for node_id, count in counts.items()}
+    return counts, warmup
 
 
-async def _wait_for_fraction(
-    survivors: list[WorkerProcess], expected: int, fraction: float
-) -> None:
+async def _wait_for_deliveries(survivors: list[WorkerProcess], count: float) -> None:
     deadline = time.monotonic() + STALL_TIMEOUT_S
     while time.monotonic() < deadline:
-        if sum(worker.delivered for worker in survivors) >= expected * fraction:
+        if sum(worker.delivered for worker in survivors) >= count:
             return
         if all(worker.latest("done") for worker in survivors):
             return
@@ -372,7 +371,7 @@ async def _wait_for_fraction(
 
 
 async def _wait_until_done(
-    survivors: list[WorkerProcess], expected: int, progress: Progress
+    survivors: list[WorkerProcess], expected_total: int, progress: ProgressCallback
 ) -> None:
     previous_delivered = previous_copies = 0
     last_progress_at = time.monotonic()
@@ -386,22 +385,21 @@ async def _wait_until_done(
         if delivered > previous_delivered:
             last_progress_at = time.monotonic()
             redundancy = (copies - previous_copies) / (delivered - previous_delivered) - 1
-            progress(delivered, expected, max(0.0, redundancy))
+            progress(delivered, expected_total, max(0.0, redundancy))
             previous_delivered, previous_copies = delivered, copies
         if not waiting or time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
             return
         for worker in waiting:
             if worker.process.returncode is not None:
-                raise PlumtreeError(
-                    f"node process {worker.name} exited: {await worker.exit_reason()}"
-                )
+                reason = await worker.exit_reason()
+                raise PlumtreeError(f"node process {worker.name} exited: {reason}")
         await asyncio.sleep(0.05)
 
 
 def aggregate(
     workload: Workload, nodes: int, elapsed_s: float, reports: Sequence[Mapping[str, Any]]
 ) -> dict[str, Any]:
-    """Aggregate the nodes' reports (see `Tally.report`).
+    """Aggregate the nodes' reports, whose keys are explained in `Tally.report` in worker.py.
 
     `elapsed_s` is the time from the first broadcast to the last delivery.
     """
@@ -409,13 +407,14 @@ def aggregate(
     expected_after_warmup = sum(report["due_warm"] for report in reports)
     delivered = sum(report["delivered"] for report in reports)
     elapsed = max(elapsed_s, 1e-9)
-    cpu = sum(report["cpu_s"] for report in reports)
+    cpu_s = sum(report["cpu_s"] for report in reports)
     latencies: Counter[int] = Counter()
     for report in reports:
         latencies.update({int(key): count for key, count in report["latencies"].items()})
     copies_after_warmup = sum(report["copies_warm"] for report in reports)
     copies = sum(report["copies"] for report in reports)
     max_latency_s = max(report["latency_max_s"] for report in reports)
+    rmr = copies_after_warmup / expected_after_warmup - 1 if expected_after_warmup else 0.0
     return {
         "nodes": nodes,
         "messages": workload.messages,
@@ -427,17 +426,15 @@ def aggregate(
         "duplicates": sum(report["duplicates"] for report in reports),
         "elapsed_s": round(elapsed, 4),
         "deliveries_per_s": round(delivered / elapsed, 1),
-        "cpu_s_total": round(cpu, 4),
+        "cpu_s_total": round(cpu_s, 4),
         "cpu_s_startup": round(sum(report["cpu_startup_s"] for report in reports), 4),
-        "deliveries_per_cpu_s": round(delivered / cpu, 1) if cpu else 0.0,
+        "deliveries_per_cpu_s": round(delivered / cpu_s, 1) if cpu_s else 0.0,
         "latency_ms": {
             "p50": percentile_ms(latencies, 0.50, max_latency_s),
             "p99": percentile_ms(latencies, 0.99, max_latency_s),
             "max": round(max_latency_s * 1000, 3),
         },
-        "rmr": round(copies_after_warmup / expected_after_warmup - 1, 4)
-        if expected_after_warmup
-        else 0.0,
+        "rmr": round(rmr, 4),
         "rmr_total": round(copies / expected - 1, 4) if expected else 0.0,
         "rss_mb_max": round(max(report["rss_mb"] for report in reports), 1),
     }
@@ -465,9 +462,7 @@ def merge_reports(lines: Iterable[str]) -> dict[str, Any]:
             raise ConfigError(f"found two reports from {node_id}: merge reports from a single run")
         reports[node_id] = report
     if not reports:
-        raise ConfigError(
-            "no report to merge: pass files that contain the output of cluster-member"
-        )
+        raise ConfigError("no report to merge: pass files with the output of cluster-member")
     try:
         return _aggregate_members(reports)
     except ConfigError:
@@ -517,12 +512,12 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
 @click.option("--restart", is_flag=True, help="Restart the killed nodes.")
 @click.option(
     "--preset",
-    type=click.Choice(["default", "lan", "wan", "large_cluster"]),
+    type=click.Choice(PRESETS),
     default="lan",
     show_default=True,
     help="Protocol preset.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one line of JSON.")
+@json_option
 @click.option("--merge", is_flag=True, help="Merge cluster-member reports instead of running.")
 @click.argument("reports", metavar="[FILE...]", nargs=-1, type=click.File(errors="replace"))
 def cluster(
@@ -541,8 +536,8 @@ def cluster(
     """Benchmark an encrypted cluster of node processes on this machine.
 
     Latency is measured from the broadcast() call to the subscriber. Without --rate, it is dominated
-    by queueing. --kill picks the last nodes, which never publish; messages they miss do not count
-    as lost.
+    by queueing. --kill picks the highest-numbered nodes, which never publish; messages they miss
+    do not count as lost.
 
     With --merge, each FILE holds the output of one or more `plumtree-quic cluster-member`
     processes, and - means stdin. All other options except --json are ignored.
@@ -562,12 +557,7 @@ def cluster(
     if kill and nodes - kill < 2:
         raise ConfigError(f"--kill {kill} with --nodes {nodes}: at least two nodes must survive")
     workload = Workload(
-        messages=messages,
-        size=size,
-        publishers=publishers,
-        rate=rate,
-        kill=kill,
-        restart=restart,
+        messages=messages, size=size, publishers=publishers, rate=rate, kill=kill, restart=restart
     )
     _print_result(asyncio.run(_run_benchmark(nodes, workload, preset)), as_json)
 
@@ -595,7 +585,7 @@ async def _run_benchmark(nodes: int, workload: Workload, preset: str) -> dict[st
         return result
 
 
-def progress_printer(console: Console) -> Progress:
+def progress_printer(console: Console) -> ProgressCallback:
     """Return a callback that prints a progress bar at most twice per second, and at completion."""
     printed_at = 0.0
 

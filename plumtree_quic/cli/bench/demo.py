@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import sys
 import time
-from pathlib import Path
 
 from rich.console import Console
 
@@ -30,7 +29,7 @@ SIZE_BYTES = 1_024
 RATE_PER_S = 400.0
 HEALING_MESSAGES = 1_000
 HEALING_RATE_PER_S = 200.0
-MAX_RMR = 0.05
+MAX_RMR = 0.05  # relative message redundancy: duplicate copies per delivery
 
 
 def main() -> int:
@@ -47,7 +46,7 @@ def main() -> int:
 
 async def _demo(console: Console) -> int:
     async with local_cluster() as cluster:
-        _title(console, f"1. {NODES} node processes, each with its own certificate")
+        _print_title(console, f"1. {NODES} node processes, each with its own certificate")
         started_at = time.monotonic()
         await cluster.start(NODES)
         console.print(
@@ -55,19 +54,19 @@ async def _demo(console: Console) -> int:
             f"{NODES * (NODES - 1) // 2} QUIC links, TLS 1.3, both ends verified"
         )
 
-        _title(console, f"2. {MESSAGES:,} messages of 1 KiB, {RATE_PER_S:.0f} per second")
+        _print_title(console, f"2. {MESSAGES:,} messages of 1 KiB, {RATE_PER_S:.0f} per second")
         workload = Workload(messages=MESSAGES, size=SIZE_BYTES, rate=RATE_PER_S)
         result = await measure(cluster, workload, progress_printer(console))
         print_summary(console, result)
 
-        _title(console, "3. a node with a certificate from an untrusted CA tries to join")
+        _print_title(console, "3. a node with a certificate from an untrusted CA tries to join")
         rejected = await _try_untrusted_node(cluster, console)
 
-        _title(console, "4. one node is killed (SIGKILL) mid-stream; the tree heals")
+        _print_title(console, "4. one node is killed (SIGKILL) mid-stream; the tree heals")
         healed = await _kill_one_node(cluster, console)
 
     is_complete = result["lost"] == 0 and result["duplicates"] == 0
-    is_efficient = result["rmr"] <= MAX_RMR
+    is_success = is_complete and result["rmr"] <= MAX_RMR and rejected and healed
     console.print()
     console.print(
         f"{NODES} nodes, {MESSAGES:,} messages, "
@@ -75,22 +74,22 @@ async def _demo(console: Console) -> int:
         f"{result['duplicates']} duplicates, RMR {result['rmr']:.3f}, untrusted node "
         f"{'rejected' if rejected else 'NOT REJECTED'}, tree "
         f"{'healed after a crash' if healed else 'NOT HEALED'}",
-        style="bold green" if is_complete and is_efficient and rejected and healed else "bold red",
+        style="bold green" if is_success else "bold red",
     )
-    return 0 if is_complete and is_efficient and rejected and healed else 1
+    return 0 if is_success else 1
 
 
 async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
-    directory = Path(cluster.directory) / "untrusted"
+    directory = cluster.directory / "untrusted"
     directory.mkdir()
     # Only the CA's key differs. All names and the trust domain are the same.
     untrusted_ca = DevCa.create(directory, trust_domain="cluster")
     # The intruder also trusts the cluster's CA, so the rejection must come from the cluster.
-    trusted = directory / "trusted.crt"
-    trusted.write_bytes(
+    ca_bundle = directory / "trusted.crt"
+    ca_bundle.write_bytes(
         (cluster.directory / "ca.crt").read_bytes() + (directory / "ca.crt").read_bytes()
     )
-    intruder = await cluster.spawn("intruder", issuer=untrusted_ca, ca=str(trusted))
+    intruder = await cluster.spawn("intruder", issuer=untrusted_ca, ca=str(ca_bundle))
     try:
         intruder.send("join", seeds=[cluster.workers[0].address], timeout=3.0)
         event = await intruder.wait("joined", "join_failed")
@@ -98,11 +97,11 @@ async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
             console.print("   the node was accepted!", style="red")
             return False
         console.print(f"   rejected: {event['error']}", markup=False)
-        first = cluster.workers[0]
-        first.clear_events("status")
-        first.send("status")
-        known = (await first.wait("status"))["members"]
-        return intruder.node_id not in known and len(known) == NODES
+        seed = cluster.workers[0]
+        seed.clear_events("status")
+        seed.send("status")
+        known_members = (await seed.wait("status"))["members"]
+        return intruder.node_id not in known_members and len(known_members) == NODES
     finally:
         await intruder.kill()
         cluster.workers.remove(intruder)
@@ -137,7 +136,7 @@ async def _report_detection(
     while not victim.killed:
         await asyncio.sleep(0.02)
     killed_at = time.monotonic()
-    console.print(f"   {victim.name} is dead", style="yellow")
+    console.print(f"   {victim.name} was killed", style="yellow")
     reported: set[str] = set()
     while True:
         for kind in ("suspected", "failed"):
@@ -149,7 +148,7 @@ async def _report_detection(
         await asyncio.sleep(0.05)
 
 
-def _title(console: Console, text: str) -> None:
+def _print_title(console: Console, text: str) -> None:
     console.print()
     console.print(text, style="bold")
 

@@ -16,9 +16,9 @@ import attrs
 import click
 
 from plumtree_quic.cli.bench.cluster import (
-    MAX_FULL_MESH_MEMBERS,
     STALL_TIMEOUT_S,
     Workload,
+    expected_links,
     split_messages,
     workload_flags,
 )
@@ -33,7 +33,7 @@ from plumtree_quic.node import Delegate, Node, Subscription
 # Benchmark stages. A member replies to every request with its stage and its monotonic clock.
 _STARTING, _COUNTING, _DONE = range(3)
 _POLL_INTERVAL_S = 0.25
-# The sample with the shortest round trip gives the best estimate of the clock offset.
+# Clock samples per peer. The one with the shortest round trip gives the best offset estimate.
 _CLOCK_SAMPLES = 20
 # Settings that only `plumtree-quic node` supports.
 _UNSUPPORTED_SETTINGS = (
@@ -120,11 +120,11 @@ class _BenchMember(Delegate):
                 for publisher in publishers
                 if publisher != node.id
             }
-            ahead_ns: dict[str, int] = {
+            offsets_ns: dict[str, int] = {
                 publisher: clock.ahead_ns for publisher, clock in clocks.items()
             }
-            tally = Tally(counts, {}, warmup, ahead_ns)
-            read_task = asyncio.create_task(self._read(node.subscribe(), tally))
+            tally = Tally(counts, {}, warmup, offsets_ns)
+            read_task = asyncio.create_task(self._count_deliveries(node.subscribe(), tally))
             tally.start(node)
             self.stage = _COUNTING
             await self._wait_for_stage(_COUNTING)
@@ -146,7 +146,7 @@ class _BenchMember(Delegate):
             finally:
                 publish_task.cancel()
                 read_task.cancel()
-            errors = [
+            clock_errors_ns = [
                 clock.error_ns
                 + final_clocks[publisher].error_ns
                 + abs(clock.ahead_ns - final_clocks[publisher].ahead_ns)
@@ -159,7 +159,7 @@ class _BenchMember(Delegate):
                 "run": attrs.asdict(self.workload),
                 "startup_s": round(startup_s, 3),
                 "elapsed_s": max(0.0, tally.last_delivery_at - tally.first_sent_at),
-                "clock_error_ms": round(max(errors, default=0) / 1e6, 3),
+                "clock_error_ms": round(max(clock_errors_ns, default=0) / 1e6, 3),
                 **tally.report(),
             }
         click.echo(json.dumps(report))
@@ -175,8 +175,7 @@ class _BenchMember(Delegate):
                 return
 
     async def _converge(self) -> None:
-        is_full_mesh = self.nodes <= MAX_FULL_MESH_MEMBERS
-        links = self.nodes - 1 if is_full_mesh else min(self.nodes - 1, 8)
+        links = expected_links(self.nodes)
         while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < links:
             await asyncio.sleep(_POLL_INTERVAL_S)
         if self.node.peer_count() >= self.nodes:
@@ -188,11 +187,10 @@ class _BenchMember(Delegate):
     def _live_members(self) -> list[NodeId]:
         """Return the live members, sorted so that every node gets the same order."""
         live_states = (MemberState.ALIVE, MemberState.SUSPECT)
-        return sorted(
-            member.node_id for member in self.node.members() if member.state in live_states
-        )
+        members = self.node.members()
+        return sorted(member.node_id for member in members if member.state in live_states)
 
-    async def _read(self, messages: Subscription, tally: Tally) -> None:
+    async def _count_deliveries(self, messages: Subscription, tally: Tally) -> None:
         async with messages:
             async for message in messages:
                 tally.count(message)
@@ -204,9 +202,8 @@ class _BenchMember(Delegate):
             if tally.delivered > delivered:
                 delivered, last_progress_at = tally.delivered, time.monotonic()
             elif time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
-                _print_status(
-                    f"warning: {tally.expected_total - delivered} messages did not arrive"
-                )
+                missing = tally.expected_total - delivered
+                _print_status(f"warning: {missing} messages did not arrive")
                 return
             await asyncio.sleep(0.05)
 

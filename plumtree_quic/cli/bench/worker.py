@@ -1,8 +1,9 @@
 """A benchmark node process, controlled by JSON lines on stdin.
 
-Started by cluster.py and by tests. It counts deliveries and measures their latency, from the
-`broadcast` call to the subscriber's `async for`. Each payload starts with the sender's monotonic
-clock in nanoseconds, which all processes on a host share.
+Started by cluster.py and by tests. Each command has an "op", and the worker reports back with JSON
+events on stdout. It counts deliveries and measures their latency, from the `broadcast` call to the
+subscriber's `async for`. Each payload starts with the sender's monotonic clock in nanoseconds,
+which all processes on a host share.
 """
 
 import asyncio
@@ -30,17 +31,17 @@ from plumtree_quic.security.credentials import QuicConfig
 TIMESTAMP_BYTES = 8
 PROGRESS_INTERVAL_S = 0.25
 # Latency buckets grow by 1% each, which bounds the error of the percentiles.
-_GROWTH = math.log(1.01)
+_LOG_BUCKET_RATIO = math.log(1.01)
 
 
 def bucket_of(seconds: float) -> int:
     """Return the histogram bucket for a latency."""
-    return round(math.log(max(seconds, 1e-6)) / _GROWTH)
+    return round(math.log(max(seconds, 1e-6)) / _LOG_BUCKET_RATIO)
 
 
 def latency_of(bucket: int) -> float:
     """Return the latency in seconds that `bucket` represents."""
-    return math.exp(bucket * _GROWTH)
+    return math.exp(bucket * _LOG_BUCKET_RATIO)
 
 
 def ranges_of(flags: bytes | bytearray) -> list[tuple[int, int]]:
@@ -53,17 +54,17 @@ class Tally:
     """One node's delivery counts for one run.
 
     Args:
-        expected: the number of messages from each publisher.
-        base: each publisher's last sequence number before the run.
-        warmup: how many of each publisher's messages are excluded from the redundancy figure.
-        ahead_ns: each publisher's clock offset from ours; 0 on the same host.
+        expected_counts: the number of messages from each publisher.
+        base_seqs: each publisher's last sequence number before the run.
+        warmup_counts: how many messages per publisher to exclude from the redundancy figure.
+        clock_offsets_ns: how far each publisher's clock is ahead of ours; 0 on the same host.
     """
 
     expected: dict[str, int]
     base: dict[str, int]
     warmup: dict[str, int]
     ahead_ns: dict[str, int] = attrs.field(factory=dict)
-    seen: dict[str, bytearray] = attrs.field(factory=dict)
+    seen: dict[str, bytearray] = attrs.field(factory=dict)  # a flag per expected message
     expected_total: int = 0
     expected_after_warmup: int = 0
     delivered: int = 0
@@ -124,7 +125,11 @@ class Tally:
             self.copies_after_warmup += last - max(first, warmup_end + 1) + 1
 
     def report(self) -> dict[str, Any]:
-        """Return the counts and this process's CPU and memory usage."""
+        """Return the counts and this process's CPU and memory usage.
+
+        "due" is the number of expected messages and "foreign" the number of unexpected ones. Keys
+        that end in "_warm" exclude the warm-up.
+        """
         return {
             "due": self.expected_total,
             "due_warm": self.expected_after_warmup,
@@ -174,7 +179,7 @@ class _Worker(Delegate):
         )
         self.tally: Tally | None = None
         self.tasks: list[asyncio.Task[None]] = []
-        self.stuck: list[Subscription] = []
+        self.unread_subscriptions: list[Subscription] = []
         self.done_emitted = False
 
     def emit(self, event: str, **fields: Any) -> None:
@@ -240,12 +245,14 @@ class _Worker(Delegate):
             case "publish":
                 self.tasks.append(asyncio.create_task(self._publish(request)))
             case "stick":
-                # Simulate an application that subscribes but never reads.
+                # Simulate a stuck application, which subscribes but never reads.
                 stuck = node.subscribe(buffer=request["buffer"], when_full=request["when_full"])
-                self.stuck.append(stuck)
+                self.unread_subscriptions.append(stuck)
                 self.emit("stuck")
             case "report":
-                self._report()
+                assert self.tally is not None
+                report, last_at = self.tally.report(), self.tally.last_delivery_at
+                self.emit("report", **report, last_at=last_at, stats=node.stats())
             case "received":
                 assert self.tally is not None
                 self.emit(
@@ -268,9 +275,8 @@ class _Worker(Delegate):
                 self.emit("error", error=f"unknown op {other!r}")
 
     async def _converge(self, request: dict[str, Any]) -> None:
-        while (
-            self.node.peer_count() < request["members"] or len(self.node.peers()) < request["links"]
-        ):
+        members, links = request["members"], request["links"]
+        while self.node.peer_count() < members or len(self.node.peers()) < links:
             await asyncio.sleep(0.02)
         self.emit("converged")
 
@@ -280,16 +286,17 @@ class _Worker(Delegate):
         self.emit("published", count=count, last_seq=last_seq)
 
     async def _consume(self) -> None:
-        progress_at = 0.0
+        reported_at = 0.0
         async with self.node.subscribe() as messages:
             async for message in messages:
                 tally = self.tally
                 if tally is None:
                     continue
                 tally.count(message)
-                # Copies are counted per bundle on arrival, so report only between bundles.
-                if not messages.pending and time.monotonic() - progress_at > PROGRESS_INTERVAL_S:
-                    progress_at = time.monotonic()
+                # A bundle (a batch of messages) is counted in `copies` as soon as it arrives.
+                # Report only once all its messages are delivered, so that the two counts match.
+                if not messages.pending and time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
+                    reported_at = time.monotonic()
                     self.emit("progress", delivered=tally.delivered, copies=tally.copies)
                 if not self.done_emitted:
                     self._emit_if_done()
@@ -300,13 +307,6 @@ class _Worker(Delegate):
         if tally.delivered >= tally.expected_total:
             self.done_emitted = True
             self.emit("done", delivered=tally.delivered, at=tally.last_delivery_at)
-
-    def _report(self) -> None:
-        assert self.tally is not None
-        tally = self.tally
-        self.emit(
-            "report", **tally.report(), last_at=tally.last_delivery_at, stats=self.node.stats()
-        )
 
 
 def main() -> int:
