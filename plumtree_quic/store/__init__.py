@@ -1,4 +1,4 @@
-"""Message stores, which retain bundles longer than the cache and remember what was seen.
+"""Message stores: retain messages for longer than the cache, and record which ones were seen.
 
 `contract` defines the interface. `memory` implements it for the lifetime of the process, and
 `sqlite` on disk, with transactions in `sqlite_writer` and the file format in `sqlite_schema`.

@@ -1,9 +1,14 @@
 """The interface between a node and its message store, and the value types it uses.
 
-For each stream (origin, epoch), a store tracks the bundles it holds, the sequence numbers seen
-(delivered, rejected, abandoned or since evicted), and the floor: the sequence numbers that predate
-this node's join. It also holds the bundles' signing certificates and the position of each reader
-(durable subscription).
+A stream is the messages from one epoch (run) of one origin (publisher), and a bundle is a batch of
+consecutive messages. For each stream, a store tracks:
+
+- the bundles it holds;
+- the sequence numbers seen: delivered (even if evicted since), rejected or abandoned;
+- the floor: the sequence numbers that predate this node's join.
+
+It also holds the bundles' signing certificates and the position of each reader (durable
+subscription).
 
 Messages get consecutive offsets in arrival order, and reader positions are offsets. Writes are
 applied in call order. After a crash, the store reflects a prefix of the calls that includes every
@@ -44,8 +49,8 @@ READERS_MAX = 64
 ACKED_RUNS_MAX = 4_096
 """Maximum disjoint ranges in a reader's acknowledgments.
 
-Beyond it, the store closes the gaps that can no longer be filled: those below both the oldest
-stored bundle and the last acknowledgment.
+Beyond this limit, the store acknowledges all offsets that are below both the oldest stored bundle
+and the reader's highest acknowledgment, since they can no longer be read.
 """
 READER_NAME_BYTES_MAX = 255
 # Longer retention periods, including infinity, are clamped to 100 years.
@@ -123,7 +128,7 @@ class Recovered:
     """The state recovered from a previous run.
 
     Attributes:
-        joined: whether the node had joined, so that unseen messages are missed rather than old.
+        joined: whether the node had joined a cluster. If so, it fetches every unseen message.
         chains: DER certificate chains by key ID, leaf first.
     """
 
@@ -159,7 +164,8 @@ class ReaderState:
 class Committed:
     """A commit notification.
 
-    All calls up to ticket `through` are committed, and the `evicted` ranges are no longer readable.
+    All writes up to ticket `through` (see `MessageStore`) are committed, and the `evicted` ranges
+    are no longer readable.
     """
 
     through: int
@@ -180,17 +186,18 @@ class MessageStore(Protocol):
     Attributes:
         durable: whether stored messages survive a process restart.
         retention_s: seconds from a message's publication until it expires.
-        failing: why writes are currently failing, for operators; empty if the store is healthy.
+        failing: an error message while writes are failing; empty if the store is healthy.
     """
 
     # Methods are called on the event loop thread, except that `open`, `close` and `stats` may be
-    # called from any thread. Only `open` and `close` may block. Writes return a ticket, an
-    # increasing number; a write that returns none is covered by the next ticket.
+    # called from any thread. Only `open` and `close` may block. Writes return a ticket: an
+    # increasing number that `Committed` later reports. A write that returns no ticket is committed
+    # no later than the next write that does.
 
-    # A non-durable store commits synchronously in each call.
+    # A store that is not durable commits synchronously in each call.
     durable: bool
     retention_s: float
-    # While this is set, the store buffers writes and retries them.
+    # While `failing` is set, the store buffers writes and retries them.
     failing: str
     # Offset of the next message.
     head: int
@@ -261,8 +268,7 @@ class MessageStore(Protocol):
         If that bundle was deleted, the page starts at the next available offset.
         """
 
-    # A node lets other local users create readers only if the store sets `isolates_users = True`
-    # (see names.py).
+    # Set `isolates_users = True` on the store to let other local users create readers (names.py).
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating it at `begin` (default: `head`) if it is new.
 
@@ -295,7 +301,7 @@ def check_retention(value: object) -> float:
 
 
 def check_reader(name: str, others: int) -> None:
-    """Raise StoreError if `name` is invalid or the reader count `others` is at the limit."""
+    """Validate a new reader's name, and check that the number of `others` is below the limit."""
     # isprintable() also excludes lone surrogates, which cannot be encoded.
     if not name or not name.isprintable() or len(name.encode()) > READER_NAME_BYTES_MAX:
         raise StoreError(

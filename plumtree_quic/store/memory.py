@@ -1,7 +1,8 @@
 """An in-memory message store, bounded by size, message count and age.
 
-It retains more than the cache, so that members can fetch what they missed while offline and slow
-subscribers can catch up.
+It retains more than the retransmission cache, so that members can fetch what they missed while
+offline and slow subscribers can catch up. contract.py documents the methods and their terms:
+bundles (`Kept` once stored, at offset `at`), streams, tickets and readers (durable subscriptions).
 """
 
 from bisect import bisect_right
@@ -28,7 +29,7 @@ from plumtree_quic.store.names import check_new_key
 
 __all__ = ["MemoryStore"]
 
-# Per-bundle memory overhead, like the constant in proto/broadcast/cache.py.
+# Per-bundle memory overhead, counted toward `bytes_max`.
 ENTRY_OVERHEAD_BYTES = 600
 
 
@@ -53,7 +54,8 @@ class MemoryStore:
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._order: deque[Kept] = deque()
-        # Offsets of the bundles in `_order`, preceded by `_evicted_prefix` evicted ones.
+        # Sorted offsets, for bisection. The first `_evicted_prefix` belong to evicted bundles, and
+        # the rest to the bundles in `_order`.
         self._offsets: list[int] = []
         self._evicted_prefix = 0
         # Offsets of bundles from expired streams that are still in `_order`.
@@ -70,7 +72,7 @@ class MemoryStore:
         self._on_commit: Callable[[Committed], None] | None = None
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:  # noqa: ARG002
-        """Return the state left by a previous node that used this object, as in tests."""
+        """Return the state left by a previous node that used this object, if any."""
         self.expire(now_ms)
         keys = dict.fromkeys([*self._seen, *self._floors])
         streams = tuple(
@@ -131,7 +133,7 @@ class MemoryStore:
         return self._next_ticket()
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
-        """Replace the floor."""
+        """Replace a stream's floor: the messages that predate this node's join."""
         if floor:
             self._floors[key] = Intervals.of(floor)
         else:
@@ -161,9 +163,9 @@ class MemoryStore:
         if last >= start:
             acked.add(max(first, start), last)
         if len(acked) > ACKED_RUNS_MAX:
-            readable = self._order[0].at if self._order else self.head
+            oldest_offset = self._order[0].at if self._order else self.head
             # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
-            end = min(readable - 1, acked.highest)
+            end = min(oldest_offset - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
         return self._next_ticket()
@@ -263,11 +265,11 @@ class MemoryStore:
             self._chains.pop(bundle.key_id, None)
 
 
-def _page(stored: Iterable[Kept], bytes_max: int) -> Page:
+def _page(stored: Iterable[Kept], max_bytes: int) -> Page:
     page: list[Kept] = []
     size = 0
     for item in stored:
-        if page and size + len(item.bundle.raw) > bytes_max:
+        if page and size + len(item.bundle.raw) > max_bytes:
             return Page(tuple(page), more=True)
         size += len(item.bundle.raw)
         page.append(item)

@@ -1,8 +1,8 @@
 """Gives each local user a separate namespace and quota for durable subscription names.
 
-A store identifies a subscription by its key. For the node's owner, including the embedding
-application, the key is the name itself. For a guest (another user, see `socket_group`), it is the
-uid, a NUL and the name. Names cannot contain a NUL, so keys never collide.
+A store identifies a subscription by its key. For the user who runs the node (the owner), the key is
+the name itself. For a guest, meaning another user admitted by the `socket_group` setting, the key
+is the uid, a NUL and the name. Names cannot contain a NUL, so keys never collide.
 
 A store with `isolates_users = True` accepts such keys and enforces the limits of `check_new_key`.
 """
@@ -14,7 +14,7 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore, check_reader
 
 MAX_GUEST_USERS = 64
-"""Maximum guests with subscriptions in one store. Like the owner, each may have READERS_MAX."""
+"""Maximum guests in one store. Each may have READERS_MAX subscriptions, as may the owner."""
 _SEPARATOR = "\0"
 
 
@@ -25,7 +25,7 @@ def key_of(store: MessageStore, name: str, uid: int | None) -> str:
         StoreError: the name is invalid, or the store does not isolate users.
     """
     if _SEPARATOR in name:
-        check_reader(name, 0)
+        check_reader(name, 0)  # raises, because NUL is a control character
     if uid is None:
         return name
     if not getattr(store, "isolates_users", False):

@@ -3,6 +3,9 @@
 The writer thread uses group commit: it writes everything queued in one transaction, so a slow disk
 leads to larger transactions rather than a longer queue. The reader thread has its own connection.
 The event loop thread only enqueues work.
+
+contract.py documents the methods and their terms: bundles (`Kept` once stored), streams, tickets
+and readers (durable subscriptions, unrelated to the reader thread).
 """
 
 import logging
@@ -129,8 +132,8 @@ class SqliteStore:
     Args:
         path: the database file. Missing directories are created. SQLite adds ``-wal`` and ``-shm``
             files next to it, and a ``.lock`` file keeps other nodes out.
-        retention_s: seconds from a message's publication until it expires. It may be deleted sooner
-            if nodes with the publisher's identity start about 1,000 more times.
+        retention_s: seconds from a message's publication until it expires. A message may be deleted
+            sooner if about 1,000 more instances of its publisher's identity start and stop.
         messages_max, bytes_max: limits above which the oldest bundles are evicted early.
         synchronous: with "full", each commit waits for the disk and survives a power failure. With
             "normal", commits survive kill -9, but a power failure may lose the latest ones. The
@@ -163,11 +166,13 @@ class SqliteStore:
         self._synchronous = synchronous
         self._connect = connect
         self._lock: int | None = None
-        # The file's (device, inode), and any permanent error, which later writes must not clear.
+        # The file's (device, inode), to detect that it was deleted or replaced.
         self._inode = (0, 0)
+        # A permanent error, which stays in `failing` even after a successful write.
         self._fatal_error = ""
         # Reader positions as callers see them. The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
+        # Readers stored by an older release, which belong to no user yet.
         self._unowned: set[str] = set()
         self._callbacks: tuple[_Post, Callable[[Committed], None]] | None = None
         # Guards the next four fields and `waiting_bytes`, which all three threads modify.
@@ -314,7 +319,7 @@ class SqliteStore:
         return self._enqueue(lambda writer: writer.mark_seen(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
-        """Replace the floor."""
+        """Replace a stream's floor: the messages that predate this node's join."""
         ranges = tuple(floor)
         return self._enqueue(lambda writer: writer.set_floor(key, ranges))
 
@@ -357,18 +362,18 @@ class SqliteStore:
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
         self._claim(name)
-        known = self._readers.get(name)
-        is_new = known is None
-        if known is None:
+        position = self._readers.get(name)
+        is_new = position is None
+        if position is None:
             check_new_key(name, self._readers.keys() - self._unowned)
             start = begin or self.head
-            known = self._readers[name] = (start, Intervals())
+            position = self._readers[name] = (start, Intervals())
             self._enqueue(lambda writer: writer.create_reader(name, start))
-        start, acked = known
+        start, acked = position
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
     def _claim(self, key: str) -> None:
-        """Assign an unowned reader from an older release to the first user of its name."""
+        """Assign an unowned reader to the first user who asks for its name."""
         _, name = split_key(key)
         if name in self._unowned:
             check_new_key(key, self._readers.keys() - self._unowned)
@@ -576,7 +581,7 @@ class SqliteStore:
                 self._read_errors += 1
                 page, reason = Page((), more=True), safe_message(error)
                 if is_corruption(error):
-                    # The next start would reject the file, so new writes are not durable.
+                    # The next start would reject the file, so new writes would be lost too.
                     self.failing = self._fatal_error = str(damaged_error(self._path, reason))
                 if self._unreadable_log.allow():
                     logger.error(

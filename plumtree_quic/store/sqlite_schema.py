@@ -1,7 +1,7 @@
 """The SqliteStore file format: locking, schema migrations, row encoding and checksums.
 
 SQLite detects inconsistent pages and a torn write-ahead log, but not a flipped bit within a row, so
-rows carry checksums. These guard against faulty disks, not tampering; file mode 0600 handles that.
+rows carry checksums. These guard against faulty disks. File mode 0600 guards against tampering.
 """
 
 import contextlib
@@ -36,8 +36,8 @@ MIN_PAGE_BYTES = 512
 BUSY_TIMEOUT_S = 1.0
 # Size to which the write-ahead log is truncated when it resets.
 MAX_WAL_BYTES = 16 << 20
-# Each file is limited to this size or this multiple of `bytes_max`, whichever is larger. The
-# minimum is generous because files do not shrink when `bytes_max` is lowered.
+# Each file is limited to MAX_FILE_BYTES or FILE_BYTES_FACTOR times the store's `bytes_max` option,
+# whichever is larger. The former is generous because files do not shrink if the option is lowered.
 MAX_FILE_BYTES = 64 << 30
 FILE_BYTES_FACTOR = 4
 # SQLite opens all of these if they exist.
@@ -62,8 +62,8 @@ def _create(db: sqlite3.Connection) -> None:
         "CREATE TABLE chains (key_id BLOB PRIMARY KEY, chain BLOB NOT NULL, crc INTEGER NOT NULL)",
         "CREATE TABLE readers (name BLOB PRIMARY KEY, start INTEGER NOT NULL, acked BLOB NOT NULL"
         ", crc INTEGER NOT NULL)",
-        # `applied` is the ticket of this run's last committed operation. For `joined`, see
-        # Recovered.
+        # `head` is the next message offset, and `applied` is the ticket (serial number) of this
+        # run's last committed write. `joined` is whether the node has joined a cluster.
         "CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), head INTEGER NOT NULL"
         ", applied INTEGER NOT NULL, joined INTEGER NOT NULL, crc INTEGER NOT NULL)",
     ):
@@ -76,7 +76,7 @@ MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create]
 
 
 def _mark_unowned_readers(db: sqlite3.Connection) -> None:
-    """Mark the readers in a file written before 0.3.0, when names had no owner.
+    """Record which readers (durable subscriptions) predate 0.3.0, and so belong to no user.
 
     This does not bump the schema version, so older releases can still open the file.
     """
@@ -126,7 +126,7 @@ def open_error(path: Path, error: Exception) -> StoreError:
     return store_error(path, f"the file cannot be opened: {safe_message(error)}", hint)
 
 
-def acquire_lock(path: Path, bytes_max: int) -> int:
+def acquire_lock(path: Path, max_bytes: int) -> int:
     """Lock the store exclusively, creating its file with mode 0600 if needed.
 
     Returns the lock's file descriptor, which the caller must close.
@@ -152,7 +152,7 @@ def acquire_lock(path: Path, bytes_max: int) -> int:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # Open the file only after locking: closing any descriptor for it releases all of SQLite's
         # locks on it in this process.
-        _check_files(path, bytes_max)
+        _check_files(path, max_bytes)
         os.close(_open_private(path))
         # Set mode 0600 on leftover sidecar files. New ones inherit the database's mode.
         for sidecar in (path.with_name(path.name + suffix) for suffix in ("-wal", "-shm")):
@@ -173,9 +173,9 @@ def acquire_lock(path: Path, bytes_max: int) -> int:
     return lock
 
 
-def _check_files(path: Path, bytes_max: int) -> None:
-    """Reject files that would block SQLite, such as a FIFO, or keep it reading for hours."""
-    limit = max(MAX_FILE_BYTES, FILE_BYTES_FACTOR * bytes_max)
+def _check_files(path: Path, max_bytes: int) -> None:
+    """Reject files that would hang SQLite: special files such as FIFOs, and huge files."""
+    limit = max(MAX_FILE_BYTES, FILE_BYTES_FACTOR * max_bytes)
     for file in (path.with_name(path.name + suffix) for suffix in _SUFFIXES):
         try:
             info = file.stat()
@@ -263,7 +263,7 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
     _mark_unowned_readers(db)
 
 
-def verify_file(path: Path, bytes_max: int = 0) -> None:
+def verify_file(path: Path, max_bytes: int = 0) -> None:
     """Run the checks of `prepare` on a store that is not in use, without modifying it.
 
     Raises:
@@ -273,7 +273,7 @@ def verify_file(path: Path, bytes_max: int = 0) -> None:
     has_log = path.with_name(path.name + "-wal").exists()
     mode = "mode=ro" if has_log else "immutable=1"
     try:
-        _check_files(path, bytes_max)
+        _check_files(path, max_bytes)
         uri = f"{path.absolute().as_uri()}?{mode}"
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S)) as db:
             _check(db, path)
@@ -341,7 +341,7 @@ def checksum(*fields: int | bytes) -> int:
 
 @attrs.frozen
 class BundleRow:
-    """A row of the `bundles` table, in column order and without `crc`. Column `at` is `offset`."""
+    """A row of `bundles` (message batches), in column order, without `crc`. `at` is `offset`."""
 
     offset: int
     origin: bytes
@@ -419,12 +419,12 @@ _INSERTS = {
 
 def insert_rows(db: sqlite3.Connection, rows: Sequence[BundleRow]) -> None:
     """Insert rows into the `bundles` table."""
-    done = 0
+    inserted = 0
     for size, statement in _INSERTS.items():
-        while len(rows) - done >= size:
-            part = rows[done : done + size]
+        while len(rows) - inserted >= size:
+            part = rows[inserted : inserted + size]
             db.execute(statement, [value for row in part for value in row.values()])
-            done += size
+            inserted += size
 
 
 def pack_ranges(ranges: Sequence[Range]) -> bytes:

@@ -1,7 +1,11 @@
 """The SqliteStore write path: one transaction per batch of operations, plus eviction.
 
-This runs on the writer thread. Sizes, streams and readers are cached in memory, and reloaded from
-the file after a failed transaction so that the two never diverge.
+The file holds bundles (batches of messages), the seen sequence numbers of each stream (one run of
+one publisher), and the positions of readers (durable subscriptions); see contract.py. Messages get
+consecutive offsets in arrival order, and operations get increasing tickets.
+
+This code runs on the writer thread. Sizes, streams and readers are cached in memory, and are
+reloaded after a failed transaction so that the cache never diverges from the file.
 """
 
 import sqlite3
@@ -58,7 +62,9 @@ class BatchResult:
 
     Attributes:
         evicted: ranges that are no longer readable.
-        messages_evicted, unacked, corrupt: counter increments.
+        messages_evicted: the number of messages evicted by the retention limits.
+        unacked: evicted messages that were unacknowledged, counted once per reader.
+        corrupt: the number of corrupt bundles deleted.
         auto_acked: (reader, offset) pairs; everything up to the offset now counts as acknowledged
             (see ACKED_RUNS_MAX).
     """
@@ -98,7 +104,7 @@ class _RowHeader:
 
     @property
     def is_plausible(self) -> bool:
-        """Whether the size fields of a possibly corrupt row are usable."""
+        """Whether this row, which may be corrupt, has usable size fields."""
         numbers = (self.epoch, self.first, self.last, self.raw_bytes)
         return all(isinstance(number, int) for number in numbers) and self.first <= self.last
 
@@ -371,7 +377,7 @@ class SqliteWriter:
     # --- operations (only valid inside `apply`) -------------------------------------------------
 
     def put(self, stored: Kept, chain: tuple[bytes, ...], now_ms: int) -> None:
-        """Store a bundle, mark it as seen and enforce the limits."""
+        """Store a bundle at its offset, `stored.at`, mark it as seen and enforce the limits."""
         bundle = stored.bundle
         if bundle.origin not in self._origins:
             columns = (bundle.origin, stored.origin.encode("ascii"))
@@ -416,7 +422,7 @@ class SqliteWriter:
             self._changes.streams.add(key)
 
     def set_floor(self, key: StreamKey, floor: tuple[Range, ...]) -> None:
-        """Replace the floor."""
+        """Replace a stream's floor: the messages that predate this node's join."""
         if not floor and key not in self._streams:
             return
         stream = self._streams[key]
@@ -459,9 +465,9 @@ class SqliteWriter:
         acked.add(first, last)
         if len(acked) > ACKED_RUNS_MAX:
             oldest = self._find_oldest()
-            readable = oldest.offset if oldest is not None else self.head
+            oldest_offset = oldest.offset if oldest is not None else self.head
             # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
-            end = min(readable - 1, acked.highest)
+            end = min(oldest_offset - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
                 self._changes.auto_acked[name] = end

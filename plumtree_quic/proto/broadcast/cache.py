@@ -1,6 +1,8 @@
-"""The in-memory cache of recent bundles used for repairs, bounded by age, count and size.
+"""The in-memory retransmission cache, bounded by age, message count and size.
 
-Eviction is strictly FIFO, even for closed streams, so closing a stream requires no search.
+It holds recent bundles (batches of messages) from all streams; a stream is one run of one
+publisher. Eviction is strictly FIFO, even for closed streams, so closing a stream requires no
+search.
 """
 
 from collections import deque
@@ -11,7 +13,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import BundleIndex
 
-# Enough for the 50,000 messages of `large_cluster` at 1 KiB each.
+# Enough for the 50,000 messages of the `large_cluster` preset at 1 KiB each.
 MAX_CACHE_BYTES = 96 << 20
 # Per-bundle overhead: `CachedBundle`, list and deque slots, and heap fragmentation. Measured with
 # benchmarks/memory.py.
@@ -20,10 +22,10 @@ ENTRY_OVERHEAD_BYTES = 250
 
 @attrs.frozen(eq=False, weakref_slot=False)
 class CachedBundle:
-    """A bundle in encoded form, which uses about 10% less memory for small messages.
+    """A bundle kept in encoded form, which saves about 10% of memory for small messages.
 
-    It is decoded only for repairs, which are rare. `peer` is the neighbor that pushed it, or None
-    if it was published locally or arrived as a repair.
+    It is decoded only for retransmissions, which are rare. `peer` is the neighbor that pushed it,
+    or None if it was published locally or retransmitted.
     """
 
     raw: bytes = attrs.field(repr=False)
@@ -44,18 +46,22 @@ class Cache:
 
     Args:
         ttl_s: maximum age of a bundle.
-        messages_max: soft limit. It does not evict bundles younger than `repair_s`, nor any within
-            `repair_s` of a graft, because a lagging peer may request them next.
-        repair_s: how long grafts for a bundle may keep arriving.
-        bytes_max: hard limit, enforced regardless of age.
+        max_messages: soft limit. It never evicts bundles younger than `repair_window_s`, and is
+            suspended for that long after a graft, because a lagging peer may request more.
+        repair_window_s: how long grafts for a bundle may keep arriving.
+        max_bytes: hard limit, enforced regardless of age.
     """
 
     def __init__(
-        self, ttl_s: float, messages_max: int, repair_s: float, bytes_max: int = MAX_CACHE_BYTES
+        self,
+        ttl_s: float,
+        max_messages: int,
+        repair_window_s: float,
+        bytes_max: int = MAX_CACHE_BYTES,
     ) -> None:
         self._ttl_s = ttl_s
-        self._messages_max = messages_max
-        self._repair_s = repair_s
+        self._messages_max = max_messages
+        self._repair_s = repair_window_s
         self._bytes_max = bytes_max
         # Parallel deques, because a tuple per bundle would use 5% more memory.
         self._order: deque[CachedBundle] = deque()
@@ -79,7 +85,7 @@ class Cache:
             self._shrink(entry.received_at)
 
     def on_graft(self, now: float) -> None:
-        """Record a graft, which suspends `messages_max` for `repair_s`."""
+        """Record a graft, which suspends `max_messages` for `repair_window_s`."""
         self._last_graft_at = now
 
     def oldest_expires_at(self) -> float | None:

@@ -1,17 +1,17 @@
 """Expires the state of departed origins without ever redelivering their messages.
 
-An origin expires when it is no longer a member and its newest message is too old to be accepted.
-The node first raises its floor, a low-water mark that covers the signing times of all expired
-messages and never decreases. An origin that appears later inherits the current floor, and its
-bundles signed at or before that time count as seen.
+An origin (publisher) expires when it is no longer a member and its newest message is too old to be
+accepted. Before discarding the origin's state, the node raises its floor: a timestamp that never
+decreases, and is at least the signing time of every expired message. Each new origin inherits the
+current floor, and its bundles signed at or before that time count as seen.
 
 Deduplication therefore does not depend on clocks, which only affect how soon origins expire. If
 clocks agree within a minute, the floor rejects only messages that are too old anyway.
 
-Instance names are arbitrary, so one identity could create unlimited origins. If an identity has too
-many departed instances, the oldest expire early under a per-identity floor, which leaves other
-identities unaffected. That floor is dropped once the global floor reaches it, which happens when
-the remaining, newer instances expire.
+One certificate identity can run any number of named instances, and each is a separate origin. If an
+identity has too many departed instances, the oldest expire early under a per-identity floor, which
+leaves other identities unaffected. The per-identity floor is dropped once the global floor reaches
+it, which happens when the identity's remaining instances expire.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,8 @@ from plumtree_quic.proto.effects import Effect, FloorMoved, OriginExpired
 CHECK_INTERVAL_S = 60.0
 # Tolerated clock skew between nodes.
 CLOCK_SKEW_S = 60.0
-# Nodes check at different times, so anti-entropy excludes an origin this long before it expires.
+# Nodes check at different times, so anti-entropy stops comparing an origin this long before it
+# expires.
 EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
 # When an identity reaches MAX_DEPARTED departed or dead instances, the oldest are expired down to
 # DEPARTED_TARGET. The margin avoids a full scan for each new instance. Not tuned.
@@ -41,7 +42,7 @@ class OriginExpiry:
     """Expires departed origins once a minute.
 
     Args:
-        is_gone: returns whether an origin has left or is not a known member.
+        has_departed: returns whether an origin has left or is not a known member.
         is_alive: returns whether an origin is a live member. Dead members may return.
         wall_ms: returns the Unix time in milliseconds.
         max_age_s: maximum age of the bundles that this node accepts.
@@ -54,7 +55,7 @@ class OriginExpiry:
     _max_age_s: float
     check_at: float = 0.0
     """When to call `check` next."""
-    # New instances that each identity may add before its departed ones are recounted.
+    # How many instances each identity may add before its departed instances are counted again.
     _allowances: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
 
     def register(self, key: MemberKey, node_id: NodeId, effects: list[Effect]) -> None:
@@ -83,24 +84,24 @@ class OriginExpiry:
         """Expire the origins that departed long enough ago."""
         self.check_at = now + CHECK_INTERVAL_S
         age_s = self._max_age_s + CLOCK_SKEW_S
-        oldest_ms = self._wall_ms() - int(age_s * 1000)
-        departed, is_uncertain = [], False
+        min_accepted_ms = self._wall_ms() - int(age_s * 1000)
+        departed, has_unknown_age = [], False
         instances: dict[MemberKey, list[Origin]] = {}
-        expiry_ms = oldest_ms - int(EXPIRY_GRACE_S * 1000)
+        expiry_ms = min_accepted_ms - int(EXPIRY_GRACE_S * 1000)
         for origin in self._plumtree.streams.origins.values():
             if not origin.signed_ms and origin.baseline_at == -inf:
                 # Recovered from a 0.1.0 store, which does not record signing times.
                 origin.baseline_at = now
-            if origin.signed_ms < oldest_ms:
+            if origin.signed_ms < min_accepted_ms:
                 if origin.baseline_at > now - age_s:
                     # Peers may still hold messages that predate this node's join.
-                    is_uncertain = True
+                    has_unknown_age = True
                 elif origin.signed_ms < expiry_ms and self._is_gone(origin.key):
                     departed.append(origin)
                     continue
             if origin.identity is not None and self._is_departed_instance(origin):
                 instances.setdefault(origin.identity, []).append(origin)
-        self._plumtree.sync.oldest_ms = 0 if is_uncertain else floor_to_minute(oldest_ms)
+        self._plumtree.sync.oldest_ms = 0 if has_unknown_age else floor_to_minute(min_accepted_ms)
         effects: list[Effect] = []
         if departed:
             self._raise_floor(max(origin.signed_ms for origin in departed), effects)

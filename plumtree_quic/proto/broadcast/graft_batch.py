@@ -8,7 +8,7 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
-# Maximum ranges per frame, and also maximum streams per frame.
+# Maximum ranges per frame, and also maximum streams (origin, epoch) per frame.
 MAX_GRAFT_RANGES = 64
 
 
@@ -21,7 +21,7 @@ class GraftBatch:
         self._pushes: set[tuple[NodeId, StreamKey]] = set()
 
     def add(self, peer: NodeId, key: StreamKey, span: Range | None, *, push: bool) -> None:
-        """Request `span` from `peer` and, if `push` is set, eager push of the stream's origin."""
+        """Request `span` from `peer`. With `push`, also ask it to push this origin from now on."""
         ranges = self._by_peer.setdefault(peer, {}).setdefault(key, [])
         if span is not None:
             ranges.append(span)

@@ -1,7 +1,9 @@
 """Sends grafts for bundles that were announced but not received.
 
-An IHAVE often outruns the push, so a node first waits for its parent. It then grafts one announcer
-at a time, normally also asking the first to become its parent.
+An IHAVE often outruns the push, so a node first waits for its parent in the origin's tree. It then
+grafts one announcer at a time. A graft requests a repair (retransmission), and the first one
+normally also asks the announcer to become the parent. Ranges found by anti-entropy are announced in
+digests rather than IHAVEs, and are grafted in the same way.
 """
 
 from collections.abc import Collection
@@ -24,17 +26,19 @@ from plumtree_quic.proto.broadcast.sync.pull import Puller
 from plumtree_quic.proto.broadcast.trees import ORIGIN_IDLE_S, RECENT_S, Trees
 from plumtree_quic.proto.effects import Effect, GraftFailed
 
-# Cap on the adaptive wait for a slow push, as a multiple of graft_timeout.
+# Cap on the adaptive wait for a slow push, as a multiple of `graft_timeout`.
 MAX_LAG_TIMEOUTS = 5
+# Number of repaired bundles to remember, in case their push arrives late.
 MAX_REPAIRED = 256
 # Backoff before asking a peer at its child limit to push again. Not tuned.
 FULL_BACKOFF_S = 10.0
-# Maximum origins to regraft immediately when their parent link goes down (four frames). The rest
-# are grafted on their next IHAVE.
+# Maximum origins to regraft immediately when their parent link goes down; this many fit in four
+# frames. The rest are grafted on their next IHAVE.
 MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
-# Immediate IHAVEs used to reconverge a broken tree (see CONVERGENCE_BUNDLES). Not tuned.
+# Number of IHAVEs sent without batching after a tree breaks, so that it converges again quickly
+# (see CONVERGENCE_BUNDLES in streams.py). Not tuned.
 RECONVERGENCE_BUNDLES = 8
-# While a peer is serving other requests, a graft's timeout may be extended to this multiple.
+# While a peer is serving other requests, a graft's timeout may grow by up to this factor.
 MAX_TIMEOUT_EXTENSIONS = 8
 
 
@@ -59,53 +63,61 @@ class Grafter:
 
     # --- graft timing ---------------------------------------------------------------------------
 
-    def graft_at(self, key: MemberKey, announcer: NodeId, since: float, now: float) -> float:
-        """Return when to graft a range announced at `since`; never earlier than `now`.
+    def graft_at(
+        self, origin_key: MemberKey, announcer: NodeId, announced_at: float, now: float
+    ) -> float:
+        """Return when to graft a range that was announced at `announced_at`; never before `now`.
 
-        The wait is `graft_timeout` while the parent's link is up and not silent, or longer if
-        pushes typically lag more. There is no wait if the announcer is the parent, which will not
-        push what it announces. Cross-zone grafts are staggered by `_cross_zone_graft_at`.
+        The normal wait is `graft_timeout`. It is shorter if the parent's link goes silent, and
+        longer if pushes typically lag by more. There is no wait if there is no parent, or if the
+        announcer is the parent, which will not push what it announces. Cross-zone grafts are
+        staggered by `_cross_zone_graft_at`.
         """
-        origin, link = self._streams.origins.get(key), self._links.by_peer.get(announcer)
+        origin, link = self._streams.origins.get(origin_key), self._links.by_peer.get(announcer)
         parent = origin.parent if origin is not None else None
         if link is not None and link.cross_zone:
-            now = max(now, self._cross_zone_graft_at(key, parent, since))
+            now = max(now, self._cross_zone_graft_at(origin_key, parent, announced_at))
         if parent is None or parent.peer == announcer or parent.peer not in self._links.by_peer:
             return now
-        silent_at = max(parent.last_active_at, since) + parent.silent_after_s
+        silent_at = max(parent.last_active_at, announced_at) + parent.silent_after_s
         typical_s = min(self._typical_lag_s, MAX_LAG_TIMEOUTS * self._config.graft_timeout)
-        return max(now, min(since + self._config.graft_timeout, silent_at), since + typical_s)
+        return max(
+            now, min(announced_at + self._config.graft_timeout, silent_at), announced_at + typical_s
+        )
 
-    def _cross_zone_graft_at(self, key: MemberKey, parent: TreeLink | None, since: float) -> float:
-        """Return when this node may graft across zones for a range announced at `since`.
+    def _cross_zone_graft_at(
+        self, origin_key: MemberKey, parent: TreeLink | None, announced_at: float
+    ) -> float:
+        """Return the earliest time at which this node may graft a peer in another zone.
 
-        Every member of a zone may get an IHAVE for a bundle that the zone lacks, but only one
-        should graft. All first wait one `graft_timeout` for a local repair (two with a local
-        parent), then a delay derived from their key and the origin's. On average, one member grafts
-        in the next timeout and twice as many in each later one, until the zone has the bundle. A
-        node with a cross-zone parent is the bridge and does not wait.
+        If a bundle has not reached a zone, all its members may get an IHAVE, but only one should
+        graft. Each member first waits one `graft_timeout` for a repair from within the zone (two if
+        its parent is in the zone), plus a delay derived from its key and the origin's. On average,
+        one member grafts in the next timeout, and the number doubles with each further timeout
+        until the zone has the bundle. A node whose parent is in another zone does not wait, since
+        it is the zone's entry point.
 
         Exponentially distributed timers avoid feedback implosion at any group size (Nonnenmacher
         and Biersack, "Scalable Feedback for Large Groups", ToN 1999; also RFC 4654).
         """
         if (parent is not None and parent.cross_zone) or not self._links.same_zone:
-            return since
-        rank = (int.from_bytes(self._me[:8]) ^ int.from_bytes(key[:8])) + 1
+            return announced_at
+        rank = (int.from_bytes(self._me[:8]) ^ int.from_bytes(origin_key[:8])) + 1
         slot = max(0.0, log2(self._links.zone_members * rank / (1 << 64)))
-        return since + self._config.graft_timeout * (slot + (1 if parent is None else 2))
+        return announced_at + self._config.graft_timeout * (slot + (1 if parent is None else 2))
 
-    def record_lag(self, link: TreeLink, since: float | None, now: float) -> None:
-        """Update the lag estimate after `link` pushed a bundle first announced at `since`.
+    def record_lag(self, link: TreeLink, announced_at: float | None, now: float) -> None:
+        """Update the lag estimate after `link` pushed a bundle that was announced earlier.
 
-        On a loaded machine, pushes regularly exceed `graft_timeout`, and grafting would double the
-        load that delayed them. Each link's lag is smoothed like the RTT in RFC 6298. The typical
-        lag is the one exceeded by a quarter of the parents (at least one), so it reflects a slow
-        machine rather than one slow parent. With the median, 8 busy publishers caused three times
-        as many grafts.
+        On a loaded machine, pushes often trail IHAVEs by more than `graft_timeout`, and grafting
+        would double the load that delayed them. Each link's lag is smoothed like the RTT in RFC
+        6298. The typical lag is the highest one after ignoring the slowest quarter of the parents
+        (at least one), so it reflects a slow local machine rather than one slow parent. Using the
+        median instead caused three times as many grafts with 8 busy publishers.
         """
-        if since is None:
+        if announced_at is None:
             return
-        lag_s = now - since
+        lag_s = now - announced_at
         if link.lag_s == 0.0:
             link.lag_s, link.lag_deviation_s = lag_s, lag_s / 2
         else:
@@ -123,11 +135,11 @@ class Grafter:
 
     def on_repaired(self, key: StreamKey, first: int) -> None:
         """Remember when a repaired bundle was first announced, in case its push arrives late."""
-        since = self._missing.announced_at(key, first)
-        if since is not None:
+        announced_at = self._missing.announced_at(key, first)
+        if announced_at is not None:
             if len(self._repaired) >= MAX_REPAIRED:
                 del self._repaired[next(iter(self._repaired))]
-            self._repaired[key, first] = since
+            self._repaired[key, first] = announced_at
 
     def on_duplicate(self, link: TreeLink, key: StreamKey, first: int, now: float) -> None:
         """Take a lag sample if a duplicate push shows that a graft was premature."""
@@ -217,9 +229,9 @@ class Grafter:
     def pull(self, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Graft the next page of messages from the peer's digests, if pacing allows."""
         requests = self._puller.next_requests(link.peer, now)
-        for key, span, since in requests:
+        for key, span, announced_at in requests:
             stream = self._streams.by_key.get(key)
-            due = self.graft_at(key[0], link.peer, since, now)
+            due = self.graft_at(key[0], link.peer, announced_at, now)
             if stream is not None and span[0] < stream.seen.highest:
                 # Later messages have already arrived, so no push is coming for these.
                 due = now
@@ -230,7 +242,7 @@ class Grafter:
     def on_rejected(
         self, link: TreeLink, frame: GraftRefused, now: float, effects: list[Effect]
     ) -> None:
-        """Handle a graft rejection: the peer is busy, lacks the ranges or is at its child limit."""
+        """Handle a rejected graft: the peer is busy, lacks the data or has too many children."""
         self._counters.grafts_refused += 1
         key = (frame.origin, frame.epoch)
         origin = self._streams.origins.get(frame.origin)
@@ -239,8 +251,10 @@ class Grafter:
                 origin.full_links |= link.bit
                 origin.full_at = now
         elif frame.reason is GraftRefusedReason.BUSY:
-            busy = [self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges]
-            if any(busy):  # at least one range came from a digest
+            from_digest = [
+                self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges
+            ]
+            if any(from_digest):  # at least one range came from a digest
                 self._puller.on_busy(link.peer, now)
         else:
             for span in frame.ranges:
@@ -267,8 +281,9 @@ class Grafter:
     ) -> bool:
         """Return whether this graft should also ask `link` to become the parent.
 
-        This is allowed once per origin and `graft_timeout`, and never for ranges from a digest,
-        which are old. Cross-zone peers are subject to `_cross_zone_graft_at`.
+        Promotion is allowed once per origin per `graft_timeout`. It is never triggered by a range
+        from a digest, because those are old. Cross-zone peers are subject to
+        `_cross_zone_graft_at`.
         """
         if gap.announcers[link.peer] == DIGEST or gap.key[0] == self._me or link.demoted:
             return False
@@ -289,7 +304,7 @@ class Grafter:
 
     def _promote(
         self,
-        key: MemberKey,
+        origin_key: MemberKey,
         origin: Origin | None,
         link: TreeLink,
         now: float,
@@ -299,23 +314,25 @@ class Grafter:
             origin.promoted_at = now
             self._trees.set_parent(origin, link, effects)
             return
-        # No bundle from this origin has arrived yet; it may not even exist.
+        # No bundle from this origin has arrived yet, and it may not exist, so remember the parent
+        # only briefly.
         pending = self._streams.pending_parents
         while pending:
             oldest = next(iter(pending))
             if now - pending[oldest][0] < max(self._config.graft_timeout, DIGEST_TIMEOUT_S):
                 break
             del pending[oldest]
-        pending.pop(key, None)
-        pending[key] = (now, link.peer)
+        pending.pop(origin_key, None)
+        pending[origin_key] = (now, link.peer)
 
     def reparent(
-        self, orphans: Collection[Origin], lost: TreeLink, now: float, effects: list[Effect]
+        self, orphans: Collection[Origin], old_parent: TreeLink, now: float, effects: list[Effect]
     ) -> None:
-        """Graft a new parent for each origin that was orphaned by the link `lost`.
+        """Graft a new parent for each origin whose parent was `old_parent`.
 
-        Children are not eligible. Links to the zone of `lost` are preferred, because the rest of
-        the local zone gets the origin from elsewhere or from this node.
+        Children are not eligible. Links to the old parent's zone are preferred, because if that
+        zone is remote, other members of the local zone may depend on this node for the origin's
+        bundles.
         """
         batch = GraftBatch(self._counters)
         active = [o for o in orphans if o.epochs and now - o.active_at <= ORIGIN_IDLE_S]
@@ -323,8 +340,8 @@ class Grafter:
         ranked = sorted(
             (link for link in self._links.by_peer.values() if not link.demoted),
             key=lambda link: (
-                link.zone != lost.zone,
-                link.cross_zone != lost.cross_zone,
+                link.zone != old_parent.zone,
+                link.cross_zone != old_parent.cross_zone,
                 link.failures,
                 link.latency_s,
             ),

@@ -1,7 +1,8 @@
 """The queue of pending IHAVE announcements (Plumtree's lazy queue).
 
-A delivered bundle is queued with one bit for each link that needs an IHAVE. The bit is cleared when
-the IHAVE is sent or the peer is known to have the bundle, but never by a change to the tree.
+A delivered bundle (a batch of messages) is queued with one bit for each link that needs an IHAVE.
+The bit is cleared when the IHAVE is sent or the peer is known to have the bundle, but never by a
+change to the tree. A stream is the messages from one run of one publisher.
 """
 
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
-# Limit on how far partial overlaps may fragment one stream's entries.
+# Stop splitting a stream's entries once it has this many.
 MAX_FRAGMENTS = 64
 
 
@@ -40,7 +41,8 @@ class PendingIHave:
 class IHaveQueue:
     """All pending IHAVEs, in delivery order.
 
-    Each stream also keeps a list of its own entries, which callers pass in to avoid a search.
+    Each stream also keeps a list of its own entries, which callers pass as `pending` to avoid a
+    search.
     """
 
     def __init__(self) -> None:

@@ -1,20 +1,21 @@
 """Lazy push: batching and timing of IHAVE announcements.
 
-In a full mesh, one peer pushes a bundle to a member and all others announce it, although one IHAVE
-is enough to repair a lost push. If all of them did so within `ihave_interval`, IHAVEs and their
-acks would dominate the traffic of a quiet cluster. So only these IHAVEs are sent that soon:
+In a full mesh, one peer pushes a bundle (a batch of messages) to a member and all others announce
+it, although one IHAVE is enough to repair a lost push. If every IHAVE were sent within
+`ihave_interval`, IHAVEs and their acks would dominate the traffic of a quiet cluster. So only these
+IHAVEs are urgent and sent that soon:
 
-- those on urgent links: all same-zone links of a partial mesh, where repairs can span several hops;
+- those on the same-zone links of a partial mesh, where repairs can span several hops;
 - those to peers that may have no other source, for example because their link was congested;
 - all of them after a suspected member or path failure (`expedite`).
 
 The rest go in a late batch, which waits up to LATE_INTERVALS times as long. By then most peers have
 announced the same bundles to this node and need no IHAVE.
 
-In a full mesh, one node's IHAVE reaches every member except its children. The other members
-therefore defer theirs by DEFER_INTERVALS late intervals, and then notify only peers that still seem
-to lack the bundle. Relays wait longer than leaves, because their children need an IHAVE from
-another node.
+In a full mesh, one node's IHAVE reaches every member except that node's children. A member that
+receives an IHAVE therefore defers its own by DEFER_INTERVALS late intervals, and then sends it only
+to peers that still seem to be missing the bundle. Relays delay their late batch longer than leaves,
+so that a leaf announces first: a relay's IHAVE would not reach its own children.
 """
 
 from math import inf
@@ -24,15 +25,15 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink, PendingIHave
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
-# Batch delay, as a (min, max) fraction of the interval. Both ends of a link get a bundle within
-# milliseconds; with jitter, the first IHAVE usually suppresses the other. The late interval is
-# longer, so a narrower range gives the same spread.
+# Batch delays, as (min, max) fractions of the urgent and late intervals. Both ends of a link get a
+# bundle within milliseconds; with jitter, one end's IHAVE usually suppresses the other's. The late
+# interval is longer, so a narrower range gives the same spread.
 URGENT_JITTER, LATE_JITTER = (0.5, 1.0), (0.7, 0.95)
 # Late batch delay in a full mesh, for nodes without and with children.
 LEAF_JITTER, RELAY_JITTER = (0.5, 0.65), (0.65, 0.8)
 # The late interval as a multiple of `ihave_interval`. Not tuned.
 LATE_INTERVALS = 4
-# Late intervals by which to defer an IHAVE that another member has already sent. Not tuned.
+# An IHAVE that another member has already sent is deferred by this many late intervals. Not tuned.
 DEFER_INTERVALS = 10
 
 
@@ -96,7 +97,9 @@ class Announcer:
         """Queue an IHAVE for `links`, and return whether the urgent batch is full.
 
         Args:
-            urgent: links that need it within `ihave_interval`, in addition to `urgent_links`.
+            pending: the queued entries of the stream `key`.
+            urgent: links that need the IHAVE within `ihave_interval`, in addition to
+                `urgent_links`.
             is_pushed: whether this node also pushes the bundle to children.
             is_announced: whether a peer has already announced it.
         """
@@ -154,8 +157,8 @@ class Announcer:
         links = self._close_urgent_batch() if self._urgent_at <= now else 0
         if self._late_at > now:
             return self._queue.pop(links)
-        # Skip links with only recent entries. Their peers announced the older bundles first, and
-        # may do so again.
+        # Skip links that have only recent entries. Their peers announced the older bundles before
+        # this node did, and may do the same for the recent ones.
         shortest, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
         links |= self._queue.links_queued_before(now - shortest * self._late_s)
         frames = self._queue.pop(links)

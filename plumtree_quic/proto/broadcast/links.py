@@ -1,6 +1,7 @@
 """Per-link state for the broadcast trees: zone, latency, congestion and graft rate limit.
 
-Each link is assigned one bit, so a set of links is a bitmask.
+Each link is assigned one bit, so a set of links is a bitmask. A link carries several lanes (QUIC
+streams): the gossip lane for normal messages, and the bulk lane for chunks of large ones.
 """
 
 from collections.abc import Sequence
@@ -21,16 +22,19 @@ class TreeLink:
 
     Attributes:
         cross_zone: whether the peer is in another zone.
-        last_active_at, last_frame_at: time of the last liveness signal and broadcast frame.
+        last_active_at: time of the last sign of life from the peer.
+        last_frame_at: time of the last broadcast frame from the peer.
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
         silent_after_s: idle time after which the link counts as silent.
-        origins_pushed: number of origins for which the link is eager.
+        eager_origin_count: number of origins for which the link is eager.
         failures: consecutive grafts that the peer left unanswered.
         demoted: whether the peer is barred from becoming a parent.
-        lag_s, lag_deviation_s: how far its pushes trail IHAVEs, last sampled at `lag_at`.
+        lag_s, lag_deviation_s: mean and deviation of the delay between another peer's IHAVE and
+            this peer's push, last sampled at `lag_at`.
         pushed_at: when the peer last pushed a new bundle as a parent.
-        repair_cursor: stream and end of the last range that was repaired for the peer.
+        repair_cursor: stream and last sequence number of the latest range retransmitted to the
+            peer.
     """
 
     peer: NodeId
@@ -67,7 +71,7 @@ class TreeLinks:
         congested, bulk_congested: bitmasks of links whose gossip or bulk lane is full.
         protected: peers that are exempt from `max_eager_peers`.
         is_mesh: whether the overlay is a full mesh.
-        zone_members: size of the local zone, including this node.
+        zone_size: number of members in the local zone, including this node.
     """
 
     def __init__(self, config: PlumtreeConfig) -> None:
@@ -102,16 +106,16 @@ class TreeLinks:
         """Remove and return the link to `peer`, if any. Its bit will be reused."""
         link = self.by_peer.pop(peer, None)
         if link is not None:
-            keep = ~link.bit
-            self.all &= keep
-            self.cross_zone &= keep
-            self.congested &= keep
-            self.bulk_congested &= keep
+            other_links = ~link.bit
+            self.all &= other_links
+            self.cross_zone &= other_links
+            self.congested &= other_links
+            self.bulk_congested &= other_links
             self._free_bits.append(link.bit)
         return link
 
     def set_zone(self, peer: NodeId, zone: str) -> None:
-        """Update the zone of `peer` from its latest record."""
+        """Update the zone of `peer` after a membership update."""
         link = self.by_peer.get(peer)
         if link is not None and link.zone != zone:
             link.zone, link.cross_zone = zone, zone != self._config.zone

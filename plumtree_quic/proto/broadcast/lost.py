@@ -1,8 +1,8 @@
 """Counts lost messages: sequence gaps that no peer can repair anymore.
 
-A node that was partitioned for longer than its peers retain messages sees a gap once later messages
-arrive, but an unordered subscriber would never notice. This module only counts gaps and leaves them
-open, so a late message is still delivered.
+If a node is partitioned for longer than its peers retain messages, later messages leave a gap in
+that origin's sequence numbers. A subscriber that does not require ordering would never notice. This
+module only counts such gaps and leaves them open, so a late message is still delivered.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,25 +16,26 @@ from plumtree_quic.proto.broadcast.streams import Stream
 
 @attrs.define(eq=False)
 class LostMessages:
-    """Scans all streams every `interval_s` while messages arrive, and once more afterward.
+    """Scans all streams every `interval_s` while messages arrive, and once more after they stop.
 
     Attributes:
         interval_s: the scan interval, and the age at which a gap counts as lost.
         check_at: time of the next scan, or inf.
-        is_joining: whether the next scan should ignore existing gaps. Those found right after a
-            join either predate this node or are shared by its peers.
+        is_joining: whether the next scan should ignore existing gaps. Messages missing right after
+            a join either predate the join or are missing on the peers too.
     """
 
     interval_s: float
     check_at: float = inf
     is_joining: bool = True
     _joined_at: float = inf
-    # For each stream with gaps: (highest sequence number, messages counted) at the last scan.
+    # For each stream with gaps: (highest sequence number, messages counted as lost) at the last
+    # scan.
     _last_scan: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
     _chunking: set[StreamKey] = attrs.field(factory=set)
 
     def on_joined(self, now: float) -> None:
-        """Record when the join baseline was set."""
+        """Record when this node finished joining."""
         self._joined_at = now
 
     def schedule(self, now: float) -> None:
@@ -45,7 +46,10 @@ class LostMessages:
             self.check_at = now + self.interval_s
 
     def on_chunk(self, key: StreamKey) -> None:
-        """Record a chunk. Origins number all chunks before sending them, so gaps are expected."""
+        """Record a chunk of a large message, which exempts its stream from the next scan.
+
+        An origin numbers all chunks before it sends any, so temporary gaps are expected.
+        """
         self._chunking.add(key)
 
     def check(
@@ -78,7 +82,7 @@ class LostMessages:
 
 
 def _count_missing(stream: Stream, highest: int) -> int:
-    """Count the missing messages up to `highest`, excluding history."""
+    """Count the missing messages up to `highest`, excluding those from before the join."""
     return sum(
         last - first + 1 - sum(high - low + 1 for low, high in stream.history.within(first, last))
         for first, last in stream.seen.missing(1, highest)

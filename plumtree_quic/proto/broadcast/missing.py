@@ -1,6 +1,7 @@
 """Tracks messages that were announced but not received, with their announcers and graft timers.
 
-State is kept per range, never per message. grafting.py decides which peer to graft, and when.
+State is kept per range of sequence numbers (a "gap"), never per message. A peer announces a range
+either in an IHAVE or in an anti-entropy digest. grafting.py decides which peer to graft, and when.
 """
 
 from bisect import bisect_left, insort
@@ -13,11 +14,11 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Range
 
 StreamKey = tuple[MemberKey, int]
-"""(origin, epoch)."""
+"""Identifies a stream: the messages of one origin in one epoch (run of its process)."""
 
 # Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
 MAX_ANNOUNCED_IDS = 1_000
-# Sentinel hop count for a range learned from a digest.
+# Used in place of a hop count if a range was announced in a digest rather than an IHAVE.
 DIGEST = -1
 # Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
 MAX_BACKOFF_S = 4.0
@@ -31,11 +32,12 @@ class MissingRange:
     """A range of missing messages that share the same announcers and retry state.
 
     Attributes:
-        since, due: when the range was first announced, and when its timer fires.
-        announcers: hop count (or DIGEST) for each peer that announced it.
+        announced_at, due: when the range was first announced, and when its timer fires.
+        announcers: hop count (or DIGEST_HOP) for each peer that announced it.
         graft_counts: number of grafts sent to each peer.
         grafted_peer: target of the outstanding graft, sent at `grafted_at`.
         awaiting_push: whether the node is still waiting for a push and has sent no graft.
+        is_open: false once the range is received or abandoned, which invalidates its heap entries.
     """
 
     key: StreamKey
@@ -173,7 +175,7 @@ class MissingRanges:
     ) -> tuple[NodeId, ...]:
         """Mark a range as received, and return the peers that had announced all of it.
 
-        If `served_by` sent it as a repair, the timeout for the rest of its graft is extended.
+        If `served_by` sent the range in reply to a graft, the rest of that graft gets more time.
         """
         gaps = self.by_stream.get(key)
         if gaps is None:
@@ -182,15 +184,17 @@ class MissingRanges:
         if low == len(gaps) or gaps[low].first > last:
             return ()
         high = low
-        common: dict[NodeId, int] | None = None
-        covered = 0
+        common_announcers: dict[NodeId, int] | None = None
+        covered_ids = 0
         while high < len(gaps) and gaps[high].first <= last:
             gap = gaps[high]
-            covered += min(gap.last, last) - max(gap.first, first) + 1
-            if common is None:
-                common = dict(gap.announcers)
+            covered_ids += min(gap.last, last) - max(gap.first, first) + 1
+            if common_announcers is None:
+                common_announcers = dict(gap.announcers)
             else:
-                common = {p: hop for p, hop in common.items() if p in gap.announcers}
+                common_announcers = {
+                    p: hop for p, hop in common_announcers.items() if p in gap.announcers
+                }
             high += 1
         if gaps[low].first < first:
             self._split(gaps, gaps[low], first)
@@ -204,7 +208,11 @@ class MissingRanges:
         del gaps[low:high]
         if not gaps:
             del self.by_stream[key]
-        return tuple(common) if common is not None and covered == last - first + 1 else ()
+        return (
+            tuple(common_announcers)
+            if common_announcers is not None and covered_ids == last - first + 1
+            else ()
+        )
 
     def record_graft(self, gap: MissingRange, peer: NodeId, now: float) -> None:
         """Record a graft sent to `peer`. The caller schedules the timeout."""
@@ -218,7 +226,7 @@ class MissingRanges:
         return min(self._graft_timeout_s * (1 << min(gap.retries, 16)), MAX_BACKOFF_S)
 
     def on_busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
-        """Handle a BUSY rejection: try another announcer next, or retry `peer` after a backoff.
+        """Handle a graft rejected as BUSY: try another announcer, or retry `peer` after a backoff.
 
         Returns whether the range came from a digest of `peer`.
         """
@@ -238,7 +246,7 @@ class MissingRanges:
     def on_gone(
         self, key: StreamKey, first: int, last: int, peer: NodeId, now: float
     ) -> list[Range]:
-        """Handle a GONE rejection, and return the parts that came from a digest of `peer`."""
+        """Handle a graft rejected as GONE, and return the parts that came from digests."""
         from_digest: list[Range] = []
         for gap in self._slice(key, first, last, peer):
             if gap.announcers[peer] == DIGEST:

@@ -1,13 +1,16 @@
 """Plumtree: eager push along a spanning tree, lazy push (IHAVE) on all other links.
 
 Follows Leitao, Pereira and Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), with one directed
-tree per origin. This module deduplicates and forwards bundles (signed batches of messages).
-trees.py maintains the trees, grafting.py sends grafts, repair.py handles them, and sync/ runs
-anti-entropy. None of them tracks membership, and all bundles arrive with verified signatures.
+tree per origin (publisher). This module deduplicates and forwards bundles (batches of messages),
+whose signatures the caller has already verified. trees.py maintains the trees, grafting.py sends
+grafts, repair.py answers them with repairs (retransmissions), and sync/ runs anti-entropy.
+
+A stream is the messages from one run (epoch) of an origin. Its baseline is the messages that
+predate this node's join and so count as seen (join/baseline.py). Sets of links are bitmasks.
 
 Invariant: for each link that is up, a delivered bundle has been pushed, is queued for an IHAVE, or
-is known to be at the peer. Bundles delivered before the link came up are covered by its first sync.
-A node that may not relay upholds this for its own bundles only.
+is known to be at the peer. Bundles delivered before the link came up are covered by the link's
+first sync. A node that may not relay upholds this for its own bundles only.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,11 +53,12 @@ from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Push, Send
 
 # At 40 bytes per entry, this many fit in one frame.
 MAX_IHAVE_ENTRIES = 1_024
-# Minimum time a bundle stays cached, regardless of the message count limit. It covers all graft
-# retries, a sync round and all retries again, even if event loops lag by seconds (measured: 3 s is
-# too short for 8 busy nodes on 2 cores).
+# Minimum time a bundle stays cached, regardless of the message count limit. It is long enough for a
+# peer to exhaust its graft retries, sync, and exhaust them again, even if event loops lag by
+# seconds (measured: 3 s is too short for 8 busy nodes on 2 cores).
 REPAIR_WINDOW_S = 15.0
-# A neighbor normally starts a sync round within SYNC_DELAY_S (anti_entropy.py) of the previous one.
+# How long to wait for a neighbor's follow-up sync after a join. That sync normally starts within
+# SYNC_DELAY_S (anti_entropy.py) of the first.
 SYNC_GRACE_S = 1.5
 CACHE_SWEEP_INTERVAL_S = 1.0
 
@@ -63,14 +67,14 @@ class Plumtree:
     """The sans-I/O broadcast protocol of one node.
 
     Args:
-        me: this node's key.
+        local_key: this node's member key.
         epoch: this node's epoch.
         rng: picks initial eager peers, sync partners and timer jitter.
         decode: decodes a cached bundle.
     """
 
     def __init__(
-        self, me: MemberKey, epoch: int, config: PlumtreeConfig, rng: Random, decode: Decode
+        self, local_key: MemberKey, epoch: int, config: PlumtreeConfig, rng: Random, decode: Decode
     ) -> None:
         self._config = config
         self._decode = decode
@@ -81,17 +85,17 @@ class Plumtree:
         missing = self._missing = MissingRanges(config.graft_timeout)
         hashes = self._hashes = SeenHashes(by_key)
         sync = self.sync = AntiEntropy(config.sync, rng, by_key, hashes, missing, counters)
-        puller = self.puller = Puller((me, epoch), config, by_key, missing, sync, counters)
+        puller = self.puller = Puller((local_key, epoch), config, by_key, missing, sync, counters)
         repair_s = min(REPAIR_WINDOW_S, ttl_s)
         cache = self._cache = Cache(ttl_s, config.message_cache_max_size, repair_s)
         ihaves = self._ihaves = IHaveQueue()
         self._announcer = Announcer(config, rng, ihaves)
         streams = self.streams = Streams(
-            (me, epoch), by_key, links, decode, hashes, missing, ihaves
+            (local_key, epoch), by_key, links, decode, hashes, missing, ihaves
         )
-        trees = self.trees = Trees(me, config, rng, links, streams.origins, counters)
+        trees = self.trees = Trees(local_key, config, rng, links, streams.origins, counters)
         grafter = self._grafter = Grafter(
-            me, config, rng, links, streams, trees, missing, sync, puller, counters
+            local_key, config, rng, links, streams, trees, missing, sync, puller, counters
         )
         self._repair_server = RepairServer(
             config, decode, links, streams, trees, cache, ihaves, self._send_ihaves, counters
@@ -172,7 +176,7 @@ class Plumtree:
         return effects
 
     def demote(self, peer: NodeId, now: float) -> list[Effect]:
-        """Replace `peer` as a parent in every tree, and bar it for the lifetime of its link."""
+        """Replace `peer` as a parent in every tree, and never adopt it again on this link."""
         link = self.links.by_peer.get(peer)
         if link is None or link.demoted:
             return []
@@ -189,7 +193,8 @@ class Plumtree:
     ) -> None:
         """Update the overlay topology; see `TreeLinks` for the arguments.
 
-        In a full mesh, a new tree starts with all same-zone links, otherwise with `eager_fanout`.
+        In a full mesh, a new tree starts with all same-zone links eager; otherwise `eager_fanout`
+        links are.
         """
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
@@ -203,7 +208,7 @@ class Plumtree:
         return effects
 
     def set_peer_zone(self, peer: NodeId, zone: str) -> None:
-        """Update the zone of `peer` from its latest record."""
+        """Update the zone of `peer` after a membership update."""
         self.links.set_zone(peer, zone)
         self._update_urgent_links()
 
@@ -264,8 +269,8 @@ class Plumtree:
     ) -> list[Effect]:
         """Mark a bundle as seen without delivering or forwarding it.
 
-        Set `is_expired` for a possible duplicate of an expired message. Otherwise the bundle counts
-        as rejected by the application.
+        Set `is_expired` if the bundle is so old that it may duplicate a message whose state has
+        expired. Otherwise it is counted as rejected by the application.
         """
         link = self.links.by_peer.get(peer)
         bundle = frame.bundle
@@ -311,19 +316,19 @@ class Plumtree:
             return
         origin = stream.origin
         effects.append(self._make_delivery(stream, frame, link))
-        lead: tuple[NodeId, float] | None = None
+        early_ihave: tuple[NodeId, float] | None = None
         if link is origin.parent and self._missing.by_stream:
-            since = self._missing.announced_at(stream.key, bundle.first)
-            self._grafter.record_lag(link, since, now)
+            announced_at = self._missing.announced_at(stream.key, bundle.first)
+            self._grafter.record_lag(link, announced_at, now)
             announcer = self._missing.first_announcer(stream.key, bundle.first)
-            if announcer is not None and since is not None:
-                lead = (announcer, now - since)
-        known = self._mark_seen(stream, bundle, now)
+            if announcer is not None and announced_at is not None:
+                early_ihave = (announcer, now - announced_at)
+        holders = self._mark_seen(stream, bundle, now)
         self.trees.restart_if_idle(origin, now, effects)
         self.trees.on_new_push(origin, link, now, effects)
-        if lead is not None and origin.fast_ihaves_left and not self.links.is_mesh:
-            self.trees.on_early_ihave(stream, *lead, now, effects)
-        self._forward(stream, bundle, frame.hop, link, known, now, effects)
+        if early_ihave is not None and origin.fast_ihaves_left and not self.links.is_mesh:
+            self.trees.on_early_ihave(stream, *early_ihave, now, effects)
+        self._forward(stream, bundle, frame.hop, link, holders, now, effects)
 
     def _on_repair(self, link: TreeLink, frame: Repair, now: float, effects: list[Effect]) -> None:
         bundle = frame.bundle
@@ -350,11 +355,12 @@ class Plumtree:
         effects.append(delivery)
         self._grafter.on_repaired(stream.key, bundle.first)
         self.puller.on_accepted(link.peer, stream.key, bundle.count, len(bundle.raw), now)
-        known = self._mark_seen(stream, bundle, now, served_by=link.peer)
+        holders = self._mark_seen(stream, bundle, now, served_by=link.peer)
         self.trees.restart_if_idle(stream.origin, now, effects)
         if not delivery.history:
-            # Peers already treat history as old; any that want it will find it in our digest.
-            self._forward(stream, bundle, frame.hop, link, known, now, effects, repair=True)
+            # History (messages from before the join) is not forwarded. Peers that want it find it
+            # by anti-entropy.
+            self._forward(stream, bundle, frame.hop, link, holders, now, effects, repair=True)
 
     def _make_delivery(
         self, stream: Stream, frame: Gossip | Chunk | Repair, link: TreeLink
@@ -373,14 +379,14 @@ class Plumtree:
         first, last = bundle.first, bundle.last
         seen = stream.seen
         if stream is self.streams.local and not seen.covers(first, last):
-            # This process never sent it, so another node is using our key.
+            # This process never sent the bundle, so another node is using our key.
             self._report_equivocation(bundle, None, effects)
             return False
         if not seen.overlaps(first, last):
             return True
         if stream.baseline and stream.overlaps_only_baseline(first, last):
-            # Trust a push over the baseline, even from the peer that supplied the baseline: its
-            # digest may have overtaken the push in transit.
+            # The baseline came from a peer's digest, which may have overtaken this push in transit.
+            # A push therefore counts as new, even if it comes from that same peer.
             return pushed or not self.baseline.was_supplied_by(stream, link.peer, first, last)
         cached = stream.cached.find(first)
         if seen.covers(first, last) and (
@@ -401,7 +407,10 @@ class Plumtree:
     def _check_gap_limit(
         self, stream: Stream, bundle: Bundle, link: TreeLink, now: float, effects: list[Effect]
     ) -> bool:
-        """Return whether `bundle` fits within MAX_GAPS gaps, abandoning the lowest if needed."""
+        """Return whether `bundle` can be accepted without exceeding MAX_GAPS sequence gaps.
+
+        At the limit, the lowest gap is abandoned if no peer offers it.
+        """
         seen = stream.seen
         if len(seen) < MAX_GAPS or not seen.opens_gap(bundle.first, bundle.last):
             return True
@@ -409,7 +418,6 @@ class Plumtree:
             return True
         gap = seen.lowest_gap()
         if gap is not None and self._missing.untracked(stream.key, *gap) == [gap]:
-            # No peer offers this range anymore.
             self.counters.tree_ids_lost += gap[1] - gap[0] + 1
             seen.add(*gap)
             self._hashes.touch(stream.key)
@@ -432,13 +440,13 @@ class Plumtree:
         origin.signed_ms = max(origin.signed_ms, bundle.signed_at)
         if stream.baseline:
             stream.baseline.remove(bundle.first, bundle.last)
-        known = 0
+        holders = 0
         if self._missing.by_stream:
             for peer in self._missing.fill(stream.key, bundle.first, bundle.last, now, served_by):
-                known |= self.links.by_peer[peer].bit
+                holders |= self.links.by_peer[peer].bit
         if origin.active_at == inf:
             origin.active_at = now
-        return known
+        return holders
 
     def _forward(
         self,
@@ -446,7 +454,7 @@ class Plumtree:
         bundle: Bundle,
         hop: int,
         link: TreeLink | None,
-        known: int,
+        holders: int,
         now: float,
         effects: list[Effect],
         *,
@@ -454,53 +462,54 @@ class Plumtree:
     ) -> None:
         """Cache a delivered bundle, push it to eager peers and queue IHAVEs for the rest.
 
-        `link` is its source (None if local), and `known` is the bitmask of links that have it.
+        `link` is its source (None if local). `holders` is the bitmask of links that already have
+        it.
         """
         origin, links = stream.origin, self.links
         is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
         announce_now = is_converging and origin.started
         relays = link is None or self.trees.relays
         if relays and not origin.started:
-            self.trees.start(origin, link, known, effects, repair=repair)
+            self.trees.start(origin, link, holders, effects, repair=repair)
         origin.active_at = origin.received_at = now
         origin.hops = hop
         self.counters.tree_delivered += 1
         pushed_by = link.peer if link is not None and not repair else None
-        is_announced = known != 0 and not repair
+        is_announced = holders != 0 and not repair
         cached = CachedBundle(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
         self._cache.put(stream.cached, cached)
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
-            known |= link.bit if relays else links.all
+            holders |= link.bit if relays else links.all
         congested = links.congested
         if bundle.chunk_count > 1:
             congested |= links.bulk_congested
             self._lost.on_chunk(stream.key)
-        pushed = origin.eager_links & ~(known | congested)
-        if pushed:
-            if pushed != origin.targets_mask:
-                origin.targets = tuple(child.peer for child in links.select(pushed))
-                origin.targets_mask = pushed
+        push_links = origin.eager_links & ~(holders | congested)
+        if push_links:
+            if push_links != origin.targets_mask:
+                origin.targets = tuple(child.peer for child in links.select(push_links))
+                origin.targets_mask = push_links
             self.counters.tree_pushed += len(origin.targets)
             effects.append(Push(origin.targets, make_push_frame(hop, bundle)))
-        lazy = links.all & ~(known | pushed)
-        if not lazy:
+        lazy_links = links.all & ~(holders | push_links)
+        if not lazy_links:
             return
         # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
         # push was skipped because of congestion.
-        is_urgent = is_converging or (link is None and not pushed)
-        urgent = lazy if is_urgent else lazy & origin.eager_links
+        is_urgent = is_converging or (link is None and not push_links)
+        urgent_links = lazy_links if is_urgent else lazy_links & origin.eager_links
         is_full = self._announcer.add(
             stream.pending_ihaves,
             stream.key,
             bundle.first,
             bundle.last,
             hop,
-            lazy,
-            urgent,
+            lazy_links,
+            urgent_links,
             now,
-            is_pushed=pushed != 0,
+            is_pushed=push_links != 0,
             is_announced=is_announced,
         )
         if (announce_now and self._allow_immediate_ihave(origin, now)) or is_full:
@@ -557,18 +566,18 @@ class Plumtree:
                 if stream.pending_ihaves:
                     self._ihaves.cancel(stream.pending_ihaves, link.bit, first, last)
                     if self.links.is_mesh:
-                        following = stream.cached.find(last + 1)
-                        next_at = None if following is None else following.received_at
-                        self._announcer.defer(stream.pending_ihaves, first, last, next_at)
+                        next_bundle = stream.cached.find(last + 1)
+                        next_received_at = None if next_bundle is None else next_bundle.received_at
+                        self._announcer.defer(stream.pending_ihaves, first, last, next_received_at)
                 if stream.baseline:
                     self.baseline.on_announced(stream, link, first, last, effects)
                 if stream.seen.covers(first, last):
                     self.trees.optimize_path(stream, link, entry, now, effects)
                     continue
                 unseen = stream.seen.missing(first, last)
-                end = stream.seen.highest + MAX_AHEAD_IDS
-                if stream.seen and last > end:
-                    unseen = [(low, min(high, end)) for low, high in unseen if low <= end]
+                max_seq = stream.seen.highest + MAX_AHEAD_IDS
+                if stream.seen and last > max_seq:
+                    unseen = [(low, min(high, max_seq)) for low, high in unseen if low <= max_seq]
                     self._on_ihave_truncated(link, now)
             for span in unseen:
                 if key == self.streams.local.key:
@@ -620,8 +629,10 @@ class Plumtree:
             self.sync.advance(now, self._config.graft_timeout, effects)
         if self._sweep_at <= now:
             self._cache.expire(now)
-            oldest = self._cache.oldest_expires_at()
-            self._sweep_at = inf if oldest is None else max(oldest, now + CACHE_SWEEP_INTERVAL_S)
+            expires_at = self._cache.oldest_expires_at()
+            self._sweep_at = (
+                inf if expires_at is None else max(expires_at, now + CACHE_SWEEP_INTERVAL_S)
+            )
             self._lost.schedule(now)
         if self._lost.check_at <= now:
             missed = self._lost.check(self.streams.by_key, self._repair_predicate(), now)
@@ -629,7 +640,7 @@ class Plumtree:
         return effects
 
     def _repair_predicate(self) -> Callable[[StreamKey], bool]:
-        """Return a predicate for streams that may still be repaired; always true if unknown."""
+        """Return a predicate for whether a stream may still be repaired; true when in doubt."""
         pending = self.puller.pending_streams()
         if pending is None or not self.links.by_peer:
             return lambda _key: True
@@ -638,7 +649,7 @@ class Plumtree:
     # --- queries --------------------------------------------------------------------------------
 
     def missing_count(self) -> int:
-        """Return the number of missing ranges that have been grafted."""
+        """Return the number of missing ranges for which a graft has been sent."""
         return self._missing.grafted_count()
 
     def pending_range_count(self) -> int:

@@ -1,7 +1,8 @@
 """Handles incoming grafts: retransmits the requested bundles and makes links eager.
 
-Grafts are rate-limited per link. Ranges that exceed a graft's byte budget are rejected as BUSY, and
-the peer requests them again.
+A bundle is a batch of messages, and a repair is a retransmitted bundle. Grafts are rate-limited per
+link. Ranges that exceed a graft's byte budget are rejected as BUSY, and the peer requests them
+again.
 """
 
 from collections.abc import Callable
@@ -32,8 +33,9 @@ from plumtree_quic.proto.effects import Effect, Push, RepairFromStore, Send
 MAX_HOP = 255
 # Byte budget for the repairs sent in response to one Graft frame.
 MAX_GRAFT_REPLY_BYTES = 1 << 20
-# A graft that yields at least this many bytes is charged only its fraction of the byte budget, so a
-# peer that pulls small pages gets the same throughput as one that requests everything at once.
+# A graft normally costs one token of the link's rate limit. If it yields at least this many bytes,
+# it costs only the fraction of the byte budget that it used. A peer that sends many small grafts
+# thus gets the same throughput as one that requests everything at once.
 MIN_GRAFT_PAGE_BYTES = 16_384
 
 
@@ -94,19 +96,19 @@ class RepairServer:
     def _promote(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Make `link` eager for `origin`, and flush the IHAVEs queued for it.
 
-        Bundles from the last `ihave_interval` are pushed instead. Older ones are only announced,
-        because the peer probably has them by now.
+        Queued bundles from the last `ihave_interval` are pushed rather than announced. Older ones
+        are only announced, because the peer probably has them by now.
         """
         if origin.parent is link:
-            # Our parent is looking for a source itself, so it cannot remain the parent.
+            # Our parent wants to become our child, so it cannot remain the parent.
             origin.parent = None
         self._trees.set_eager(origin, link, True, effects)
-        since = now - self._config.ihave_interval
+        cutoff = now - self._config.ihave_interval
         has_older = False
         for stream in origin.epochs.values():
             ranges = [(e.first, e.last) for e in stream.pending_ihaves if e.mask & link.bit]
             unannounced = [cached for span in ranges for cached in stream.cached.between(*span)]
-            recent = [cached for cached in unannounced if cached.received_at >= since]
+            recent = [cached for cached in unannounced if cached.received_at >= cutoff]
             has_older = has_older or len(recent) < len(unannounced)
             for span in Intervals.of((cached.first, cached.last) for cached in recent).ranges():
                 self._ihaves.cancel(stream.pending_ihaves, link.bit, *span)
@@ -130,7 +132,7 @@ class RepairServer:
             is_continuation = link.repair_cursor == (stream.key, first - 1)
             for cached in index.between(first, last):
                 if is_continuation and cached.first < first:
-                    # This bundle straddles two pages and was sent with the previous one.
+                    # This bundle straddles two consecutive grafts, and was sent for the first.
                     continue
                 if budget <= 0:
                     end = max(first, cached.first) - 1

@@ -1,7 +1,11 @@
 """Per-origin message state: which messages this node has seen, and which it can retransmit.
 
-Each run of an origin's process is an epoch, with sequence numbers starting at 1. A stream is the
-messages of one epoch, and a bundle holds consecutive messages of one stream.
+An origin is a publishing node. Each run of its process is an epoch, with sequence numbers starting
+at 1. A stream is the messages of one epoch, and a bundle holds consecutive messages of one stream.
+Several origins (instances) can share one certificate identity.
+
+A floor is a low-water mark on signing times. Bundles signed at or before it count as seen, so that
+the state of departed origins can be discarded without redelivery (expiry.py).
 """
 
 from collections.abc import Sequence
@@ -28,14 +32,15 @@ MAX_GAPS = 1_024
 # A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
 # node can find its fastest link. Measured: a 1,000-node tree converges after 6 to 10.
 CONVERGENCE_BUNDLES = 16
-# Timestamps are persisted as the floors of reserved stream keys. `Streams.floor_ms` and
-# `Streams.newest_ms` use an origin that no member can have. A per-identity floor uses the
-# identity's key with an impossible epoch (epochs are start times, and this one is in 1970).
+# The store has no table for timestamps, so each is saved with FloorMoved, as the range (1,
+# timestamp) under a reserved stream key. `Streams.floor_ms` and `Streams.max_signed_ms` use an
+# origin that no member can have. A per-identity floor uses the identity's key with an impossible
+# epoch (epochs are start times, and this one is in 1970).
 RESERVED_ORIGIN = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
 FLOOR_KEY: StreamKey = (RESERVED_ORIGIN, 1)
 NEWEST_KEY: StreamKey = (RESERVED_ORIGIN, 2)
-# `newest_ms` is written this far ahead, because each write costs a commit.
+# `max_signed_ms` is set this far ahead, so that it rarely has to be written to the store.
 NEWEST_AHEAD_MS = 60_000
 
 
@@ -48,15 +53,15 @@ class Origin:
         eager_links: bitmask of the links this origin is pushed to.
         full_links: bitmask of peers at their child limit, last reported at `full_at`.
         started: whether the initial eager links have been chosen.
-        challenger: the non-parent link that was first with the last `streak` bundles.
+        challenger: a link other than the parent that delivered the last `streak` bundles first.
         active_at: time of the last bundle, for the idle timeout.
         pushed_at: when the parent last pushed a new bundle.
         promoted_at: when this node last grafted a new parent.
-        fast_ihaves_left: immediate IHAVEs remaining; the last was sent at `fast_ihave_at`.
+        fast_ihaves_left: how many more IHAVEs may skip batching; the last did at `fast_ihave_at`.
         hops, received_at: hop count and arrival time of the latest bundle.
         pruned_at: when each peer was last pruned.
-        targets: cached peer list for `targets_mask`.
-        signed_ms: signing time of the newest message.
+        targets: the peers in `targets_mask`, cached between pushes.
+        last_signed_ms: signing time of the newest message.
         floor_ms: bundles signed at or before this time count as seen.
         baseline_at: when a peer last reported messages that predate this node's join.
     """
@@ -92,8 +97,10 @@ class Stream:
 
     Attributes:
         seen: messages that were delivered, rejected or abandoned, or that predate the join.
-        cached, stored: bundles in the cache, and messages in the store.
-        baseline: the part of `seen` that predates the join, according to the first neighbor.
+        cached: the bundles in the cache.
+        stored: the messages in the store.
+        baseline: the part of `seen` that predates the join, according to this node's first
+            neighbor.
         history: pre-join messages that the application has requested.
     """
 
@@ -114,8 +121,8 @@ class Stream:
     def consume_history(self, bundle: Bundle) -> bool:
         """Return whether a new bundle is history, and remove it from `history`.
 
-        A chunked message is history only if all of its chunks are. Live subscriptions never receive
-        history, so they could not reassemble a mixed message.
+        A large message is split into chunks, and is history only if all of them are. Live
+        subscriptions never receive history, so they could not reassemble it if only some were.
         """
         if not bundle.is_chunk:
             is_history = self.history.overlaps(bundle.first, bundle.last)
@@ -148,10 +155,10 @@ class Streams:
     Attributes:
         by_key: all streams; shared with the other broadcast components.
         local: this node's own stream.
-        pending_parents: (time, peer) of the last graft for each origin not yet heard from.
+        pending_parents: (time, peer) of the last graft, for origins with no bundle received yet.
         floor_ms: upper bound on the signing times of messages from expired origins.
-        identity_floors_ms: the same per identity, where later than `floor_ms`.
-        newest_ms: upper bound on the signing times of all delivered messages.
+        identity_floors_ms: floors for single identities, kept only while later than `floor_ms`.
+        max_signed_ms: upper bound on the signing times of all delivered messages.
     """
 
     _local_key: StreamKey
@@ -226,14 +233,15 @@ class Streams:
             self._close(stream, effects)
         del self.origins[origin.key]
 
-    def drop_future_epochs(self, latest: int, *, local_only: bool) -> list[Effect]:
+    def drop_future_epochs(self, max_epoch: int, *, local_only: bool) -> list[Effect]:
         """Close streams with an epoch above `latest`, which indicates a wrong clock.
 
-        Call before the first link is up, or peers will repeatedly reject their messages.
+        Call before the first link is up, or peers will repeatedly reject the messages of those
+        streams.
         """
         effects: list[Effect] = []
         for origin in [self.local.origin] if local_only else self.origins.values():
-            for epoch in [candidate for candidate in origin.epochs if candidate > latest]:
+            for epoch in [candidate for candidate in origin.epochs if candidate > max_epoch]:
                 self._close(origin.epochs.pop(epoch), effects)
                 effects.append(OriginExpired(origin.key))
         return effects
@@ -245,7 +253,7 @@ class Streams:
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
     def raise_newest(self, signed_ms: int) -> FloorMoved:
-        """Raise `newest_ms` past `signed_ms`. Persist the returned effect before the bundle.
+        """Raise `max_signed_ms` past `signed_ms`. Persist the returned effect before the bundle.
 
         The clock may be set back across a restart, so this is the only reliable bound on the
         signing times of recovered streams.
@@ -266,17 +274,21 @@ class Streams:
     # --- persistence ----------------------------------------------------------------------------
 
     def recover(
-        self, key: StreamKey, seen: Sequence[Range], floor: Sequence[Range], held: Sequence[Range]
+        self,
+        key: StreamKey,
+        seen: Sequence[Range],
+        baseline: Sequence[Range],
+        stored: Sequence[Range],
     ) -> list[Effect]:
         """Restore a stream from the store. Call before any link is up.
 
-        `floor` lists the messages that predate the join, and `held` those still in the store.
+        `baseline` lists the messages that predate the join, and `stored` those still in the store.
         """
         if key[0] == RESERVED_ORIGIN:
-            self._recover_times(key, floor[-1][1])
+            self._recover_times(key, baseline[-1][1])
             return []
         if key[1] == IDENTITY_EPOCH:
-            self.identity_floors_ms[key[0]] = floor[-1][1]
+            self.identity_floors_ms[key[0]] = baseline[-1][1]
             return []
         effects: list[Effect] = []
         stream = self.open(*key, effects)
@@ -285,24 +297,28 @@ class Streams:
         stream.origin.signed_ms = self.newest_ms
         for span in seen:
             stream.seen.add(*span)
-        for span in floor:
+        for span in baseline:
             stream.seen.add(*span)
             stream.baseline.add(*span)
-        for span in held:
+        for span in stored:
             stream.stored.add(*span)
         self._hashes.touch(key)
         return effects
 
     def inherit(self, previous: "Streams") -> list[Effect]:
-        """Like `recover`, but from the previous epoch's in-memory state."""
+        """Like `recover`, but from the in-memory state of this node's previous epoch."""
         self.floor_ms, self.identity_floors_ms = previous.floor_ms, previous.identity_floors_ms
         self.newest_ms = previous.newest_ms
         effects: list[Effect] = []
         for key in sorted(previous.by_key, key=lambda stream_key: stream_key[1]):
             old = previous.by_key[key]
             if old.seen:
-                seen, floor, held = old.seen.ranges(), old.baseline.ranges(), old.stored.ranges()
-                effects += self.recover(key, seen, floor, held)
+                seen, baseline, stored = (
+                    old.seen.ranges(),
+                    old.baseline.ranges(),
+                    old.stored.ranges(),
+                )
+                effects += self.recover(key, seen, baseline, stored)
         return effects
 
     def _recover_times(self, key: StreamKey, ms: int) -> None:

@@ -1,10 +1,11 @@
 """Broadcast tree maintenance: eager peers, parent selection, pruning and path optimization.
 
-Each origin is the root of its own tree. A node receives eager pushes from one parent and forwards
-them to its children. A peer that pushes a duplicate is pruned.
+Each origin (publisher) is the root of its own tree. A node receives eager pushes of bundles
+(batches of messages) from one parent, and forwards them to its children. A peer that pushes a
+duplicate is pruned.
 
-An origin pushes to one neighbor in each other zone, called the bridge. Other nodes push across
-zones only when grafted.
+Members can be grouped into zones, such as data centers. An origin pushes to one neighbor in each
+other zone, called the bridge. Other nodes push across zones only when grafted.
 """
 
 from math import inf
@@ -23,11 +24,12 @@ from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, Prune
 
 # After this much silence a tree is rebuilt, because the origin's links may have changed.
 ORIGIN_IDLE_S = 600.0
-# How long an origin counts as publishing, and a lag sample stays valid. Not tuned.
+# How long an origin counts as an active publisher after its last bundle. grafting.py uses the same
+# period for its lag samples. Not tuned.
 RECENT_S = 10.0
-# Consecutive bundles that a link must deliver first to become the parent.
+# A link becomes the parent once it has been the first to deliver this many bundles in a row.
 PARENT_STREAK = 3
-# Minimum lead of an IHAVE over the parent's push to trigger a swap, as a fraction of the RTT.
+# A peer replaces the parent if its IHAVE arrives this fraction of an RTT before the parent's push.
 LEAD_RTT_FRACTION = 1 / 8
 
 
@@ -92,7 +94,7 @@ class Trees:
     def may_push(self, origin: Origin, link: TreeLink) -> bool:
         """Return whether `max_eager_peers` allows `link` as a child.
 
-        Ring neighbors and the only bridge to a zone are exempt from the limit.
+        Protected peers (ring neighbors in the overlay) and the only bridge to a zone are exempt.
         """
         limit = self._config.max_eager_peers
         return (
@@ -107,7 +109,7 @@ class Trees:
         self,
         origin: Origin,
         source: TreeLink | None,
-        known: int,
+        holders: int,
         effects: list[Effect],
         *,
         repair: bool,
@@ -116,12 +118,13 @@ class Trees:
 
         Args:
             source: the link that delivered the first bundle, or None if it is local.
-            known: bitmask of links that announced that bundle, and would only prune us.
+            holders: bitmask of links that announced that bundle, and so would prune a push.
             repair: whether the bundle arrived as a repair.
         """
         if repair and source is not None and not source.cross_zone:
-            # A peer in this zone announced it, so the tree already exists here and peers will graft
-            # us if needed. After a cross-zone repair, it still has to be built.
+            # A peer in this zone announced the bundle, so the tree already spans the zone, and
+            # peers will graft this node if needed. After a cross-zone repair, the tree must still
+            # be built.
             origin.started = True
             return
         links = self._links.by_peer.values()
@@ -129,7 +132,7 @@ class Trees:
         if not candidates:
             return
         origin.started = True
-        candidates = [link for link in candidates if not link.bit & known]
+        candidates = [link for link in candidates if not link.bit & holders]
         if source is None:
             self.build_bridges(origin, candidates, effects)
         candidates = [link for link in candidates if not link.cross_zone]
@@ -143,7 +146,7 @@ class Trees:
     def build_bridges(
         self, origin: Origin, candidates: list[TreeLink], effects: list[Effect]
     ) -> None:
-        """Pick a bridge for the local origin in each other zone that lacks one."""
+        """Pick a bridge for the local origin in each other zone that has none."""
         zones: dict[str, list[TreeLink]] = {}
         for link in candidates:
             if link.cross_zone and not link.demoted and not self._has_bridge(origin, link.zone):
@@ -176,7 +179,7 @@ class Trees:
     def on_new_push(
         self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]
     ) -> None:
-        """Update the parent or the challenger after `link` pushed a new bundle."""
+        """Handle a push of a new bundle. A link that keeps beating the parent replaces it."""
         if origin.parent is link:
             origin.pushed_at = link.pushed_at = now
             origin.challenger = None
@@ -221,11 +224,11 @@ class Trees:
     def on_early_ihave(
         self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
     ) -> None:
-        """Make `peer` the parent if its IHAVE beat the parent's push by a sufficient `lead_s`.
+        """Make `peer` the parent if its IHAVE preceded the parent's push by enough (`lead_s`).
 
-        This cannot form a cycle, because the new parent had the bundle before its child. An IHAVE
-        is only a claim, so peers with unanswered grafts are excluded, and the rule applies only to
-        the few bundles during which a tree converges.
+        This cannot form a cycle, because the new parent had the bundle before this node. An IHAVE
+        does not prove that the peer has the bundle, so peers with unanswered grafts are excluded,
+        and the rule applies only to the first few bundles of a tree.
         """
         origin = stream.origin
         parent, link = origin.parent, self._links.by_peer.get(peer)
@@ -236,7 +239,7 @@ class Trees:
             and not link.demoted
             and not link.failures
             and not origin.full_links & link.bit
-            # Never add a cross-zone copy, however fast that path is.
+            # Never replace a same-zone parent with a cross-zone one, however fast it is.
             and (parent.cross_zone or not link.cross_zone)
         ):
             self._swap_parent(stream, parent, link, now, effects)
@@ -256,8 +259,8 @@ class Trees:
         if link.cross_zone and not parent.cross_zone:
             return
         if parent.cross_zone and self._is_better_local_parent(stream, link, entry.hop, entry.last):
-            ready = now - origin.promoted_at >= self._config.graft_timeout
-            if ready and not origin.full_links & link.bit:
+            may_promote = now - origin.promoted_at >= self._config.graft_timeout
+            if may_promote and not origin.full_links & link.bit:
                 origin.promoted_at = now
                 self._send_graft(stream, link, effects)
                 self._switch_to_local_parent(origin, link, now, effects)
@@ -265,9 +268,9 @@ class Trees:
         cached = stream.cached.find(entry.last)
         if cached is None or cached.peer != parent.peer:
             return
-        gain = cached.hop - (entry.hop + 1)
+        hops_saved = cached.hop - (entry.hop + 1)
         if (
-            gain > self._config.optimization_threshold
+            hops_saved > self._config.optimization_threshold
             and now - cached.received_at <= link.rtt_s
             and now - origin.promoted_at >= self._config.graft_timeout
             and not origin.full_links & link.bit
@@ -277,9 +280,9 @@ class Trees:
     def _is_better_local_parent(self, stream: Stream, link: TreeLink, hop: int, seq: int) -> bool:
         """Return whether same-zone `link` can replace a cross-zone parent.
 
-        The peer received `seq` after `hop` hops. If that is no more than our own count, its copy
-        did not come through this node. Ties are broken by key, so that two nodes never adopt each
-        other.
+        The peer received `seq` after `hop` hops. If that is no more than this node's hop count, the
+        peer's copy did not pass through this node. Ties are broken by key, so that two nodes never
+        adopt each other.
         """
         parent = stream.origin.parent
         if parent is None or not parent.cross_zone or link.cross_zone or link.demoted:
@@ -347,10 +350,10 @@ class Trees:
 
         No PeerDemoted is emitted, because that event applies only to live links.
         """
-        keep = ~link.bit
+        other_links = ~link.bit
         for origin in self._origins.values():
-            origin.eager_links &= keep
-            origin.full_links &= keep
+            origin.eager_links &= other_links
+            origin.full_links &= other_links
             origin.targets_mask = 0
             origin.targets = ()
             origin.pruned_at.pop(link.peer, None)
@@ -406,5 +409,5 @@ class Trees:
 
         This scans every origin, so call it about once a second rather than per message.
         """
-        since = now - RECENT_S
-        return sum(origin.received_at >= since for origin in self._origins.values())
+        cutoff = now - RECENT_S
+        return sum(origin.received_at >= cutoff for origin in self._origins.values())

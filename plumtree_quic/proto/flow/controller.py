@@ -1,9 +1,12 @@
 """End-to-end flow control: limits `broadcast()` to the rate that live members can receive.
 
-The publisher queries its tree for its oldest in-flight bundles (coverage.py). Once all receivers
-have them, they are confirmed and leave the send window (window.py). A member that stays behind for
-too long is marked as lagging (receivers.py): the publisher stops waiting for it, and probes it
-periodically until it catches up.
+The publisher sends messages in bundles (batches), and asks down its broadcast tree which members
+have the oldest ones (a coverage query, see coverage.py). Once all members have confirmed a bundle,
+it leaves the send window (window.py). There is one window per lane (QUIC stream). A query is
+incomplete if it ends before all members have confirmed.
+
+A member that stays behind for too long is marked as lagging (receivers.py): the publisher stops
+waiting for it, and probes it periodically until it catches up.
 
 Backpressure blocks only the application's call. Relays always forward, so publishers cannot
 deadlock each other.
@@ -22,15 +25,16 @@ from plumtree_quic.proto.flow.receivers import MIN_PROBES, LiveMember, Receivers
 from plumtree_quic.proto.flow.window import MAX_FLOW_QUERY_IDS, SendWindow, SentRange
 
 QUERY_TIMEOUT_S = 2.0
-# Combined query rate of all publishers on a link, keyed by `is_v1_2`. Wire version 1.1 serves 10
-# queries a second and 1.2 serves 50; both throttle a peer above 50 (driver/auth/quota.py).
+# Combined query rate of all publishers on a link, keyed by whether all neighbors speak wire version
+# 1.2. Version 1.1 answers 10 queries a second and 1.2 answers 50. Both throttle a peer that sends
+# more than 50 (driver/auth/quota.py).
 QUERIES_PER_S = {False: 8.0, True: 20.0}
 # Minimum interval after an incomplete query. If a member is unreachable, the others reply at once,
 # and the query would otherwise be repeated in a tight loop.
 RETRY_INTERVAL_S = 0.5
-# How long to use wide (flooded) queries after the tree failed to reach a member.
+# How long to flood queries on all links ("wide" queries) after the tree failed to reach a member.
 WIDE_DURATION_S = 10.0
-# A member that stays below this rate for half of message_cache_ttl is also marked as lagging.
+# If throughput stays below this rate for `max_lag_s`, the slowest member is marked as lagging.
 MIN_BYTES_PER_S = 16_000
 # Chunks (the parts of a large message) have their own sequence ranges, lane and window.
 _LANES = (Lane.GOSSIP, Lane.BULK)
@@ -44,6 +48,7 @@ class FlowQuery:
         lane: the window being confirmed, or None for a probe of lagging members.
         required: key prefixes of the members that must confirm.
         is_full_size: false if the range was reduced after an incomplete query.
+        elapsed_s: response time of each member that has confirmed, by key prefix.
     """
 
     flow: "FlowController"
@@ -75,8 +80,8 @@ class FlowQuery:
 class _LaneState:
     """Query state for one lane's window.
 
-    `ids_max` limits the next query, and halves after an incomplete one. `stalled_since` is when
-    throughput fell below MIN_BYTES_PER_S.
+    `max_ids` limits the number of messages in the next query, and halves after an incomplete query.
+    `stalled_since` is when throughput fell below MIN_BYTES_PER_S.
     """
 
     window: SendWindow
@@ -91,27 +96,27 @@ class FlowController:
 
     Args:
         members: returns the other live members.
-        publishers: returns the number of active publishers at a given time.
+        count_publishers: returns the number of active publishers at a given time.
         cache_ttl_s: the `message_cache_ttl` setting.
-        round_trip_s: returns the highest RTT to a neighbor, or 0 if unknown.
+        max_rtt_s: returns the highest RTT to a neighbor, or 0 if unknown.
 
     Attributes:
         is_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
-        lagging_seq: upper bound on the messages missed by the members last marked as lagging.
-        slowest: the members that missed the last query, or else the last one to confirm.
+        lagging_seq: highest sequence number that the members last marked as lagging may be missing.
+        slowest: the members that did not confirm the last query or, if all did, the slowest one.
         queries_sent, lagging_total: totals since startup.
     """
 
     def __init__(
         self,
         members: Callable[[], Iterable[LiveMember]],
-        publishers: Callable[[float], int],
+        count_publishers: Callable[[float], int],
         cache_ttl_s: float,
-        round_trip_s: Callable[[], float],
+        max_rtt_s: Callable[[], float],
     ) -> None:
-        self._round_trip_s = round_trip_s
+        self._round_trip_s = max_rtt_s
         self.receivers = Receivers(members, cache_ttl_s)
-        self._publishers = publishers
+        self._publishers = count_publishers
         self._lanes = {lane: _LaneState(SendWindow(cache_ttl_s)) for lane in _LANES}
         self._query_at = -inf
         # The latest confirmed range, used to probe lagging members.
@@ -216,10 +221,11 @@ class FlowController:
         effects = self._mark_lagging(lagging, query.span, now)
         missing -= lagging
         if lagging:
-            # Queries were reduced only because of these members.
+            # The query size was reduced only because of the members that are now marked as lagging.
             state.ids_max = MAX_FLOW_QUERY_IDS
         if missing:
-            # Retry with half the range, and on all links in case the tree misses these members.
+            # Retry with half the range, and on all links in case these members are outside the
+            # tree.
             state.wide_until = now + WIDE_DURATION_S
             self._query_at = max(self._query_at, query.sent_at + RETRY_INTERVAL_S)
             state.ids_max = max(1, (query.span.last - query.span.first + 1) // 2)
@@ -235,10 +241,11 @@ class FlowController:
         return effects
 
     def _too_slow(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
-        """Return the members that have been slower than their zone for too long."""
+        """Return the members that have been much slower than their zone's median for too long."""
         slow = self.receivers.outliers(query.elapsed_s, query.required)
         if not self.is_v1_2:
-            # A 1.1 relay replies only after its subtree has, so it looks as slow as its subtree.
+            # A version 1.1 relay replies only after its whole subtree has, so its response time
+            # says nothing about the relay itself.
             slow &= missing
         return self.receivers.record_outliers(
             slow, query.sent_at, now, reset_others=query.is_full_size

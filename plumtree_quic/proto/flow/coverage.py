@@ -1,12 +1,12 @@
 """Coverage queries: find the nodes that have a message by aggregating replies up the tree.
 
-The origin queries its children, which query theirs. A node replies once all its children have, or
-on timeout, and lists every node known to have the message, including itself. The origin thus gets
-replies per child, not per node. This is propagation of information with feedback (Segall,
-"Distributed Network Protocols", 1983).
+The origin (publisher) queries its children in its broadcast tree, and they query theirs. A node
+replies once all its children have replied, or on timeout. Its reply lists every node known to have
+the message, including itself, so the origin gets one reply per child rather than per node. This is
+propagation of information with feedback (Segall, "Distributed Network Protocols", 1983).
 
-A node that got the message as a repair may be outside the tree. A `wide` query therefore floods all
-links, and duplicates get an immediate empty reply.
+A node that got the message by retransmission may be outside the tree. A "wide" query therefore
+floods all links, and a node that receives the same query twice sends an empty reply to the second.
 
 Replies are not authenticated end to end: a relay can list any node.
 """
@@ -26,7 +26,7 @@ from plumtree_quic.rates import TokenBucket
 # Replies identify nodes by a key prefix of this length. With 10,000 members, the chance of a
 # collision is 1 in 400 billion.
 KEY_PREFIX_BYTES = 8
-# Maximum messages per query: the number of chunks in the largest message.
+# Maximum messages per query: the number of chunks that the largest payload is split into.
 MAX_QUERY_IDS = 4_096
 # Maximum key prefixes per frame.
 MAX_COVERAGE_KEYS = 4_096
@@ -34,12 +34,12 @@ MAX_COVERAGE_KEYS = 4_096
 MAX_OPEN_QUERIES = 256
 QUERIES_PER_S = 50.0
 QUERIES_BURST = 100.0
-# Limits on stored prefixes, per query and in total (about 12 MB), so that a child cannot exhaust
-# memory. Both exceed the largest known clusters.
+# Limits on the key prefixes stored per query and in total (about 12 MB), so that a child cannot
+# exhaust memory. Both exceed the size of the largest known clusters.
 MAX_KEYS_PER_QUERY = 16_384
 MAX_KEYS = 131_072
-# Finished queries to remember. A slow link can deliver a duplicate seconds later, and forwarding it
-# again would make it circulate forever.
+# Number of finished queries to remember. A slow link can deliver a duplicate seconds later, and
+# forwarding that duplicate would make the query circulate forever.
 MAX_FINISHED = 4_096
 # Fraction of the timeout passed on to children, so that their replies arrive in time.
 CHILD_TIMEOUT_FRACTION = 0.75
@@ -105,7 +105,8 @@ class _Query:
     Attributes:
         requester: the peer that sent the query, or None if it is local.
         flush_at: when to start forwarding replies as they arrive.
-        pending: the peers that have not finished replying.
+        pending: the children that have not finished replying.
+        keys: key prefixes of the members known to have the messages.
         forwarded: the number of `keys` already sent to the requester.
     """
 
@@ -125,20 +126,21 @@ class CoverageQueries:
     """Starts, relays and replies to coverage queries.
 
     Args:
-        me: this node's key.
-        has: `has(origin, epoch, first, last, include_baseline)` checks for the range locally.
-        links: `links(origin, wide)` returns the peers to forward a query to.
+        local_key: this node's member key.
+        has_range: returns whether this node has messages `first` to `last` of (origin, epoch). If
+            its last argument is true, messages sent before this node joined count as received.
+        next_hops: given (origin, wide), returns the peers to forward a query to.
     """
 
     def __init__(
         self,
-        me: MemberKey,
-        has: Callable[[MemberKey, int, int, int, bool], bool],
-        links: Callable[[MemberKey, bool], Sequence[NodeId]],
+        local_key: MemberKey,
+        has_range: Callable[[MemberKey, int, int, int, bool], bool],
+        next_hops: Callable[[MemberKey, bool], Sequence[NodeId]],
     ) -> None:
-        self._me = me
-        self._has = has
-        self._links = links
+        self._me = local_key
+        self._has = has_range
+        self._links = next_hops
         self._queries: dict[_QueryId, _Query] = {}
         self._finished: dict[_QueryId, None] = {}
         self._rates: dict[NodeId, TokenBucket] = {}
@@ -150,9 +152,10 @@ class CoverageQueries:
     def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
-        """Query which members have a local message, including all of its chunks.
+        """Query which members have the local message that occupies numbers `seq` to `last`.
 
-        Returns the round number that `Covered` will carry, and the effects.
+        Returns the query's round number and the effects. The result arrives later, as a `Covered`
+        effect with the same round number.
         """
         self._round += 1
         frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last)
@@ -171,13 +174,13 @@ class CoverageQueries:
         """Query which members have all of `span`, and stream the replies to `collector`."""
         self._round += 1
         first, last = span
-        # Members on wire version 1.1 check only `seq` through `last`.
+        # Members on wire version 1.1 ignore `start_seq`, and check only `seq` through `last`.
         seq = max(first, last - MAX_QUERY_IDS + 1)
         frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last, since=first)
         return self._start(frame, None, now, collector)
 
     def recheck(self, now: float) -> list[Effect]:
-        """Finish any local queries that were waiting only for a departed member."""
+        """Finish any local queries that became complete because a member is no longer required."""
         effects: list[Effect] = []
         for query in list(self._queries.values()):
             if query.collector is not None:
@@ -185,7 +188,7 @@ class CoverageQueries:
         return effects
 
     def on_query(self, peer: NodeId, frame: CoverageQuery, now: float) -> list[Effect]:
-        """Forward a peer's query, and reply once the children have."""
+        """Forward a peer's query to the children, and reply once they have replied."""
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
         is_known = query_id in self._queries or query_id in self._finished
         if frame.origin == self._me or is_known or not self._admit_query(peer, now):
@@ -285,7 +288,7 @@ class CoverageQueries:
         is_relay = query.requester is not None
         if is_relay and now >= query.flush_at:
             self._reply(query, has_message, effects, is_last=False)
-        # Replies trigger `_check`, but the message's arrival has to be polled.
+        # Replies trigger `_check` themselves, so poll only for the arrival of the message.
         wait_s = POLL_INTERVAL_S if not has_message else inf
         if query.pending and (now < query.flush_at or not is_relay):
             wait_s = inf

@@ -1,7 +1,8 @@
-"""Lag notices: inform members that a publisher no longer waits for them.
+"""Lag notices: tell slow members that a publisher's flow control no longer waits for them.
 
-A notice goes directly to affected neighbors. For other members it travels down the publisher's
-tree, like a coverage query, until it reaches a node with a link to them.
+The publisher sends a notice directly to any lagging neighbors. For other lagging members, the
+notice travels down the publisher's broadcast tree until it reaches a node with a link to them.
+Notices identify members by a prefix of their key.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,18 +20,20 @@ class LagNotices:
     """Sends and relays lag notices (Behind frames).
 
     Args:
-        me: this node's key.
-        links: `links(origin, wide)` returns all peers if `wide`, else the origin's eager peers.
+        local_key: this node's member key.
+        next_hops: given (origin, wide), returns all peers if `wide`, else the origin's eager peers.
     """
 
-    def __init__(self, me: MemberKey, links: Callable[[MemberKey, bool], Sequence[NodeId]]) -> None:
-        self._me = me
-        self._links = links
+    def __init__(
+        self, local_key: MemberKey, next_hops: Callable[[MemberKey, bool], Sequence[NodeId]]
+    ) -> None:
+        self._me = local_key
+        self._links = next_hops
         self._round = 0
         self._newest: dict[MemberKey, tuple[int, int]] = {}
 
     def notify(self, epoch: int, seq: int, members: Sequence[NodeId]) -> list[Effect]:
-        """Notify `members` that they are lagging and lack messages up to `seq`."""
+        """Notify `members` that they are lagging and are missing messages up to `seq`."""
         self._round += 1
         keys = b"".join(member_key(member)[:KEY_PREFIX_BYTES] for member in members)
         return self._forward(Behind(self._me, epoch, seq, self._round, keys), None)

@@ -1,10 +1,16 @@
-"""The receivers that a publisher waits for, and the detection of lagging ones.
+"""Flow control: decides which members a publisher waits for, and detects lagging members.
 
-A publisher waits for every live member that joined before the message was sent. It marks a member
-as lagging, and stops waiting, if the member lacks a message for half of `message_cache_ttl`, since
-caches will evict it soon. In a named zone, a member is also marked after five consecutive seconds
-of being over ten times slower than the zone's median. A lagging member is reinstated once it passes
-several consecutive probes.
+A publisher periodically sends a coverage query (coverage.py), and members confirm that they have
+its messages. Replies identify each member by a prefix of its key. The publisher waits for every
+live member that joined before the message was sent, unless that member is marked as lagging. A
+member is marked in two cases:
+
+- A message has been unconfirmed for `max_lag_s`, so caches will soon evict it.
+- For MAX_SLOW_S, the member's confirmations have been far slower than the median of its zone (a
+  configured group of nearby members, such as a data center).
+
+Lagging members are probed with separate queries, and are reinstated after confirming several probes
+in a row.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,25 +21,28 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
-# A member that joined this shortly before a message may treat it as predating the join.
+# Do not wait for a member that joined less than this long before a message was sent. It may regard
+# the message as older than its join, and never fetch it.
 JOIN_GRACE_S = 2.0
-# How long a member may lack a message, as a fraction of message_cache_ttl.
+# `max_lag_s` as a fraction of `message_cache_ttl`.
 MAX_LAG_FRACTION = 1 / 2
-# Zone outliers: the allowed multiple of the median, how long it may be exceeded, and the minimum
-# zone size. Response times below MIN_ELAPSED_S reflect event loop jitter rather than the member.
+# A member is an outlier if its response time exceeds this multiple of its zone's median.
 MAX_SLOWDOWN = 10.0
+# How long a member may remain an outlier before it is marked as lagging.
 MAX_SLOW_S = 5.0
+# Smaller zones are not checked for outliers.
 MIN_ZONE_MEMBERS = 3
+# Lower bound on the median, because shorter response times mostly reflect event loop jitter.
 MIN_ELAPSED_S = 0.03
-# Consecutive probes that a lagging member must pass. The number doubles with each relapse, so that
-# a chronically slow member cannot keep stalling the others.
+# Consecutive probes that a lagging member must confirm. The number doubles each time the member is
+# reinstated, so that a chronically slow member cannot keep stalling the publisher.
 MIN_PROBES = 3
 MAX_PROBES = 48
 
 
 @attrs.frozen
 class LiveMember:
-    """Another member that is alive or suspect."""
+    """A remote member whose SWIM state is alive or suspect. `epoch` changes when it restarts."""
 
     key: MemberKey
     node_id: NodeId
@@ -44,11 +53,7 @@ class LiveMember:
 
 @attrs.define(eq=False)
 class _Receiver:
-    """Flow control state for one member.
-
-    `slow_since` is when it became an outlier in its zone. While lagging, it has passed
-    `probes_passed` of `probes_required` consecutive probes.
-    """
+    """Flow control state for one member. `slow_since` is when it became an outlier, or inf."""
 
     member: LiveMember
     joined_at: float
@@ -79,9 +84,9 @@ class Receivers:
         self._joined_at: dict[bytes, float] = {}
 
     def on_record(self, key: MemberKey, epoch: int, now: float, *, was_absent: bool) -> bool:
-        """Handle a new member record, and return whether the member joined or restarted.
+        """Handle a membership update, and return whether the member has just joined or restarted.
 
-        `was_absent` is true if the member was unknown, dead or had left.
+        `was_absent` is true if the member's previous state was unknown, dead or left.
         """
         prefix = key[:KEY_PREFIX_BYTES]
         is_new = was_absent or self._epochs.get(prefix, epoch) != epoch
@@ -98,7 +103,7 @@ class Receivers:
         self._receivers.pop(prefix, None)
 
     def required(self, sent_at: float) -> set[bytes]:
-        """Refresh the member list, and return the members that need a message sent at `sent_at`."""
+        """Refresh the member list, and return the key prefixes that must confirm a message."""
         receivers: dict[bytes, _Receiver] = {}
         for member in self._members():
             prefix = member.key[:KEY_PREFIX_BYTES]
@@ -116,7 +121,7 @@ class Receivers:
         }
 
     def filter_required(self, keys: Iterable[MemberKey]) -> set[bytes]:
-        """Filter `keys` to the members that the publisher waits for, including recent joiners."""
+        """Return the prefixes of those `keys` that must confirm messages, ignoring JOIN_GRACE_S."""
         return {
             key[:KEY_PREFIX_BYTES]
             for key in keys
@@ -149,7 +154,7 @@ class Receivers:
         }
 
     def record_probe(self, confirmed: Iterable[bytes]) -> list[NodeId]:
-        """Record which lagging members passed a probe, and return those now reinstated."""
+        """Record which lagging members confirmed a probe, and return those now reinstated."""
         passed = set(confirmed)
         reinstated: list[NodeId] = []
         for prefix, receiver in self._receivers.items():
@@ -165,7 +170,8 @@ class Receivers:
     def outliers(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
         """Return the members more than MAX_SLOWDOWN times slower than their zone's median.
 
-        Members absent from `elapsed_s` did not reply, and count as infinitely slow.
+        `elapsed_s` holds response times by key prefix. Members that did not reply count as
+        infinitely slow.
         """
         zones: dict[str, list[bytes]] = {}
         for prefix in required:
@@ -183,10 +189,10 @@ class Receivers:
     def record_outliers(
         self, slow: set[bytes], sent_at: float, now: float, *, reset_others: bool
     ) -> set[bytes]:
-        """Record one query's outliers, and return those that have been slow for too long.
+        """Record the outliers of a coverage query, and return those slow for MAX_SLOW_S or longer.
 
-        `reset_others` clears the other members' timers. Pass False if the query was too small to be
-        conclusive.
+        If `reset_others` is true, all other members stop being outliers. Pass False if the query
+        covered too few messages to show that a member has recovered.
         """
         for prefix, receiver in self._receivers.items():
             if prefix in slow:

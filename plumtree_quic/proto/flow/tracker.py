@@ -1,8 +1,9 @@
 """Tracks which members have received this node's messages.
 
-This drives backpressure in `broadcast()` (controller.py), delivery receipts, and the handoff at
-shutdown of messages that no other member may have. coverage.py runs the queries, and lag_notices.py
-notifies lagging members.
+The results are used for backpressure in `broadcast()` (controller.py), for delivery receipts, and
+at shutdown, to hand off messages that may exist on no other member. They come from coverage
+queries, which travel down the broadcast tree and collect confirmations (coverage.py). Members that
+are too slow to wait for are sent a lag notice (lag_notices.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -25,9 +26,10 @@ class PublishTracker:
 
     Args:
         members: returns the other live members.
-        peer_count: returns their number.
-        node_id_of: returns the node ID for a member key, if known.
-        is_durable: returns whether (origin, epoch, first, last) is in the store, if there is one.
+        peer_count: returns the number of other live members.
+        lookup_node_id: returns the node ID for a member key, if known.
+        is_durable: returns whether (origin, epoch, first, last) is committed to the store; always
+            true without a store.
 
     Attributes:
         flow: decides when `broadcast()` must wait.
@@ -35,7 +37,7 @@ class PublishTracker:
 
     def __init__(
         self,
-        me: MemberKey,
+        local_key: MemberKey,
         epoch: int,
         config: PlumtreeConfig,
         plumtree: Plumtree,
@@ -50,23 +52,26 @@ class PublishTracker:
         self._peer_count = peer_count
         self._node_id_of = node_id_of
         self._is_durable = is_durable
-        self._coverage = CoverageQueries(me, self._has, self._links)
-        self._notices = LagNotices(me, self._links)
+        self._coverage = CoverageQueries(local_key, self._has, self._links)
+        self._notices = LagNotices(local_key, self._links)
         self.flow = FlowController(
             members,
             plumtree.trees.count_publishers,
             config.message_cache_ttl,
             plumtree.links.max_rtt_s,
         )
-        # When a local message last went unpushed or may have been lost with a link, and the
-        # sequence number up to which some other member is known to have everything.
+        # When a local message was last pushed to no peer, or may have been lost in transit.
         self._at_risk_since: float | None = None
+        # Every local message up to this sequence number is known to be on some other member.
         self._replicated_through = 0
 
     def _has(
         self, origin: MemberKey, epoch: int, first: int, last: int, include_baseline: bool
     ) -> bool:
-        """Return whether a range is received and durable, optionally counting the join baseline."""
+        """Return whether this node has received a range of messages and made it durable.
+
+        With `include_baseline`, messages sent before this node joined count as received.
+        """
         streams = self._plumtree.streams
         is_received = (
             streams.seen_through(origin, epoch, first) >= last
@@ -95,9 +100,9 @@ class PublishTracker:
     def unreplicated(self) -> Range | None:
         """Return a range of local messages that may exist on no other member.
 
-        These were only announced because all links were congested, or were lost with a link. The
-        range fits in one query. Returns None if there are none, or if all other members joined
-        later and so treat them as old.
+        Such messages were never pushed because all links were congested, or were in transit on a
+        link that failed. The range fits in one query. Returns None if there are no such messages,
+        or if all other members joined after they were sent and so would not fetch them.
         """
         at_risk_since = self._at_risk_since
         if at_risk_since is None:
@@ -108,23 +113,20 @@ class PublishTracker:
         return span and (span[0], min(span[1], span[0] + MAX_QUERY_IDS - 1))
 
     def mark_replicated(self, last: int) -> None:
-        """Record that some member has the `unreplicated` messages up to `last`."""
+        """Record that some member has the local messages up to `last`."""
         self._replicated_through = last
 
     def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
-        """Query which members have a local message, including all of its chunks.
-
-        Returns the round number that `Covered` will carry, and the effects.
-        """
+        """Query which members have a local message; see `CoverageQueries.query_message`."""
         return self._coverage.query_message(epoch, seq, last, timeout_s, now, wide=wide)
 
     def query_all(self, timeout_s: float, now: float) -> tuple[Poll, list[Effect]]:
         """Query whether every required member has all published messages.
 
-        A member that just restarted also needs the messages confirmed during its outage, which may
-        remain only in this node's cache.
+        A member that just restarted also needs the messages that the others confirmed while it was
+        down, because this node's cache may hold the only copy.
         """
         span = self.flow.in_flight()
         required = self.flow.receivers.required(now)

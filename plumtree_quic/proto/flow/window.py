@@ -1,8 +1,9 @@
 """The publisher's send window: bytes in flight that not every member has confirmed.
 
-The limit is one second of the slowest member's throughput, measured from confirmations. As in TCP
-slow start, it starts small and at most doubles per confirmation, because the capacity of a new path
-is unknown. controller.py sends the queries.
+Messages are sent in bundles (batches). controller.py periodically queries the members for the
+oldest bundles, and reports their confirmations here. The window limit is one second of the slowest
+member's throughput, measured from those confirmations. As in TCP slow start, the limit starts small
+and at most doubles per confirmation, because the capacity of a new path is unknown.
 """
 
 from collections import deque
@@ -17,16 +18,16 @@ from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
 INITIAL_BYTES = 256 << 10
 MAX_INITIAL_BYTES = 4 << 20
 INITIAL_BYTES_PER_RTT = 26_000
-# Query even a mostly empty window if it has this many bytes in flight and the oldest has reached
-# this fraction of the cache TTL.
+# A window that is less than half full is queried only if it has MIN_QUERY_BYTES in flight and the
+# age of its oldest bundle has reached QUERY_TTL_FRACTION of the cache TTL.
 MIN_QUERY_BYTES = 128 << 10
 QUERY_TTL_FRACTION = 1 / 4
-# Always fits one full bundle.
+# Large enough for one full bundle.
 MIN_WINDOW_BYTES = 64 << 10
-# Shared by all publishers: half of the cache that members use for repairs.
+# Divided among all publishers. It is half the size of each member's retransmission cache.
 MAX_WINDOW_BYTES = 48 << 20
-# The limit in seconds of throughput. Not tuned: longer than a query takes on a loaded machine, but
-# short enough to be an acceptable wait behind a slow member.
+# The window limit, in seconds of throughput. Not tuned: longer than a query takes on a loaded
+# machine, but short enough to be an acceptable wait behind a slow member.
 WINDOW_S = 1.0
 # Maximum messages per query: 20 s at the highest measured publish rate.
 MAX_FLOW_QUERY_IDS = 1 << 20
@@ -50,10 +51,10 @@ class _SentBundle:
 
 
 class SendWindow:
-    """The in-flight bundles of one lane. Times are monotonic seconds.
+    """The in-flight bundles of one lane (QUIC stream). Times are monotonic seconds.
 
     Attributes:
-        unconfirmed: bytes in flight.
+        unconfirmed_bytes: bytes in flight.
         limit: maximum bytes in flight.
         rate: recent confirmed throughput in bytes per second; 0 until the first confirmation.
         is_new: true until `start` is called, which must precede the first bundle.
@@ -95,7 +96,8 @@ class SendWindow:
     def query_at(self) -> float:
         """Return when to query the oldest bundles: -inf for now, inf for never.
 
-        Light traffic needs no query, because caches hold it for longer than a member may lag.
+        Light traffic needs no query: it stays in the caches long enough for a slow member to fetch
+        it.
         """
         if not self._sent:
             return inf
@@ -114,17 +116,17 @@ class SendWindow:
         """When the oldest in-flight bundle was sent."""
         return self._sent[0].sent_at if self._sent else None
 
-    def oldest(self, ids_max: int) -> SentRange:
-        """Return the older half of the window; the rest keeps the links busy during the query.
+    def oldest(self, max_ids: int) -> SentRange:
+        """Return the older half of the window, to be queried while the rest keeps the links busy.
 
-        The result covers at most `ids_max` messages, but always at least one bundle.
+        The result covers at most `max_ids` messages, but always at least one bundle.
         """
         start = end = self._sent[0]
         # After a shrink, the bytes in flight can exceed the limit.
         half, size = max(self.limit, self.unconfirmed) / 2, 0
         for bundle in self._sent:
-            # Skipped sequence numbers belong to the other lane.
-            is_contiguous = bundle.first == end.last + 1 and bundle.last < start.first + ids_max
+            # A jump in sequence numbers means that the other lane sent the bundles in between.
+            is_contiguous = bundle.first == end.last + 1 and bundle.last < start.first + max_ids
             if bundle is not start and (not is_contiguous or size >= half):
                 break
             end = bundle
@@ -146,7 +148,8 @@ class SendWindow:
         target = int(self.rate * WINDOW_S)
         # If the window never filled, the query came long after delivery, so measure from the query.
         if now - (newest_at if self.was_full else max(newest_at, queried_at)) > WINDOW_S:
-            # An application-limited publisher has not tested the members' capacity.
+            # Confirmation was slow, so shrink. If the window never filled, the measured rate
+            # understates the members' capacity, so keep at least the initial size.
             minimum = MIN_WINDOW_BYTES if self.was_full else INITIAL_BYTES
             self.limit = min(self.limit, max(target, minimum))
         else:
@@ -155,7 +158,7 @@ class SendWindow:
         self.was_full = self.unconfirmed >= self.limit
 
     def shrink(self) -> None:
-        """Halve the limit, down to INITIAL_BYTES, after an incomplete query."""
+        """Halve the limit, down to INITIAL_BYTES, after some member failed to confirm a query."""
         self.limit = max(min(self.limit, INITIAL_BYTES), self.limit // 2)
         self.was_full = self.was_full or not self.is_writable()
 

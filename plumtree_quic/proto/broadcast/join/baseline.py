@@ -1,11 +1,12 @@
 """The join baseline: messages that predate a node's join and are not delivered as new.
 
 A node that joins without a store asks its first neighbor which messages that peer has seen, and
-marks them as seen too. The store persists this baseline as each stream's floor. Because it rests on
-a single peer, a message is removed from the baseline if any link later announces or pushes it. An
-application can also request the baseline's messages as history.
+marks them as seen too. The neighbor replies with an anti-entropy digest. The FloorMoved effect
+persists the baseline of each stream (one run of one publisher). Because the baseline rests on a
+single peer's word, a message is removed from it if any link later announces or pushes the message.
+An application can also request the baseline's messages as history.
 
-If the node is restarting and its first neighbor started during the outage, that neighbor cannot
+If the node is restarting and its first neighbor started while it was down, that neighbor cannot
 know what the node missed. The node's former neighbors report those messages instead.
 """
 
@@ -53,7 +54,7 @@ class JoinBaseline:
     _counters: Counters
     set_at: float = attrs.field(default=-inf, init=False)
     _first_sync: FirstSync = attrs.field(factory=FirstSync, init=False)
-    # Whether the application requested history, and how long subscriptions wait for it.
+    # Whether the application requested history, and until when subscriptions wait for it.
     _history_requested: bool = attrs.field(default=False, init=False)
     _history_deadline: float = attrs.field(default=-inf, init=False)
 
@@ -96,12 +97,13 @@ class JoinBaseline:
 
         Args:
             has_unacked: whether pushes to the peer were still unacknowledged.
-            has_left: whether the peer announced its leave. After that, it acknowledges messages
-                without delivering them.
+            has_left: whether the peer announced that it was leaving. After that, it acknowledges
+                messages without delivering them.
         """
         link = self._links.by_peer.get(peer)
         if link is not None and not has_unacked:
-            # Other nodes push to it too, so assume it had their bundles as of its last frame.
+            # Other nodes push to the peer too. Assume that it was up to date when it sent its last
+            # frame.
             synced_until = max(synced_until, link.last_frame_at - link.rtt_s)
         if has_left:
             synced_until = min(synced_until, self.recovery.synced_until(peer))
@@ -118,14 +120,15 @@ class JoinBaseline:
         """Handle a sync request, which may come from a joining peer."""
         peer = link.peer
         if frame.joins and not self._first_sync.is_done:
-            # From here on this node counts as joined, even if it restarts without a baseline.
+            # From now on this node counts as joined, even if it restarts before its baseline is
+            # set.
             effects.append(BaselineSet())
             for other in self._first_sync.on_joiner(peer, self._links.by_peer, now):
                 self._sync.start_first_sync(other, now, effects, joins=True)
         if frame.joins:
             self._sync.on_peer_restarted(peer, self.recovery.on_returned(peer, now))
-        elif (until := self.recovery.on_returned_elsewhere(peer, now)) is not None:
-            self._sync.send_missed(peer, until, effects)
+        elif (synced_until := self.recovery.on_returned_elsewhere(peer, now)) is not None:
+            self._sync.send_missed(peer, synced_until, effects)
         self._sync.on_hashes(peer, frame, now, effects)
 
     def on_digest(self, link: TreeLink, frame: Digest, now: float, effects: list[Effect]) -> None:
@@ -143,8 +146,8 @@ class JoinBaseline:
     def _extend_baseline(self, frame: Digest, now: float, effects: list[Effect]) -> None:
         """Add what the first neighbor had seen at link-up to the baseline.
 
-        Messages announced since then are new. The neighbor's own gaps also stay open, because it
-        will receive those messages after link-up.
+        Messages announced since link-up are new, and are left out. So are the neighbor's own
+        sequence gaps, because it will receive those messages after link-up.
         """
         joiners = self._first_sync.joiners()
         for entry in frame.entries:
@@ -199,6 +202,7 @@ class JoinBaseline:
         """Pull the messages in a digest that this node has not seen."""
         if frame.past:
             return
+        # Round 0 marks an unsolicited digest of the messages that this node missed while down.
         if frame.round == 0 and self._sync.supports_missed(link.peer):
             self._recover_missed(link, frame, now, effects)
             return
@@ -209,7 +213,8 @@ class JoinBaseline:
                 continue
             stream = self._streams.by_key.get(key)
             if stream is not None and stream.baseline and entry.held and not is_source:
-                # No peer lags this far behind, so anything higher cannot have been sent yet.
+                # No peer lags by more than MAX_AHEAD_IDS, so a baseline that reaches further
+                # includes messages that have not been sent yet.
                 end = entry.held[-1][1] + MAX_AHEAD_IDS
                 if stream.baseline.highest > end:
                     self._retract(stream, end + 1, stream.baseline.highest, effects)
@@ -275,9 +280,10 @@ class JoinBaseline:
             self._sync.schedule(peer, now, 0.0)
 
     def expects_more(self, origin: MemberKey, epoch: int, before: int | None, now: float) -> bool:
-        """Return whether more messages of a stream may arrive, optionally only below `before`.
+        """Return whether more messages of a stream may arrive.
 
         That is the case while some are announced but missing, or shortly after a history request.
+        If `before` is given, only announcements of lower sequence numbers count.
         """
         stream = self._streams.by_key.get((origin, epoch))
         if stream is not None and stream.history and now < self._history_deadline:

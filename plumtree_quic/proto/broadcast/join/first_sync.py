@@ -1,7 +1,8 @@
-"""A joining node's first sync: selects the peer that supplies its baseline.
+"""A joining node's first anti-entropy sync: selects the peer that supplies its baseline.
 
-The node syncs on its first link only, and treats everything that peer has seen as predating the
-join. Other peers' digests are buffered until that sync ends. baseline.py interprets the digests.
+The baseline is the set of messages that predate the join and are not delivered. The node syncs on
+its first link only, and takes everything in that peer's digest as its baseline. Other peers'
+digests are buffered until that sync ends. baseline.py interprets the digests.
 """
 
 from collections.abc import Iterable
@@ -35,8 +36,9 @@ class FirstSync:
     deadline: float = inf
     _awaited_peer: NodeId | None = None
     _final_deadline: float = inf
-    # Buffered pages from other peers, and the first digests of peers that are also joining.
+    # Digest pages to process once the baseline is set.
     _buffered: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
+    # The first digest from each peer that is also joining.
     _joiners: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
     _member_deadline: float = inf
 
@@ -48,7 +50,10 @@ class FirstSync:
         return True
 
     def link_down(self, peer: NodeId, *, joined: bool) -> bool:
-        """Return whether losing this link ends the first sync."""
+        """Return whether losing this link ends the first sync.
+
+        `joined` is true once some member has admitted this node to the cluster.
+        """
         if self._awaited_peer != peer:
             return False
         if not joined:
@@ -85,7 +90,8 @@ class FirstSync:
                 pages.append(page)
             return False
         is_baseline = peer == self._awaited_peer
-        # Messages from other joiners are new, so the page must be processed again later.
+        # Messages published by other joiners are excluded from the baseline, so a baseline page is
+        # buffered too, to fetch them later.
         if (not is_baseline or self._joiners) and len(self._buffered) < MAX_BUFFERED_PAGES:
             self._buffered.append((peer, page))
         if is_baseline:

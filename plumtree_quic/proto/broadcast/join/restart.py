@@ -1,8 +1,8 @@
 """Restart recovery: tracks peer outages, so that a peer without a store gets what it missed.
 
-Such a peer restarts with no record of any message. Its first neighbor supplies a baseline that
-excludes everything received during the outage, so the peer fetches those messages from caches like
-any other missing range.
+Such a peer restarts with no record of any message. Its first neighbor tells it which messages to
+skip as old (its baseline), and leaves out everything received during the outage. The peer then
+fetches those messages like any others that it is missing.
 """
 
 from math import inf
@@ -29,14 +29,15 @@ class RestartRecovery:
 
     Attributes:
         ttl_s: how long to remember an outage; equal to the cache TTL.
-        detection_s: normal upper bound on the time to learn that a non-neighbor has failed.
+        detection_s: how long it normally takes, at most, to learn that a non-neighbor has failed.
     """
 
     ttl_s: float
     detection_s: float
     # Ordered from the oldest outage to the newest.
     _by_peer: dict[NodeId, _Outage] = attrs.field(factory=dict)
-    # The last two members to start, and when this node learned of each.
+    # The last two members to start, and when this node learned of each. Two are enough to find the
+    # latest one other than a given peer.
     _started: dict[NodeId, float] = attrs.field(factory=dict)
     # When each recently restarted peer returned.
     _returned_at: dict[NodeId, float] = attrs.field(factory=dict)
@@ -55,9 +56,9 @@ class RestartRecovery:
         self._add(peer, _Outage(synced_until), now)
 
     def on_failed(self, peer: NodeId, now: float) -> None:
-        """Record that `peer` failed silently, estimating the time unless it is already known."""
-        known = self._by_peer.get(peer)
-        if known is None or self._is_expired(known, now):
+        """Record that `peer` failed without notice, and estimate when, unless that is known."""
+        outage = self._by_peer.get(peer)
+        if outage is None or self._is_expired(outage, now):
             self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
 
     def on_started(self, peer: NodeId, now: float) -> None:
@@ -87,15 +88,16 @@ class RestartRecovery:
     def on_returned_elsewhere(self, peer: NodeId, now: float) -> float | None:
         """End the outage of a peer that got its baseline from another member.
 
-        Returns `synced_until` only if it is not an estimate and that member may have started during
-        the outage, and so be unaware of it.
+        Returns `synced_until` if this node must tell the peer what it missed. That is the case if
+        the time is not an estimate, and some member started during the outage: the baseline may
+        have come from that member, which does not know of the outage.
         """
         outage = self._by_peer.get(peer)
-        until = self.on_returned(peer, now)
-        if outage is None or until is None or outage.is_estimate:
+        synced_until = self.on_returned(peer, now)
+        if outage is None or synced_until is None or outage.is_estimate:
             return None
         start_times = [started_at for member, started_at in self._started.items() if member != peer]
-        return until if max(start_times, default=-inf) >= until else None
+        return synced_until if max(start_times, default=-inf) >= synced_until else None
 
     def _add(self, peer: NodeId, outage: _Outage, now: float) -> None:
         self._by_peer.pop(peer, None)

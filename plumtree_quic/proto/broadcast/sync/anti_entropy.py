@@ -2,11 +2,13 @@
 
 In a sync round, one end of a link sends hashes of the messages it has **seen** (hashes.py). Nodes
 that have seen the same messages agree, whatever their caches have evicted, so an idle cluster
-exchanges only hashes. For each bucket that differs, the peer replies with one digest entry per
-stream. Entries list what the peer **holds**, because only that can be pulled (pull.py).
+exchanges only hashes. For each hash bucket that differs, the peer replies with a digest that has
+one entry per stream (one run of one publisher). Entries list what the peer **holds** in its cache
+or store, because only that can be pulled (pull.py).
 
-A joining node sets a flag in its first request. The reply then also lists messages that the peer
-has seen but no longer holds, to complete the node's baseline (join/baseline.py).
+A joining node sets `is_joining` in its first request. The reply then also lists messages that
+the peer has seen but no longer holds. Together they form the joiner's baseline: the messages that
+predate its join and are not delivered (join/baseline.py).
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,8 +34,9 @@ DIGEST_PAGE_BYTES = 60_000
 FRAME_OVERHEAD_BYTES = 64
 MAX_DIGEST_ENTRIES = 4_096
 MAX_DIGEST_RANGES_PER_ENTRY = 256
-# Minimum interval per link between replies to syncs, and between on-demand syncs.
+# Minimum interval between replies to one peer's sync requests.
 REPLY_INTERVAL_S = 0.5
+# Minimum interval between on-demand syncs on a link.
 SYNC_DELAY_S = 1.0
 # On-demand syncs that find nothing back off up to this interval. Not tuned.
 MAX_SYNC_DELAY_S = 8.0
@@ -59,16 +62,17 @@ class _SyncLink:
     """Sync state for one link.
 
     Attributes:
-        supports_cutoff, oldest_ms: whether the peer reads `oldest_ms`, and its latest value.
+        supports_cutoff: whether the peer understands the `oldest_ms` cutoff.
+        oldest_ms: the cutoff in the peer's last request.
         round: number of our last request (1 to 31, wrapping), sent at `requested_at`.
         backoff_s: minimum delay between that request and the next.
         made_progress: whether our last request yielded a new message.
-        request_reverse: whether our next request asks the peer to sync as well.
+        request_reverse: whether our next request asks the peer to send its hashes in return.
         reply_round: number of the peer's last request, handled at `compared_at`.
         buckets, cursor: the buckets left to send, and the position within the first one.
-        include_past: whether to also list messages that were seen but are not held.
+        include_past: whether to also list messages that were seen but are no longer held.
         deferred: the latest request that arrived too early.
-        joined_at: when the peer joined without history, or -inf.
+        joined_at: when the peer joined with no saved state, or -inf.
         synced_until: the time up to which the peer's previous run had all messages, or inf.
     """
 
@@ -100,7 +104,7 @@ class AntiEntropy:
     """Starts sync rounds, and replies to those of peers.
 
     Attributes:
-        oldest_ms: cutoff; this node accepts no bundles signed earlier.
+        oldest_ms: the cutoff, as a Unix time; this node accepts no messages signed earlier.
         has_baseline: whether this node knows which messages predate its join.
     """
 
@@ -111,10 +115,11 @@ class AntiEntropy:
     _missing: MissingRanges
     _counters: Counters
     _links: dict[NodeId, _SyncLink] = attrs.field(factory=dict, init=False)
-    # Start times of scheduled syncs, links with digest pages to send (round-robin), and links with
-    # a deferred request.
+    # Start times of on-demand syncs.
     _scheduled: dict[NodeId, float] = attrs.field(factory=dict, init=False)
+    # Peers with digest pages left to send, in round-robin order.
     _replying: dict[NodeId, None] = attrs.field(factory=dict, init=False)
+    # Peers with a deferred request.
     _deferred: dict[NodeId, None] = attrs.field(factory=dict, init=False)
     _digest_bucket: TokenBucket = attrs.field(
         factory=lambda: TokenBucket(DIGEST_BYTES_PER_S, DIGEST_BYTES_BURST), init=False
@@ -171,7 +176,7 @@ class AntiEntropy:
         return max((link.up_at for link in self._links.values()), default=-inf)
 
     def joined_since(self, since: float) -> int:
-        """Count the peers that joined without history at or after `since`."""
+        """Count the peers that joined with no saved state at or after `since`."""
         return sum(link.joined_at >= since for link in self._links.values())
 
     def on_peer_restarted(self, peer: NodeId, synced_until: float | None) -> None:
@@ -182,11 +187,11 @@ class AntiEntropy:
         self._links[peer].synced_until = inf if synced_until is None else synced_until
 
     def supports_missed(self, peer: NodeId) -> bool:
-        """Return whether `peer` understands `send_missed` digests (wire version 1.2)."""
+        """Return whether `peer` understands `send_outage_digest` (wire version 1.2)."""
         return self._links[peer].supports_cutoff
 
     def send_missed(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
-        """Send a restarted `peer` up to one page of the messages received during its outage."""
+        """Send a restarted `peer` a one-page digest of the messages received during its outage."""
         if not self.supports_missed(peer):
             return
         entries: list[DigestEntry] = []
@@ -297,9 +302,10 @@ class AntiEntropy:
         """Return a stream's entries: ranges held and, for a joiner, ranges seen but not held.
 
         If the ranges do not fit in one entry, successive rounds rotate through them. The lowest go
-        first, because a peer at its gap limit abandons its lowest gaps.
+        first, because a peer with too many sequence gaps abandons its lowest ones.
 
-        Messages below the first held one are omitted; a joiner treats them as old anyway.
+        Messages below the first held one are omitted, because a joiner adds them to its baseline
+        anyway.
         """
         stream = self._streams[key]
         held = offered = stream.available_ranges()
@@ -307,14 +313,14 @@ class AntiEntropy:
             offered = _subtract(held, stream.cached_since(link.synced_until))
         parts = max(1, ceil(len(offered) / MAX_DIGEST_RANGES_PER_ENTRY))
         start = (link.reply_round - 1) % parts * MAX_DIGEST_RANGES_PER_ENTRY
-        shown = offered[start : start + MAX_DIGEST_RANGES_PER_ENTRY]
-        entry = DigestEntry(key[0], key[1], tuple(shown)) if shown else None
+        listed = offered[start : start + MAX_DIGEST_RANGES_PER_ENTRY]
+        entry = DigestEntry(key[0], key[1], tuple(listed)) if listed else None
         if not link.include_past:
             return entry, None
-        # History that this node is still fetching predates the joiner too.
+        # `history` is older than this node's join, and so also older than the peer's.
         known = Intervals.of(stream.seen.ranges() + stream.history.ranges())
         unavailable = _subtract(known.ranges(), held)
-        if shown and unavailable and unavailable[0] == (1, shown[0][0] - 1):
+        if listed and unavailable and unavailable[0] == (1, listed[0][0] - 1):
             del unavailable[0]
         unavailable = unavailable[-MAX_DIGEST_RANGES_PER_ENTRY:]
         return entry, DigestEntry(key[0], key[1], tuple(unavailable)) if unavailable else None

@@ -1,8 +1,8 @@
 """Bucketed hashes of the messages a node has seen, for cheap comparison with peers.
 
-Streams fall into 256 buckets by the first byte of the origin's key, so a busy origin changes only
-one hash. Each hash is a keyed BLAKE2b over the sorted streams, because an attacker could craft
-collisions for a sum or XOR.
+A stream is the messages from one run of one origin (publisher). Streams fall into 256 buckets by
+the first byte of the origin's key, so a busy origin changes only one hash. Each hash is a keyed
+BLAKE2b over the sorted streams, because an attacker could craft collisions for a sum or XOR.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 
 # Domain separation only; the key is not secret and must be the same on all nodes.
 _HASH_KEY = b"plumtree-quic/1 stream rows"
-# Number of `oldest_ms` cutoffs to cache hashes for, since retention can differ between nodes.
+# Hashes are cached for this many `oldest_ms` cutoffs, because peers can use different cutoffs.
 MAX_CUTOFFS = 16
 _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 
@@ -44,10 +44,10 @@ class _Hashes:
 
 
 class SeenHashes:
-    """Lazily computed bucket hashes. Report changes with `open`, `close` and `touch`.
+    """Lazily computed bucket hashes. Callers must report every change to the streams.
 
-    Nodes expire origins at different times, so both ends exclude origins whose newest message was
-    signed before an agreed cutoff, `oldest_ms`. A cutoff of 0 excludes nothing.
+    Nodes expire origins at different times, so both ends of a link exclude origins whose newest
+    message was signed before an agreed cutoff, `oldest_ms`. A cutoff of 0 excludes nothing.
     """
 
     def __init__(self, streams: Mapping[StreamKey, _Stream]) -> None:

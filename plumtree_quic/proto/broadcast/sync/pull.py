@@ -1,12 +1,13 @@
-"""The pull side of anti-entropy: turns peers' digest entries into paced repair requests.
+"""The pull side of anti-entropy: turns peers' digests into paced retransmission requests.
 
-Messages are requested in pages of about PAGE_BYTES, or a few chunks of a large message. Two pages
-are kept in flight per link to hide the round trip. Pages are paced across all links by their
-measured processing cost, and links are served round-robin.
+A digest has one entry per stream (one run of one publisher), listing the ranges of sequence numbers
+(IDs) that the peer holds. These are requested in pages of about PAGE_BYTES, or a few chunks of a
+large message. Two pages are kept in flight per link to hide the round trip. Pages are paced across
+all links by their measured processing cost, and links are served round-robin.
 
-Requests reach at most MAX_AHEAD_IDS beyond the highest message seen; the next sync finds the rest.
-The highest message is a safe reference because raising it takes the origin's signature. Measuring
-from the lowest gap would let one permanently lost message stall catch-up.
+Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
+the rest. That number is a safe reference because only a message signed by the origin can raise it.
+Measuring from the lowest gap instead would let one permanently lost message stall catch-up.
 
 Digest entries are only hints. A range that the peer reports as gone is excluded for the lifetime of
 the link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential
@@ -34,21 +35,22 @@ MAX_AHEAD_IDS = 65_536
 # Limits on the state kept per link.
 MAX_BACKLOG_RANGES = 16_384
 MAX_ENTRY_STATES = 4_096
-# Target page size. Chunks (32 KiB each) use MIN_PAGE_IDS: single chunks cost 25% more, and eight
-# are no faster than four (measured). Until sizes are known, a page has PAGE_IDS_INITIAL messages,
-# or MIN_PAGE_IDS if chunking is possible; two such pages queue 256 KiB at the peer.
+# Target page size.
 PAGE_BYTES = 28_672
-MIN_PAGE_IDS = 4
+# Limits on messages per page. The minimum applies to chunks (32 KiB each): requesting them singly
+# costs 25% more, and eight at a time are no faster than four (measured).
+MIN_PAGE_IDS, MAX_PAGE_IDS = 4, 4_096
+# Messages per page until their size is known. If `max_message_size` exceeds MAX_UNCHUNKED_BYTES,
+# they may be chunks, so MIN_PAGE_IDS is used instead; two such pages queue 256 KiB at the peer.
 PAGE_IDS_INITIAL = 64
 MAX_UNCHUNKED_BYTES = 65_536
-MAX_PAGE_IDS = 4_096
-# After each page the node pauses for PAUSE_FACTOR times its processing cost, averaged over about
-# COST_PAGES pages, so that catch-up hogs neither a shared CPU nor the peers. Pauses shrink to zero
-# over PAUSE_DECAY_S. They are capped at MAX_PAUSE_S, because 100,000 individually signed messages
-# already take half a minute to process.
+# After each page, the node pauses for this multiple of the page's processing time, so that catch-up
+# hogs neither a shared CPU nor the peers. The multiple decays to zero over PAUSE_DECAY_S.
 PAUSE_FACTOR = 19.0
 PAUSE_DECAY_S = 20.0
+# Cap on each pause, because 100,000 individually signed messages already take half a minute.
 MAX_PAUSE_S = 0.1
+# Processing time is averaged over about this many pages.
 COST_PAGES = 8
 # After MAX_FAILURES failed requests, back off for BACKOFF_S, doubling with each further failure.
 # Not tuned.
@@ -56,7 +58,8 @@ MAX_FAILURES = 3
 BACKOFF_S, MAX_BACKOFF_S = 60.0, 600.0
 # Timeouts within this interval count as one failure, to allow for slow disks. Not tuned.
 PAGE_TIMEOUT_S = 5.0
-# The same for BUSY rejections, since a healthy peer can be busy for seconds. Not tuned.
+# BUSY rejections within this interval count as one failure, since a healthy peer can be busy for
+# seconds. Not tuned.
 BUSY_DEBOUNCE_S = 30.0
 
 PullRequest = tuple[StreamKey, Range, float]
@@ -102,9 +105,10 @@ class _PullLink:
     """Pull state for one link.
 
     Attributes:
-        page_ids: messages per request; grows past `full_page_ids` while ranges are gone.
-        backlog: per stream, the ranges to request and the arrival time of their entry.
-        truncated: whether the digests offered more than the backlog accepted.
+        page_ids: messages per request. It grows beyond the normal size, `full_page_ids`, while the
+            peer keeps replying that the ranges are gone.
+        backlog: per stream, the ranges to request and the arrival time of their digest entry.
+        truncated: whether the digests offered more than fits in the backlog.
         requested_at, served_at: time of the last request and of the last reply.
     """
 
@@ -129,8 +133,8 @@ class PullPacer:
 
     Attributes:
         cost_s: time per page, the ratio of the decaying sums `spent_s` and `spent_pages`.
-        behind_since: start of the current series of pages.
-        ids: messages in the last page; each delays the next page by `s_per_id`.
+        catch_up_started_at: start of the current series of pages.
+        last_page_ids: messages in the last page; each delays the next page by `delay_per_id_s`.
     """
 
     cost_s: float = 0.0
@@ -148,9 +152,10 @@ class PullPacer:
         return self.requested_at + self.ids * self.s_per_id
 
     def record_work(self, spent_s: float) -> None:
-        """Record that the repairs received since the last call took `spent_s` to process."""
+        """Record the time spent processing the retransmissions received since the last call."""
         if self.received_pages:
-            # Weight by pages rather than by calls, because the end of a page costs more.
+            # Weight by pages rather than by calls, because the call that completes a page costs
+            # more.
             decay = max(0.0, 1 - self.received_pages / COST_PAGES)
             self.spent_s = decay * self.spent_s + spent_s
             self.spent_pages = decay * self.spent_pages + self.received_pages
@@ -164,7 +169,7 @@ class PullPacer:
         pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.behind_since) / PAUSE_DECAY_S)
         self.requested_at = now
         self.ids = ids
-        # A page can exceed the full size while ranges are gone.
+        # An enlarged page (see `_PullLink.page_ids`) costs no more than a normal one.
         cost_s = self.cost_s * min(1.0, ids / full_page_ids)
         interval_s = cost_s + min(pause_factor * cost_s, MAX_PAUSE_S)
         self.s_per_id = interval_s / ids
@@ -191,9 +196,9 @@ class Puller:
 
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
-        has_large = self._config.max_message_size > MAX_UNCHUNKED_BYTES
-        ids = MIN_PAGE_IDS if has_large else PAGE_IDS_INITIAL
-        self._links[peer] = _PullLink(peer, ids, ids)
+        may_be_chunked = self._config.max_message_size > MAX_UNCHUNKED_BYTES
+        page_ids = MIN_PAGE_IDS if may_be_chunked else PAGE_IDS_INITIAL
+        self._links[peer] = _PullLink(peer, page_ids, page_ids)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the pull state of a closed link."""
@@ -212,20 +217,20 @@ class Puller:
         ranges = [span for span in entry.held if stream is None or not stream.seen.covers(*span)]
         if state is not None and state.gone:
             ranges = [span for span in ranges if not state.gone.covers(*span)]
-        since = self._drop(link, key)
+        received_at = self._drop(link, key)
         capacity = MAX_BACKLOG_RANGES - link.backlog_ranges
         if capacity < len(ranges):
             link.truncated = True
             ranges = ranges[:capacity]
         if ranges:
             # A newer entry replaces the older one but keeps its arrival time.
-            link.backlog[key] = (ranges, now if since is None else since)
+            link.backlog[key] = (ranges, now if received_at is None else received_at)
             link.backlog_ranges += len(ranges)
 
     def _drop(self, link: _PullLink, key: StreamKey) -> float | None:
-        ranges, since = link.backlog.pop(key, ([], None))
+        ranges, received_at = link.backlog.pop(key, ([], None))
         link.backlog_ranges -= len(ranges)
-        return since
+        return received_at
 
     def has_pending(self, peer: NodeId) -> bool:
         """Return whether `next_requests` has work to do for `peer`."""
@@ -249,26 +254,26 @@ class Puller:
     def next_requests(self, peer: NodeId, now: float) -> list[PullRequest]:
         """Remove and return the next ranges to request from `peer`.
 
-        Returns nothing during a pause, or while more than one page or half of `max_batch_size`
-        ranges are in flight. A new graft for every completed range would exceed the peer's rate
-        limit.
+        Returns nothing during a pause, while more than one page is in flight, or while more than
+        half of `max_batch_size` ranges are. Sending a graft each time a single range completes
+        would exceed the peer's rate limit.
         """
         pacer = self.pacer
         if now < pacer.resume_at:
             self.pull_at = pacer.resume_at
             return []
         link = self._links[peer]
-        batch = self._config.sync.max_batch_size
-        range_budget = batch - self._missing.digest_ranges(peer)
-        ids = 2 * link.page_ids - self._missing.digest_ids(peer)
-        if range_budget * 2 < batch or ids < link.page_ids:
+        max_ranges = self._config.sync.max_batch_size
+        range_budget = max_ranges - self._missing.digest_ranges(peer)
+        id_budget = 2 * link.page_ids - self._missing.digest_ids(peer)
+        if range_budget * 2 < max_ranges or id_budget < link.page_ids:
             return []
         if pacer.cost_s:
-            ids = link.page_ids
-        requests, unused = self._pop_backlog(link, range_budget, ids)
+            id_budget = link.page_ids
+        requests, unused_ids = self._pop_backlog(link, range_budget, id_budget)
         if requests and pacer.cost_s:
             link.requested_at = now
-            self.pull_at = pacer.record_request(link.page_ids - unused, link.full_page_ids, now)
+            self.pull_at = pacer.record_request(link.page_ids - unused_ids, link.full_page_ids, now)
         if not (requests or link.backlog or self._missing.digest_ranges(peer)):
             if link.truncated and self._sync.made_progress(peer):
                 self._sync.schedule(peer, now, 0.0)
@@ -276,31 +281,31 @@ class Puller:
         return requests
 
     def _pop_backlog(
-        self, link: _PullLink, range_budget: int, ids: int
+        self, link: _PullLink, range_budget: int, id_budget: int
     ) -> tuple[list[PullRequest], int]:
-        """Pop up to `range_budget` ranges and `ids` messages; also return the unused `ids`."""
+        """Pop up to `range_budget` ranges and `id_budget` messages; also return unused IDs."""
         requests: list[PullRequest] = []
-        while link.backlog and range_budget > 0 and ids > 0:
+        while link.backlog and range_budget > 0 and id_budget > 0:
             key = next(iter(link.backlog))
-            ranges, since = link.backlog[key]
+            ranges, received_at = link.backlog[key]
             remaining: list[Range] = []
             for span in self._unseen(link, key, ranges):
-                if range_budget <= 0 or ids <= 0:
+                if range_budget <= 0 or id_budget <= 0:
                     remaining.append(span)
                     continue
                 first, last = span
-                end = min(last, first + ids - 1)
-                requests.append((key, (first, end), since))
+                end = min(last, first + id_budget - 1)
+                requests.append((key, (first, end), received_at))
                 range_budget -= 1
-                ids -= end - first + 1
+                id_budget -= end - first + 1
                 if end < last:
                     remaining.append((end + 1, last))
             link.backlog_ranges += len(remaining) - len(ranges)
             if remaining:
-                link.backlog[key] = (remaining, since)
+                link.backlog[key] = (remaining, received_at)
             else:
                 del link.backlog[key]
-        return requests, ids
+        return requests, id_budget
 
     def _unseen(self, link: _PullLink, key: StreamKey, ranges: list[Range]) -> list[Range]:
         """Return the parts of `ranges` that are not seen, gone or too far ahead."""
@@ -355,7 +360,7 @@ class Puller:
         """Record that `peer` no longer holds `span`."""
         self.on_reply(peer, now)
         link = self._links[peer]
-        # These replies are cheap, so skip their pause and grow pages until bundles arrive again.
+        # Such replies are cheap, so do not pause for them, and enlarge pages until messages arrive.
         self.pacer.ids = max(0, self.pacer.ids - (span[1] - span[0] + 1))
         link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
         state = self._entry_state(link, key)
@@ -370,7 +375,7 @@ class Puller:
             self._drop_backlog(link, now)
 
     def on_timeout(self, peer: NodeId, key: StreamKey, requested_at: float, now: float) -> None:
-        """Count a timeout against the peer, or against one entry if it served other streams."""
+        """Count a timeout against the peer, or only against this stream if others were served."""
         link = self._links[peer]
         debounce_s = max(PAGE_TIMEOUT_S, self._config.graft_timeout)
         if link.served_at < requested_at:
