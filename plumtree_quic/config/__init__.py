@@ -12,7 +12,6 @@ the configuration file and the preset. `Settings` records each value and its sou
 environment variable is ``PLUMTREE_<FIELD>``, or ``PLUMTREE_<SECTION>__<FIELD>`` within a section
 (``PLUMTREE_SYNC__SYNC_INTERVAL=1m``). ``PLUMTREE_PRESET`` selects the preset, and
 ``PLUMTREE_CONFIG`` names a TOML configuration file::
-names the file, which is TOML::
 
     [node]
     listen = "10.0.0.5:7946"
@@ -23,6 +22,7 @@ names the file, which is TOML::
 
     [plumtree.sync]
     sync_interval = "1m"
+
 Setting names and presets follow the deployment guide of the Rust crate memberlist-plumtree.
 Defaults marked "(guide)" come from there, and those marked "(estimate)" have not been measured.
 """

@@ -17,8 +17,8 @@ MAX_HOST_CHARACTERS = 255
 
 # Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
 _HOST_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
-_DOTTED_NUMBERS = re.compile(r"[\d.]+", re.ASCII)
-_LIKE_IPV6 = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
+_DIGITS_AND_DOTS = re.compile(r"[\d.]+", re.ASCII)
+_IPV6_CHARACTERS = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
 _MAX_QUOTED_CHARACTERS = 300
 
 
@@ -31,17 +31,12 @@ def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
     host, separator, port = text.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     bare_host = host[1:-1] if bracketed else host
-    if (
-        separator
-        and _is_port(port)
-        and (_is_ipv6(bare_host) if bracketed else not host or _is_host(host))
-    ):
+    is_valid_host = _is_ipv6(bare_host) if bracketed else not host or _is_host(host)
+    if separator and is_valid_host and _is_port(port):
         return (bare_host, int(port))
-    raise ConfigError(
-        f"{_quote_redacted(text)} is not host:port (like 10.0.0.5:{example_port} or "
-        f"[::1]:{example_port}): "
-        f"{_address_problem(redact(text)[:_MAX_QUOTED_CHARACTERS], example_port)}"
-    )
+    examples = f"10.0.0.5:{example_port} or [::1]:{example_port}"
+    problem = _address_problem(redact(text)[:_MAX_QUOTED_CHARACTERS], example_port)
+    raise ConfigError(f"{_quote_redacted(text)} is not host:port (like {examples}): {problem}")
 
 
 def _is_port(text: str) -> bool:
@@ -57,7 +52,7 @@ def _is_ipv6(text: str) -> bool:
 
 def _is_host(text: str) -> bool:
     """Whether `text` is an IPv4 address or a plausible host name."""
-    if not _DOTTED_NUMBERS.fullmatch(text):
+    if not _DIGITS_AND_DOTS.fullmatch(text):
         return _HOST_NAME.fullmatch(text) is not None
     # The OS would read 010.0.0.5 as 8.0.0.5, and look up 10.0.0.256 as a name.
     try:
@@ -78,20 +73,20 @@ def _address_problem(text: str, example_port: int) -> str:
         return reason
     if text.isdigit():
         return f"it is only a port; write :{text} or HOST:{text}"
-    if _is_ipv6(text) or (text.count(":") > 1 and _LIKE_IPV6.fullmatch(text)):
+    if _is_ipv6(text) or (text.count(":") > 1 and _IPV6_CHARACTERS.fullmatch(text)):
         return f"write an IPv6 address in brackets, like [::1]:{example_port}"
     if ":" in host and not host.startswith("["):
         return "it has more than one port; use one address, or separate several with commas"
     if not separator or text.endswith("]"):
-        bare = text if text.endswith("]") or _is_host(text) else "host"
-        return f"it has no port; the default is {example_port}: {bare}:{example_port}"
+        example_host = text if text.endswith("]") or _is_host(text) else "host"
+        return f"it has no port; the default is {example_port}: {example_host}:{example_port}"
     if not _is_port(port):
         return f"the port must be a number up to 65535 (default: {example_port}), not {port[:20]!r}"
     return _host_problem(host)
 
 
 def _syntax_problem(text: str) -> str:
-    """Explain what `text` appears to be instead of an address, or return ""."""
+    """Return the problem if `text` is not an address at all, but a URL or list, say. Or ""."""
     if is_document(text):
         return "it has several lines or fields; specify one address"
     if reason := placeholder_problem(text):
@@ -116,7 +111,7 @@ def _syntax_problem(text: str) -> str:
 def _host_problem(host: str) -> str:
     if host.startswith("["):
         return "brackets are only for IPv6 addresses"
-    if _DOTTED_NUMBERS.fullmatch(host):
+    if _DIGITS_AND_DOTS.fullmatch(host):
         return f"{host} is not an IPv4 address (four numbers up to 255, without leading zeros)"
     return f"{quote(host)} is not a valid host name"
 
@@ -155,9 +150,8 @@ def advertised_address(advertise: str, port: int) -> str:
     else:
         host, advertised_port = parse_address(advertise)
         if not advertised_port:
-            raise _undialable_error(
-                advertise, "port 0 is invalid; omit it to use the `listen` port"
-            )
+            reason = "port 0 is invalid; omit it to use the `listen` port"
+            raise _undialable_error(advertise, reason)
     if reason := _undialable_reason(host):
         raise _undialable_error(advertise, reason)
     return join_address(host, advertised_port)
@@ -218,7 +212,7 @@ def check_seeds(seeds: object) -> tuple[str, ...]:
 
 
 def check_addresses(settings: Settings) -> None:
-    """Validate the addresses in `settings` up front, naming the source of any invalid one."""
+    """Validate the addresses in `settings`. `naming` prefixes errors with the value's source."""
     node = settings.node
     with settings.naming("listen"):
         parse_address(node.listen)

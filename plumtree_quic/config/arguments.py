@@ -25,12 +25,12 @@ _T = TypeVar("_T")
 
 
 class NegativeTimeout(TimedOut, ConfigError):
-    """A negative timeout: either a mistake or an expired `deadline - now`, so it is both errors."""
+    """A negative timeout. It may be a mistake or an expired deadline, so it subclasses both."""
 
 
-def invalid_argument(name: str, value: object, expected: str) -> ConfigError:
-    """Return the error for an invalid argument."""
-    return ConfigError(f"{name}={quote(value)}: must be {expected}")
+def invalid_argument(name: str, value: object, requirement: str) -> ConfigError:
+    """Return the error for an invalid argument. `requirement` completes "must be ..."."""
+    return ConfigError(f"{name}={quote(value)}: must be {requirement}")
 
 
 def check_bytes(name: str, value: object) -> bytes:
@@ -92,19 +92,18 @@ def check_string(name: str, value: object) -> str:
 
 
 def check_strings(
-    name: str, values: object, sample: str, count: int | None = None
+    name: str, values: object, example: str, max_items: int | None = None
 ) -> tuple[str, ...]:
-    """Convert an iterable of strings, possibly infinite, to a tuple of at most `count` items."""
+    """Convert an iterable of strings to a tuple, reading at most `max_items` of them."""
     if isinstance(values, str):
         raise ConfigError(f"{name}={quote(values)} is a string: pass a list, [{quote(values)}]")
+    requirement = f"a list of strings, like [{example!r}]"
     if isinstance(values, bytes | bytearray | memoryview) or not isinstance(values, Iterable):
-        raise invalid_argument(name, values, f"a list of strings, like [{sample!r}]")
-    texts = tuple(islice(values, count))
+        raise invalid_argument(name, values, requirement)
+    texts = tuple(islice(values, max_items))
     for item in texts:
         if not isinstance(item, str):
-            raise invalid_argument(
-                name, values, f"a list of strings, like [{sample!r}]; got {quote(item)}"
-            )
+            raise invalid_argument(name, values, f"{requirement}; got {quote(item)}")
     return tuple(str.__str__(item) for item in texts)
 
 
@@ -120,18 +119,15 @@ def check_node_id(name: str, value: object) -> NodeId:
         raise ConfigError(f"{name}: {error}")
 
 
-def check_number(name: str, value: object, expected: str, *, minimum: float = 0.0) -> float:
+def check_number(name: str, value: object, requirement: str, *, minimum: float = 0.0) -> float:
     """Convert `value` to a float of at least `minimum`. Infinity is allowed."""
     if not isinstance(value, bool | str | bytes | bytearray):
-        try:
+        with contextlib.suppress(TypeError, ValueError, OverflowError):
             number = float(value)  # type: ignore[arg-type]
-        except (TypeError, ValueError, OverflowError):
-            pass
-        else:
             if number >= minimum:
                 return number
     hint = f", like {name}.total_seconds()" if hasattr(value, "total_seconds") else ""
-    raise invalid_argument(name, value, expected + hint)
+    raise invalid_argument(name, value, requirement + hint)
 
 
 def check_timeout(value: object) -> float | None:
@@ -142,34 +138,31 @@ def check_timeout(value: object) -> float | None:
     """
     if value is None:
         return None
-    expected = "seconds, 0 or more, or None for no timeout"
-    seconds = check_number("timeout", value, expected, minimum=-math.inf)
+    requirement = "seconds, 0 or more, or None for no timeout"
+    seconds = check_number("timeout", value, requirement, minimum=-math.inf)
     if seconds < 0:
-        raise NegativeTimeout(
-            f"timeout={value}: the deadline has already passed; must be {expected}"
-        )
+        problem = "the deadline has already passed"
+        raise NegativeTimeout(f"timeout={value}: {problem}; must be {requirement}")
     return seconds if seconds < math.inf else None
 
 
 def check_count(name: str, value: object, minimum: int, unit: str) -> int:
     """Require an integer of at least `minimum`."""
-    expected = f"at least {minimum} {unit}"
+    requirement = f"at least {minimum} {unit}"
     if isinstance(value, bool):
-        raise invalid_argument(name, value, expected)
+        raise invalid_argument(name, value, requirement)
     try:
         number = operator.index(value)  # type: ignore[arg-type]
     except TypeError:
-        raise invalid_argument(name, value, f"{expected}, as an integer")
+        raise invalid_argument(name, value, f"{requirement}, as an integer")
     if number < minimum:
-        raise invalid_argument(name, value, expected)
+        raise invalid_argument(name, value, requirement)
     return number
 
 
 def check_flag(name: str, value: object) -> bool:
     """Require a bool, 0 or 1. Strings are rejected, because "false" is truthy."""
-    if isinstance(value, bool):
-        return value
-    if type(value) is int and value in (0, 1):
+    if type(value) in (bool, int) and value in (0, 1):
         return bool(value)
     raise invalid_argument(name, value, "True or False")
 
@@ -179,9 +172,8 @@ def check_choice(name: str, value: object, choices: Sequence[str]) -> str:
     if isinstance(value, str) and value in choices:
         return str.__str__(value)
     quoted = [repr(choice) for choice in choices]
-    raise invalid_argument(
-        name, value, " or ".join(quoted) if len(quoted) < 3 else f"one of {quoted}"
-    )
+    requirement = " or ".join(quoted) if len(quoted) < 3 else f"one of {quoted}"
+    raise invalid_argument(name, value, requirement)
 
 
 def check_path(name: str, value: object) -> str:
@@ -203,16 +195,18 @@ def check_path(name: str, value: object) -> str:
     return path
 
 
-def check_instance(name: str, value: Any, kind: type[_T], expected: str) -> _T:
-    """Return `value` if it is a `kind`. Otherwise raise ConfigError, with a hint for a class."""
+def check_instance(name: str, value: Any, kind: type[_T], requirement: str) -> _T:
+    """Require an instance of `kind`. The error has a hint if `value` is the class itself."""
     if isinstance(value, kind):
         return value
     if isinstance(value, type) and issubclass(value, kind):
         raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
-    raise invalid_argument(name, value, expected)
+    raise invalid_argument(name, value, requirement)
 
 
-def check_methods(name: str, value: object, required: type | Sequence[str], expected: str) -> None:
+def check_methods(
+    name: str, value: object, required: type | Sequence[str], requirement: str
+) -> None:
     """Require an object that has all methods of a protocol, or all the named methods."""
     if isinstance(required, type):
         required = [key for key, attr in vars(required).items() if key[0] != "_" and callable(attr)]
@@ -220,4 +214,4 @@ def check_methods(name: str, value: object, required: type | Sequence[str], expe
     if isinstance(value, type) and not missing:
         raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
     if missing:
-        raise invalid_argument(name, value, f"{expected}; it has no method {missing[0]}()")
+        raise invalid_argument(name, value, f"{requirement}; it has no method {missing[0]}()")

@@ -15,8 +15,9 @@ _SERIALIZERS = {
     "SerializeToString": "{}.SerializeToString()",  # Protocol Buffers
     "__struct_fields__": "msgspec.json.encode({})",
 }
-# Candidates for the `default` argument of json.dumps, from most to least faithful.
-_DEFAULTS: dict[str, Callable[[Any], object] | None] = {
+# Candidates for the `default` argument of json.dumps, as source text and as a function. Those that
+# preserve the most information come first.
+_JSON_DEFAULT_OPTIONS: dict[str, Callable[[Any], object] | None] = {
     "": None,
     ", default=dataclasses.asdict": dataclasses.asdict,
     ", default=attrs.asdict": attrs.asdict,
@@ -34,10 +35,10 @@ def suggest_encoding(name: str, value: object) -> str:
     for attribute, expression in _SERIALIZERS.items():
         if hasattr(type(value), attribute):
             return expression.format(name)
-    # The only way to know is to try, which runs application code that may raise anything.
+    # Try each candidate. This runs application code, which may raise anything.
     with contextlib.suppress(Exception):
         expression, converted = _to_json_type(name, value)
-        for option, default in _DEFAULTS.items():
+        for option, default in _JSON_DEFAULT_OPTIONS.items():
             with contextlib.suppress(Exception):
                 json.dumps(converted, default=default)
                 return f"json.dumps({expression}{option}).encode()"

@@ -19,7 +19,7 @@ def invalid_setting(field: str, value: object, allowed: str) -> ConfigError:
 
 
 def _to_float(value: object) -> object:
-    """Convert an int to a float, and leave other values for the validator."""
+    """Convert an int that cannot overflow a float. Leave other values for the validator."""
     return float(value) if type(value) is int and value.bit_length() < 1_000 else value
 
 
@@ -74,15 +74,15 @@ def choice_field(default: object, values: tuple[object, ...]) -> Any:
     return attrs.field(default=default, validator=one_of(values))
 
 
-def text_field(default: str, bytes_max: int) -> Any:
-    """A string of at most `bytes_max` bytes without control characters."""
-    allowed = f"a string of at most {bytes_max} bytes without control characters"
+def text_field(default: str, max_bytes: int) -> Any:
+    """A string of at most `max_bytes` bytes without control characters."""
+    allowed = f"a string of at most {max_bytes} bytes without control characters"
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if type(value) is not str:
             raise invalid_setting(field.name, value, allowed)
         try:
-            check_text(value, bytes_max)
+            check_text(value, max_bytes)
         except ConfigError:
             raise invalid_setting(field.name, value, allowed)
 
@@ -114,9 +114,8 @@ def suggest_on_typo(cls: type[_T]) -> type[_T]:
     @functools.wraps(original_init)
     def checked_init(self: _T, **settings: Any) -> None:
         for name in settings.keys() - names.keys():
-            raise UnknownSetting(
-                str(unknown_name_error(f"{cls.__name__} has no setting", name, names))
-            )
+            error = unknown_name_error(f"{cls.__name__} has no setting", name, names)
+            raise UnknownSetting(str(error))
         original_init(self, **settings)
 
     cls.__init__ = checked_init  # type: ignore[assignment]

@@ -1,4 +1,4 @@
-"""The `socket_group` setting: Unix groups and their permissions on the node."""
+"""The `socket_group` setting: what each Unix group may do through the node's local sockets."""
 
 import json
 import re
@@ -20,8 +20,8 @@ def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """
     groups: dict[str, set[str]] = {}
     for entry in entries:
-        group, equals, listed = entry.partition("=")
-        permissions = listed.lower().split(",") if equals else _DEFAULT_PERMISSIONS
+        group, equals, permission_list = entry.partition("=")
+        permissions = permission_list.lower().split(",") if equals else _DEFAULT_PERMISSIONS
         if not re.fullmatch(r"[^\s,;=/]+", group) or "" in permissions:
             raise ConfigError(
                 f"socket_group {entry!r} must be a group with optional permissions, like web or "

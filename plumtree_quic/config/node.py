@@ -29,15 +29,16 @@ def _setting(
     help_text: str,
     *,
     flag: str | None = "",
-    variable: str = "",
+    env_var: str = "",
     **options: Any,
 ) -> Any:
     """Define a NodeSettings field. `metavar` and `help_text` appear in ``--help``.
 
-    `flag` and `variable` are derived from the field name by default. A field with `flag=None` has
+    `flag` and `env_var` are derived from the field name by default. A field with `flag=None` has
     neither a flag nor a configuration file key.
     """
-    metadata = {"metavar": metavar, "told": help_text, "flag": flag, "variable": variable}
+    metadata = {"metavar": metavar, "help": help_text, "flag": flag, "env_var": env_var}
+    metadata["told"] = help_text
     options.setdefault("repr", lambda value: redact(repr(value)))
     return attrs.field(default=default, metadata=metadata, **options)
 
@@ -68,7 +69,7 @@ class NodeSettings:
         None,
         "HOST[:PORT]",
         "The address that other nodes dial. Default: the --listen address.",
-        variable="PLUMTREE_ADVERTISE_ADDR",
+        env_var="PLUMTREE_ADVERTISE_ADDR",
     )
     seeds: tuple[str, ...] = _setting(
         (),
@@ -111,9 +112,7 @@ class NodeSettings:
         None, "DOMAIN", "The SPIFFE trust domain. Default: taken from the certificate."
     )
     state_dir: str | None = _setting(
-        None,
-        "DIR",
-        "A directory for the node's persistent state and its control socket.",
+        None, "DIR", "A directory for the node's persistent state and its control socket."
     )
     socket_group: tuple[str, ...] = _setting(
         (),
@@ -135,9 +134,7 @@ class NodeSettings:
         validator=one_of(("warning", "info")),
     )
     tracing: str | None = _setting(
-        None,
-        "EXPORTER",
-        "The OpenTelemetry exporter for spans of sampled messages, such as otlp.",
+        None, "EXPORTER", "The OpenTelemetry exporter for spans of sampled messages, such as otlp."
     )
     http: str | None = _setting(
         None,
@@ -160,4 +157,4 @@ def flag_of(field: "attrs.Attribute[Any]") -> str | None:
 
 def variable_of(field: "attrs.Attribute[Any]") -> str:
     """Return the environment variable of a NodeSettings field."""
-    return field.metadata["variable"] or ENV_PREFIX + field.name.upper()
+    return field.metadata["env_var"] or ENV_PREFIX + field.name.upper()

@@ -46,7 +46,7 @@ def clean(text: str) -> str:
 
 
 def normalize_text(text: str) -> str:
-    """Clean `text` and normalize its Unicode form and spaces, since nodes compare it bytewise."""
+    """Clean `text` and normalize its Unicode form and spaces: nodes compare names byte by byte."""
     return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", clean(text)))
 
 
@@ -65,9 +65,6 @@ def placeholder_problem(text: str) -> str:
     else:
         hint = "a shell expands it; docker --env-file, systemd and TOML do not"
     return f"the placeholder {match[0]} was not expanded ({hint})"
-
-
-# --- lists --------------------------------------------------------------------------------------
 
 
 def split_list(text: str) -> tuple[str, ...]:
@@ -124,12 +121,9 @@ def host_names(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
-# --- paths --------------------------------------------------------------------------------------
-
-
 @attrs.frozen
 class ExpandedPath:
-    """An expanded path. If it was taken literally instead, `note` says why."""
+    """An expanded path. If expansion was skipped, `note` is a warning that explains why."""
 
     path: str
     note: str = ""
@@ -138,10 +132,12 @@ class ExpandedPath:
 def expand_path(text: str, environ: Mapping[str, str] | None = None) -> ExpandedPath:
     """Clean `text` and expand ``~`` and ``$NAME`` as a shell would.
 
-    If only the literal path exists, it is used: earlier versions created directories named ``~``.
+    If only the unexpanded path exists, it is used, because earlier releases did not expand paths
+    and so created directories named ``~``.
 
     Raises:
-        ConfigError: A variable is not set, or `text` is not a path.
+        ConfigError: A variable is not set, or `text` is not a path. The caller must prefix the
+            message with the name of the setting.
     """
     variables = os.environ if environ is None else {**os.environ, **environ}
     if looks_like_pem(text):
@@ -156,11 +152,8 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Expanded
         raise
     if path == text or os.path.lexists(path) or not os.path.lexists(text):
         return ExpandedPath(path)
-    return ExpandedPath(
-        text,
-        f"using {text!r} literally because it exists, probably from an earlier version; move it to "
-        f"the expanded path {path!r}",
-    )
+    advice = f"probably from an earlier version; move it to the expanded path {path!r}"
+    return ExpandedPath(text, f"using {text!r} literally because it exists, {advice}")
 
 
 def _expand(path: str, variables: Mapping[str, str]) -> str:
@@ -182,10 +175,8 @@ def _expand(path: str, variables: Mapping[str, str]) -> str:
     user, slash, rest = expanded.partition("/")
     home = (user == "~" and variables.get("HOME")) or os.path.expanduser(user)
     if home.startswith("~"):
-        raise ConfigError(
-            f"is {path!r}, but there is no user {user[1:]!r}; write ./{path} for a file of that "
-            "name"
-        )
+        hint = f"write ./{path} for a file of that name"
+        raise ConfigError(f"is {path!r}, but there is no user {user[1:]!r}; {hint}")
     return home.rstrip("/") + slash + rest or "/"
 
 
@@ -193,34 +184,27 @@ def _check_path_text(path: str) -> None:
     """Raise ConfigError if the string is clearly not a single path."""
     if any(char in path for char in "\b\t\n\f\r"):
         # In TOML, "C:\temp" contains a tab.
-        raise ConfigError(
-            f"is {quote(path)}, which contains a tab or newline; in TOML, put paths with "
-            "backslashes in single quotes"
-        )
+        hint = "in TOML, put paths with backslashes in single quotes"
+        raise ConfigError(f"is {quote(path)}, which contains a tab or newline; {hint}")
     if is_document(path):
         raise ConfigError("looks like file contents; save them to a file and pass the path")
     if "://" in path:
         raise ConfigError(f"is the URL {quote(path)}; use the path of a local file")
     if redact(path) != path:
         raise ConfigError(f"is {quote(path)}, which contains a password; pass only the path")
-    comment = path.find(" #")
-    if comment >= 0 and not _exists_literally(path, comment):
-        raise ConfigError(
-            f"is {quote(path[:comment])}, followed by a comment; move the comment to a "
-            "line of its own"
-        )
+    comment_start = path.find(" #")
+    if comment_start >= 0 and not _exists_literally(path, comment_start):
+        hint = "move the comment to a line of its own"
+        raise ConfigError(f"is {quote(path[:comment_start])}, followed by a comment; {hint}")
     placeholder = _PLACEHOLDER.search(_VARIABLE.sub("", path))
     if placeholder is not None and not _exists_literally(path, path.find(placeholder[0])):
         raise ConfigError(f"is {path!r}: {placeholder_problem(placeholder[0])}")
 
 
 def _exists_literally(path: str, offset: int) -> bool:
-    """Whether `path` exists literally, up to the end of the component at `offset`."""
+    """Whether `path` exists unexpanded, up to the end of the component that contains `offset`."""
     end = path.find("/", offset)
     return os.path.lexists(path if end < 0 else path[:end])
-
-
-# --- numbers ------------------------------------------------------------------------------------
 
 
 def number_hint(text: str) -> str:
@@ -239,6 +223,7 @@ def number_hint(text: str) -> str:
 
 def looks_like_pem(text: str) -> bool:
     """Whether `text` looks like PEM data, possibly base64-encoded again or without its armor."""
-    # DER starts with 0x30 and a length, which is "MC" to "MI" in base64.
-    is_bare = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", clean(text)) is not None
-    return is_bare or "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text
+    # DER starts with 0x30 and a length, which is "MC" to "MI" in base64. "LS0tLS1CRUdJTi" is the
+    # base64 encoding of "-----BEGIN".
+    is_base64_der = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", clean(text)) is not None
+    return is_base64_der or "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text

@@ -9,24 +9,26 @@ from itertools import islice
 
 from plumtree_quic.config.patterns import Topic
 
-# A subscription can have 65,536 patterns, so ordinary ones bypass the slower `lint_pattern`.
+# A subscription can have 65,536 patterns, so plain ones bypass the slower `lint_pattern`.
 _SEGMENT = r"(?:\*\*|(?:[\w/:-]|\*(?!\*))+)"
-_ORDINARY = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
+_PLAIN_PATTERN = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
 _MAX_WARNINGS = 3
-_REGEX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
+_REGEX_SYNTAX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
 _LIST_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+(?=\S*[.*])|(?<=\*)\s+")
 # NATS has >, MQTT # and +, AMQP #, and SQL %.
 _FOREIGN_WILDCARD = re.compile(r"(?<![^./])[>#%+](?![^./])|[>#%]+$")
-_UNSUPPORTED = re.compile(r"[?\[\]{}<]|^!|^/.*\*.*/$|^(?:re|regex|glob):")
+_UNSUPPORTED_SYNTAX = re.compile(r"[?\[\]{}<]|^!|^/.*\*.*/$|^(?:re|regex|glob):")
 
 
 def lint_subscription(topics: Iterable[str]) -> list[str]:
     """Return warnings for the first few suspicious patterns. A literal `Topic` is exempt."""
-    suspects = (
-        topic for topic in topics if not isinstance(topic, Topic) and not _ORDINARY.fullmatch(topic)
+    warnings = (
+        f"topic {topic!r} {problem}"
+        for topic in topics
+        if not isinstance(topic, Topic) and not _PLAIN_PATTERN.fullmatch(topic)
+        if (problem := lint_pattern(topic))
     )
-    found = (f"topic {topic!r} {problem}" for topic in suspects if (problem := lint_pattern(topic)))
-    return list(islice(found, _MAX_WARNINGS))
+    return list(islice(warnings, _MAX_WARNINGS))
 
 
 def lint_pattern(pattern: str) -> str:
@@ -35,23 +37,23 @@ def lint_pattern(pattern: str) -> str:
         parts = [_translate(part) for part in _LIST_SEPARATOR.split(pattern) if part]
         return f"looks like a list in one string; write {', '.join(map(repr, parts))}"
     suggestion = _translate(pattern)
-    if _UNSUPPORTED.search(suggestion) or _REGEX.search(suggestion):
+    if _UNSUPPORTED_SYNTAX.search(suggestion) or _REGEX_SYNTAX.search(suggestion):
         return (
             "looks like a regular expression or a glob, but is taken literally; list each "
             "alternative, with * for any text within a segment and ** for one or more segments"
         )
     if suggestion == pattern:
         return ""
-    kind = "a regular expression" if _REGEX.search(pattern) else "another system's wildcard"
+    kind = "a regular expression" if _REGEX_SYNTAX.search(pattern) else "another system's wildcard"
     return f"looks like {kind}, which does not work here; write {suggestion!r}"
 
 
 def _translate(pattern: str) -> str:
-    if _REGEX.search(pattern):
+    if _REGEX_SYNTAX.search(pattern):
         text = pattern.removeprefix("^").removesuffix("$")
-        start, count = re.subn(r"(\\?\.)?\.[*+]$", "", text)
-        start = re.sub(r"(?<!\\)\.[*+]", "*", start).replace("\\.", ".")
-        return f"{start}.**".removeprefix(".") if count else start
+        prefix, has_wildcard_suffix = re.subn(r"(\\?\.)?\.[*+]$", "", text)
+        prefix = re.sub(r"(?<!\\)\.[*+]", "*", prefix).replace("\\.", ".")
+        return f"{prefix}.**".removeprefix(".") if has_wildcard_suffix else prefix
     text = _FOREIGN_WILDCARD.sub(lambda match: "*" if match[0] == "+" else "**", pattern)
     # A trailing dot is a ZeroMQ-style prefix.
     text = re.sub(r"(?<=[^.])\.$", ".**", text)

@@ -14,8 +14,8 @@ MAX_SUBSCRIPTION_PATTERNS = 65_536
 MAX_NODE_SEGMENTS = 524_288
 """The limit on pattern segments across a node's subscriptions. Each takes about 400 bytes."""
 MAX_GUEST_SEGMENTS = 65_536
-"""The same limit for each other OS user, counted separately from the node's."""
-# Results are cached for this many strings, so that an active topic costs one lookup.
+"""A separate limit on the segments subscribed by the local clients of each other OS user."""
+# Results are cached for this many strings, so that a frequently used topic costs one lookup.
 MAX_CACHED_MATCHES = 1_024
 
 _T = TypeVar("_T", bound=Hashable)
@@ -41,24 +41,24 @@ class _Shape:
     Such segments differ only in their prefix and suffix, so one dictionary lookup tests them all.
 
     Attributes:
-        head, tail: The number of characters before the first ``*`` and after the last.
+        prefix_length, suffix_length: The characters before the first ``*`` and after the last.
         middle: The literals between the wildcards.
     """
 
-    head: int
+    prefix_length: int
     middle: tuple[str, ...]
-    tail: int
+    suffix_length: int
 
     def affixes(self, segment: str) -> str | None:
-        """Return the joined head and tail of `segment`, or None if it does not fit the shape."""
-        offset, end = self.head, len(segment) - self.tail
+        """Return the prefix and suffix of `segment`, joined, or None if it does not fit."""
+        offset, end = self.prefix_length, len(segment) - self.suffix_length
         # The first match of each part is sufficient, so no topic can cause backtracking.
         for part in self.middle:
             offset = segment.find(part, offset)
             if offset < 0:
                 return None
             offset += len(part)
-        return segment[: self.head] + segment[end:] if offset <= end else None
+        return segment[: self.prefix_length] + segment[end:] if offset <= end else None
 
 
 @attrs.define(eq=False)
@@ -69,7 +69,7 @@ class _Branch(Generic[_T]):
         is_globstar: Whether this segment is ``**``.
         items: The items stored under the pattern that ends here.
         literal: The children for literal segments.
-        wild: The children for wildcard segments, by shape and then by head and tail.
+        wild: The children for wildcard segments, by shape and then by joined prefix and suffix.
     """
 
     is_globstar: bool = False
@@ -91,7 +91,8 @@ class PatternTree(Generic[_T]):
     """A trie that finds the items whose patterns match a string.
 
     Lookup time depends on how many patterns match the leading segments, and on their wildcard
-    shapes. The worst case is the segment count of all patterns times that of the string.
+    shapes. At worst, it is proportional to the segments in all patterns times the segments in the
+    string.
     """
 
     def __init__(self, separator: str = ".") -> None:
@@ -137,13 +138,13 @@ class PatternTree(Generic[_T]):
         return items
 
     def _segments(self, pattern: str) -> Iterator[tuple[_Shape | None, str]]:
-        """Yield (shape, head + tail) for each wildcard segment, and (None, text) for a literal."""
+        """Yield (shape, prefix + suffix) for a wildcard segment, and (None, text) for a literal."""
         for segment in pattern.split(self._separator):
             if "*" not in segment or isinstance(pattern, Topic):
                 yield None, segment
             else:
-                head, *middle, tail = segment.split("*")
-                yield _Shape(len(head), tuple(middle), len(tail)), head + tail
+                prefix, *middle, suffix = segment.split("*")
+                yield _Shape(len(prefix), tuple(middle), len(suffix)), prefix + suffix
 
     def _search(self, text: str) -> Iterable[_T]:
         # The set of branches that match the segments so far. Deduplication bounds the work.
@@ -156,7 +157,7 @@ class PatternTree(Generic[_T]):
                 if (literal := branch.literal.get(segment)) is not None:
                     reached[literal] = None
                 for shape, branches in branch.wild.items():
-                    ends = shape.affixes(segment)
-                    if ends is not None and ends in branches:
-                        reached[branches[ends]] = None
+                    affixes = shape.affixes(segment)
+                    if affixes is not None and affixes in branches:
+                        reached[branches[affixes]] = None
         return dict.fromkeys(item for branch in reached for item in branch.items)

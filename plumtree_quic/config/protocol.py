@@ -1,6 +1,9 @@
 """Protocol settings: `PlumtreeConfig`, its sections and its presets.
 
-Defaults marked "(guide)" come from the deployment guide of the Rust crate memberlist-plumtree.
+Defaults marked "(guide)" come from the deployment guide of the Rust crate memberlist-plumtree, and
+those marked "(estimate)" have not been measured. A bundle is a signed batch of messages from one
+publisher (their origin). A link is a QUIC connection between two members. Outside a full mesh, a
+node's neighbors are the members next to it on several hash rings.
 """
 
 import os
@@ -92,8 +95,7 @@ class CompressionConfig:
 
     level: int = count_field(3, 1, 22)
     """The zstd level. Higher levels use more CPU, so measure whether they shrink your bundles.
-    Default: 3 (guide).
-    """
+    Default: 3 (guide)."""
 
     min_payload_size: int = count_field(256, 0, 61_440)
     """Minimum size in bytes of a bundle body to compress. Default: 256 (guide)."""
@@ -106,9 +108,8 @@ class HealthConfig:
 
     graft_failure_rate_unhealthy: float = number_field(0.8, 0, 1, "of the grafts")
     """UNHEALTHY if more than this fraction of the last minute's repairs failed, given at least ten.
-    A fetched bundle counts as a success, and a range that no peer served as a failure. Default: 0.8
-    (guide).
-    """
+    A fetched bundle counts as a success, and a range that no peer served as a failure.
+    Default: 0.8 (guide)."""
 
     graft_failure_rate_degraded: float = number_field(0.3, 0, 1, "of the grafts")
     """DEGRADED if more than this fraction of those repairs failed. Default: 0.3 (guide)."""
@@ -118,8 +119,7 @@ class HealthConfig:
 
     cache_utilization_degraded: float = number_field(0.95, 0, 1, "of message_cache_max_size")
     """DEGRADED if the message cache is fuller than this and there is no store, because messages may
-    be evicted before other members fetch them. Default: 0.95 (guide).
-    """
+    be evicted before other members fetch them. Default: 0.95 (guide)."""
 
     min_peers_degraded: int = count_field(3, 0, 256)
     """At least DEGRADED with fewer links than this, if there are more members to connect to.
@@ -142,19 +142,13 @@ class HealthConfig:
     lifetime. Default: one hour."""
 
     def __attrs_post_init__(self) -> None:
-        if self.graft_failure_rate_degraded > self.graft_failure_rate_unhealthy:
-            raise invalid_setting(
-                "graft_failure_rate_degraded",
-                self.graft_failure_rate_degraded,
-                "at most graft_failure_rate_unhealthy, which is "
-                f"{self.graft_failure_rate_unhealthy:g}",
-            )
+        degraded, unhealthy = self.graft_failure_rate_degraded, self.graft_failure_rate_unhealthy
+        if degraded > unhealthy:
+            allowed = f"at most graft_failure_rate_unhealthy, which is {unhealthy:g}"
+            raise invalid_setting("graft_failure_rate_degraded", degraded, allowed)
         if self.certificate_degraded < self.certificate_unhealthy:
-            raise invalid_setting(
-                "certificate_degraded",
-                self.certificate_degraded,
-                f"at least certificate_unhealthy, which is {self.certificate_unhealthy:g} s",
-            )
+            allowed = f"at least certificate_unhealthy, which is {self.certificate_unhealthy:g} s"
+            raise invalid_setting("certificate_degraded", self.certificate_degraded, allowed)
 
 
 @suggest_on_typo
@@ -241,8 +235,7 @@ class PlumtreeConfig:
 
     graft_max_retries: int = count_field(5, 0, 16)
     """Maximum retries of an unanswered Graft, after which the messages are left to anti-entropy
-    (`sync`). Default: 5 / 3 / 7 / 5 (guide).
-    """
+    (`sync`). Default: 5 / 3 / 7 / 5 (guide)."""
 
     maintenance_interval: float = seconds_field(2.0, 0.05, 3_600, or_zero=True)
     """Seconds between push-pull exchanges of the member table with a random neighbor. 0 disables
@@ -300,8 +293,7 @@ class PlumtreeConfig:
     probe_interval: float = seconds_field(1.0, 0.05, 60)
     """Probe interval in seconds. A neighbor is normally probed after one to two intervals of
     silence. A shorter interval detects failures sooner but sends more packets.
-    Default: 1 / 1 / 2 / 1 s (the SWIM paper measures at 2 s; memberlist's LAN profile uses 1
-    s)."""
+    Default: 1 / 1 / 2 / 1 s (the SWIM paper uses 2 s, and memberlist's LAN profile 1 s)."""
 
     probe_timeout: float = seconds_field(0.5, 0.01, 60)
     """Seconds to wait for an Ack before a probe fails, extended on slow paths and busy nodes.
@@ -318,8 +310,7 @@ class PlumtreeConfig:
     bundle_bytes_max: int = count_field(61_440, 1_024, 61_440)
     """Maximum payload bytes per bundle. A larger message is sent on its own. A lower limit means
     less to retransmit when a bundle is lost. Default: 61,440, which leaves space in the frame for
-    the header and topics.
-    """
+    the header and topics."""
 
     linger: float = seconds_field(0.0, 0, 10)
     """Maximum seconds that a broadcast waits for others to share its bundle. With 0, it waits until
@@ -349,23 +340,14 @@ class PlumtreeConfig:
     def __attrs_post_init__(self) -> None:
         fanout = self.eager_fanout + self.lazy_fanout
         if self.max_peers is not None and self.max_peers < fanout:
-            raise invalid_setting(
-                "max_peers",
-                self.max_peers,
-                f"at least eager_fanout + lazy_fanout, which is {fanout}, or None",
-            )
+            allowed = f"at least eager_fanout + lazy_fanout, which is {fanout}, or None"
+            raise invalid_setting("max_peers", self.max_peers, allowed)
         if self.probe_timeout > self.probe_interval:
-            raise invalid_setting(
-                "probe_timeout",
-                self.probe_timeout,
-                f"at most probe_interval, which is {self.probe_interval:g} s",
-            )
+            allowed = f"at most probe_interval, which is {self.probe_interval:g} s"
+            raise invalid_setting("probe_timeout", self.probe_timeout, allowed)
         if self.suspicion_timeout < self.probe_interval:
-            raise invalid_setting(
-                "suspicion_timeout",
-                self.suspicion_timeout,
-                f"at least probe_interval, which is {self.probe_interval:g} s",
-            )
+            allowed = f"at least probe_interval, which is {self.probe_interval:g} s"
+            raise invalid_setting("suspicion_timeout", self.suspicion_timeout, allowed)
 
     @classmethod
     def lan(cls, **overrides: Any) -> Self:
@@ -380,7 +362,9 @@ class PlumtreeConfig:
     @classmethod
     def large_cluster(cls, **overrides: Any) -> Self:
         """The preset for 1,000 or more members: more links, capped fanout, larger batches."""
-        return cls(**(_LARGE | {"compression": CompressionConfig(enabled=True)} | overrides))
+        return cls(
+            **(_LARGE_CLUSTER | {"compression": CompressionConfig(enabled=True)} | overrides)
+        )
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
@@ -442,9 +426,11 @@ _WAN: dict[str, Any] = {
     "maintenance_interval": 5.0,
     "maintenance_jitter": 1.0,
     "use_hash_ring": True,
-    **{"probe_interval": 2.0, "probe_timeout": 1.5, "suspicion_timeout": 10.0},
+    "probe_interval": 2.0,
+    "probe_timeout": 1.5,
+    "suspicion_timeout": 10.0,
 }
-_LARGE: dict[str, Any] = {
+_LARGE_CLUSTER: dict[str, Any] = {
     "eager_fanout": 5,
     "lazy_fanout": 10,
     "ihave_interval": 0.15,
@@ -459,7 +445,8 @@ _LARGE: dict[str, Any] = {
     "use_hash_ring": True,
     "max_eager_peers": 8,
     "max_lazy_peers": 50,
-    **{"probe_timeout": 0.75, "suspicion_timeout": 8.0},
+    "probe_timeout": 0.75,
+    "suspicion_timeout": 8.0,
 }
 
 

@@ -1,4 +1,7 @@
-"""Raw setting values with their sources, and their conversion to typed values."""
+"""Raw setting values with their sources, and their conversion to typed values.
+
+`Written` is a value as the user wrote it. Its name and those of its members are public API.
+"""
 
 import contextlib
 import difflib
@@ -26,7 +29,7 @@ ENV_PREFIX = "PLUMTREE_"
 
 MAX_VALUE_CHARACTERS = 4_096
 """The maximum length of a value, equal to PATH_MAX on Linux."""
-MAX_HOSTS_CHARACTERS = 512 << 10
+MAX_HOST_LIST_CHARACTERS = 512 << 10
 """The maximum length of a host list, enough for MAX_SEEDS seeds with the longest names."""
 
 # Kubernetes injects these variables into every pod if a Service's name starts with "plumtree". The
@@ -41,7 +44,7 @@ _KUBERNETES_VARIABLE = re.compile(
 _DURATION = re.compile(
     r"((?:\d+(?:_\d+)*(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d{1,2})?)\s*(us|ms|s|m|h)?\Z", re.ASCII
 )
-_UNIT_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
+_SECONDS_PER_UNIT = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
 
 _TYPE_NAMES = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
 
@@ -69,7 +72,7 @@ class Written:
     def normalized(self, kind: str, environ: Mapping[str, str]) -> Self:
         """Return a copy with surrounding whitespace and quotes stripped and paths expanded.
 
-        `kind` is "path", "secret", "domain", "hosts" or "text".
+        `kind` is "path", "secret", "domain", "host_list" or "text".
 
         Raises:
             ConfigError: The value is invalid. The message starts with its source.
@@ -89,16 +92,14 @@ class Written:
                     raise ConfigError(
                         f"is {quote(text)}, which is not UTF-8; save the env file as UTF-8"
                     )
-                text = clean(text) if kind == "hosts" else normalize_text(text)
+                text = clean(text) if kind == "host_list" else normalize_text(text)
                 if kind == "domain":
                     text = text.removeprefix("spiffe://").removesuffix("/")
                 if problem := placeholder_problem(text):
                     raise ConfigError(f"is {quote(text)}: {problem}")
                 if " #" in text:
-                    note = (
-                        f"{quote(text)} contains a #; docker --env-file treats a trailing comment "
-                        "as part of the value"
-                    )
+                    hint = "docker --env-file treats a trailing comment as part of the value"
+                    note = f"{quote(text)} contains a #; {hint}"
         except ConfigError as error:
             raise ConfigError(f"{self.subject} {error}")
         return attrs.evolve(self, value=text, note=note)
@@ -107,14 +108,12 @@ class Written:
         """Reject a value that is too long or that would leak a secret if it were used."""
         values = self.value if isinstance(self.value, list | tuple) else [self.value]
         texts = [value for value in values if isinstance(value, str)]
-        limit = MAX_HOSTS_CHARACTERS if kind == "hosts" else MAX_VALUE_CHARACTERS
+        limit = MAX_HOST_LIST_CHARACTERS if kind == "host_list" else MAX_VALUE_CHARACTERS
         if kind == "secret" and type(self.value) is not str:
             raise ConfigError(f"{self.subject} must be a string")
         if kind != "secret" and any(map(looks_like_pem, texts)):
-            raise ConfigError(
-                f"{self.subject} contains PEM data; save it to a file and set key, cert or ca to "
-                "its path"
-            )
+            hint = "save it to a file and set key, cert or ca to its path"
+            raise ConfigError(f"{self.subject} contains PEM data; {hint}")
         if sum(map(len, texts)) > limit:
             raise ConfigError(f"{self.subject} is too long: the limit is {limit:,} characters")
 
@@ -127,25 +126,23 @@ class Written:
         text = self.value
         if type(text) is not str:
             return text
-        kind = field.type
         if field.metadata.get("duration"):
             try:
                 return parse_duration(text)
             except ConfigError as error:
                 raise ConfigError(f"{self.subject}: {error}")
-        options = get_args(kind)
-        if options:
+        target_type = field.type
+        if union_members := get_args(target_type):  # an optional field, such as `int | None`
             if text.strip().lower() in ("", "none"):
                 return None
-            kind = options[0]
-        assert isinstance(kind, type)
-        # Raise outside the handler, because the converter's error includes the value.
+            target_type = union_members[0]
+        assert isinstance(target_type, type)
+        # Do not chain the converter's error, because it includes the value.
         with contextlib.suppress(TypeError, ValueError):
-            return _converter().structure(text.strip(), kind)
-        hint = number_hint(text.strip()) if kind in (int, float) else ""
-        raise ConfigError(
-            f"{self.subject} is {quote(text)}, which is not {_TYPE_NAMES[kind]}{hint}"
-        )
+            return _converter().structure(text.strip(), target_type)
+        hint = number_hint(text.strip()) if target_type in (int, float) else ""
+        type_name = _TYPE_NAMES[target_type]
+        raise ConfigError(f"{self.subject} is {quote(text)}, which is not {type_name}{hint}")
 
 
 @functools.cache
@@ -165,7 +162,7 @@ def parse_duration(text: str) -> float:
     match = _DURATION.match(text.strip())
     if match is None:
         raise ConfigError(f"{quote(text)} is not a duration; write 200ms, 1.5s, 2m, 1h or seconds")
-    return float(match[1]) * _UNIT_S[match[2]]
+    return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
 
 
 def is_kubernetes_variable(name: str, value: str) -> bool:
@@ -173,14 +170,14 @@ def is_kubernetes_variable(name: str, value: str) -> bool:
     return _KUBERNETES_VARIABLE.match(f"{name}={value}") is not None
 
 
-def unknown_name_error(prefix: str, name: str, known: Mapping[str, str]) -> ConfigError:
-    """Return the error for an unknown name. `known` maps valid names to their display form."""
+def unknown_name_error(prefix: str, name: str, valid_names: Mapping[str, str]) -> ConfigError:
+    """Return the error for an unknown name. `valid_names` maps each name to its display form."""
     name = quote_name(name)
     if name == "key_password":
         # Other users can often read configuration files and command-line arguments.
         return ConfigError(f"{prefix} {name}; it can only be set with {ENV_PREFIX}KEY_PASSWORD")
     # Ignore case and the common prefix when comparing.
-    keys = {key.removeprefix(ENV_PREFIX).lower(): display for key, display in known.items()}
+    keys = {key.removeprefix(ENV_PREFIX).lower(): display for key, display in valid_names.items()}
     nearest = difflib.get_close_matches(name.removeprefix(ENV_PREFIX).lower(), keys, n=1)
     hint = f"; did you mean {keys[nearest[0]]}?" if nearest else ""
     return ConfigError(f"{prefix} {name}{hint}")

@@ -1,4 +1,7 @@
-"""A node's effective settings, each with its source."""
+"""A node's effective settings, each with its source: a flag, variable, file key or preset.
+
+The public API calls a source a `place`. A `Written` is a raw value together with its source.
+"""
 
 import contextlib
 import os
@@ -98,8 +101,10 @@ class Settings:
         for field in attrs.fields(NodeSettings):
             value, source = getattr(self.node, field.name), self.places.get(f"node.{field.name}")
             is_secret = not field.repr and value is not None
-            display = None if is_secret else _redacted(value)
-            yield Setting("node", field.name, display, source or "default", is_secret)
+            if isinstance(value, str):
+                value = redact(value)  # it may be a URL with a password, passed by mistake
+            shown_value = None if is_secret else value
+            yield Setting("node", field.name, shown_value, source or "default", is_secret)
         yield Setting("plumtree", "preset", self.preset, self.places.get("preset", "default"))
         preset, default = make_preset(PlumtreeConfig, self.preset), PlumtreeConfig()
         for path in sorted(PROTOCOL_PATHS, key=lambda path: "." in path):
@@ -108,13 +113,12 @@ class Settings:
                 getattr(getattr(config, section) if dot else config, key)
                 for config in (self.config, preset, default)
             )
-            fallback = "default" if preset_value == default_value else f"preset {self.preset}"
-            yield Setting(f"plumtree{dot}{section}", key, value, self.places.get(path, fallback))
-
-
-def _redacted(value: object) -> object:
-    """Remove any credentials from a value, such as a URL that was passed by mistake."""
-    return redact(value) if isinstance(value, str) else value
+            implicit_source = (
+                "default" if preset_value == default_value else f"preset {self.preset}"
+            )
+            yield Setting(
+                f"plumtree{dot}{section}", key, value, self.places.get(path, implicit_source)
+            )
 
 
 def _build_node_settings(raw: RawSettings) -> NodeSettings:
@@ -139,15 +143,15 @@ def _build_node_settings(raw: RawSettings) -> NodeSettings:
 
 
 def _parse_list(
-    raw: Written, split: Callable[[str], tuple[str, ...]], example: str
+    setting: Written, split: Callable[[str], tuple[str, ...]], example: str
 ) -> tuple[str, ...]:
     """Return the unique entries of a string or list of strings, using `split` on each string."""
-    value = [raw.value] if type(raw.value) is str else raw.value
-    if not isinstance(value, list | tuple) or not all(type(item) is str for item in value):
-        raise invalid_setting(raw.subject, raw.value, f"a list like {example}")
-    for item in value:
+    items = [setting.value] if type(setting.value) is str else setting.value
+    if not isinstance(items, list | tuple) or not all(type(item) is str for item in items):
+        raise invalid_setting(setting.subject, setting.value, f"a list like {example}")
+    for item in items:
         if problem := placeholder_problem(item):
-            raise ConfigError(f"{raw.subject} has {quote(item)}: {problem}")
-    with prefix_errors_with_source({raw.subject: raw.place}, always=True):
+            raise ConfigError(f"{setting.subject} has {quote(item)}: {problem}")
+    with prefix_errors_with_source({setting.subject: setting.place}, always=True):
         # Redact first, because a password may contain a separator.
-        return tuple(dict.fromkeys(entry for item in value for entry in split(redact(item))))
+        return tuple(dict.fromkeys(entry for item in items for entry in split(redact(item))))

@@ -1,6 +1,9 @@
 """Merges settings from arguments, environment, file and preset, in that order of precedence.
 
-These functions take the `PlumtreeConfig` class as an argument because protocol.py imports them.
+A setting is identified by its dotted path, such as "linger", "sync.enabled" or "node.listen". Until
+it is parsed, its value is a `Written`: the raw value and its source (`place`), for error messages.
+
+`cls` is always `PlumtreeConfig` or a subclass. It is passed in to avoid a circular import.
 """
 
 import contextlib
@@ -24,95 +27,85 @@ PRESETS = ("default", "lan", "wan", "large_cluster")
 _Config = TypeVar("_Config")
 
 RawSettings = dict[str, Written]
-"""Raw values by path, such as "sync.enabled", "node.listen" or "config" (the file name)."""
+"""Raw values by setting path. The path "config" holds the name of the configuration file."""
 
-# Variables used by the test suite.
-_TEST_VARIABLES = ("PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS")
+_NODE_FIELDS = {f"node.{field.name}": field for field in attrs.fields(NodeSettings)}
+_NODE_PATH_BY_ENV_VAR = {
+    "PLUMTREE_CONFIG": "config",
+    "PLUMTREE_PRESET": "preset",
+    **{variable_of(field): path for path, field in _NODE_FIELDS.items()},
+}
+_TEST_SUITE_ENV_VARS = ("PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS")
+NODE_ENVIRONMENT = tuple(sorted((*_NODE_PATH_BY_ENV_VAR, *_TEST_SUITE_ENV_VARS)))
+"""The valid PLUMTREE_ environment variables that do not set a field of PlumtreeConfig."""
+
+# How to normalize each setting that is not plain text: the `kind` for `Written.normalized`.
+_VALUE_KIND_BY_PATH = {
+    "config": "path",
+    "node.key_password": "secret",
+    "node.trust_domain": "domain",
+    "node.seeds": "host_list",
+    "node.http_names": "host_list",
+} | {
+    path: "path"
+    for path, field in _NODE_FIELDS.items()
+    if field.metadata["metavar"] in ("FILE", "PATH", "DIR")
+}
 
 
-def setting_paths(config: type[Any]) -> tuple[str, ...]:
+def setting_paths(cls: type[Any]) -> tuple[str, ...]:
     """Return the path of every protocol setting: ``field`` or ``section.field``."""
     paths: list[str] = []
-    for field in attrs.fields(attrs.resolve_types(config)):
+    for field in attrs.fields(attrs.resolve_types(cls)):
         if attrs.has(field.type):
-            paths += (f"{field.name}.{inner.name}" for inner in attrs.fields(field.type))
+            paths += (f"{field.name}.{nested.name}" for nested in attrs.fields(field.type))
         else:
             paths.append(field.name)
     return tuple(paths)
 
 
-def _section_names(config: type[Any]) -> tuple[str, ...]:
-    return tuple(
-        dict.fromkeys(path.partition(".")[0] for path in setting_paths(config) if "." in path)
-    )
+def _section_names(cls: type[Any]) -> list[str]:
+    return [field.name for field in attrs.fields(attrs.resolve_types(cls)) if attrs.has(field.type)]
 
 
-_NODE_VARIABLES = {
-    "PLUMTREE_CONFIG": "config",
-    "PLUMTREE_PRESET": "preset",
-    **{variable_of(field): f"node.{field.name}" for field in attrs.fields(NodeSettings)},
-}
-NODE_ENVIRONMENT = tuple(sorted((*_NODE_VARIABLES, *_TEST_VARIABLES)))
-"""The variables that belong to the node or the test suite rather than to PlumtreeConfig."""
-
-_NODE_KEYS = {
-    field.name: f"node.{field.name}"
-    for field in attrs.fields(NodeSettings)
-    if flag_of(field) is not None
-}
-
-
-def _file_keys(config: type[Any]) -> dict[str, dict[str, str]]:
-    """Map each table and key of a configuration file to its setting path."""
+def _file_schema(cls: type[Any]) -> dict[str, dict[str, str]]:
+    """Return what a configuration file may contain, as {table name: {key: setting path}}."""
     return {
-        "node": _NODE_KEYS,
-        "plumtree": {path: path for path in ("preset", *setting_paths(config))},
+        # The key password has no command-line flag, and is not allowed in a file either.
+        "node": {field.name: path for path, field in _NODE_FIELDS.items() if flag_of(field)},
+        "plumtree": {path: path for path in ("preset", *setting_paths(cls))},
     }
 
 
-_KINDS = {
-    "config": "path",
-    "node.key_password": "secret",
-    "node.trust_domain": "domain",
-    "node.seeds": "hosts",
-    "node.http_names": "hosts",
-} | {
-    f"node.{field.name}": "path"
-    for field in attrs.fields(NodeSettings)
-    if field.metadata["metavar"] in ("FILE", "PATH", "DIR")
-}
-"""The `kind` argument of `Written.normalized` for settings that are not plain text."""
-
-
 def read_all(
-    config: type[Any], arguments: Mapping[str, Written], environ: Mapping[str, str]
+    cls: type[Any], arguments: Mapping[str, Written], environ: Mapping[str, str]
 ) -> RawSettings:
-    """Return every explicit setting, from the source with the highest precedence."""
-    overrides = normalize_all({**_read_environment(config, environ), **arguments}, environ)
-    file = overrides.get("config")
-    if file is None or not file.value:
+    """Return every explicitly set value, each from the source with the highest precedence."""
+    overrides = normalize_all({**_read_environment(cls, environ), **arguments}, environ)
+    file_setting = overrides.get("config")
+    if file_setting is None or not file_setting.value:
         return overrides
-    from_file = normalize_all(_read_file(config, file), environ)
+    from_file = normalize_all(_read_file(cls, str(file_setting.value), file_setting.place), environ)
     if not from_file:
-        overrides["config"] = attrs.evolve(file, note=f"{file.value} is empty, so it sets nothing")
+        warning = f"{file_setting.value} is empty, so it sets nothing"
+        overrides["config"] = attrs.evolve(file_setting, note=warning)
     return {**from_file, **overrides}
 
 
 def normalize_all(raw: RawSettings, environ: Mapping[str, str]) -> RawSettings:
-    """Strip whitespace and quotes from all values, and expand paths."""
-    return {
-        path: entry.normalized(_KINDS.get(path, "text"), environ) for path, entry in raw.items()
-    }
+    """Strip whitespace and quotes from all values, and expand file paths."""
+    kinds = _VALUE_KIND_BY_PATH
+    return {path: entry.normalized(kinds.get(path, "text"), environ) for path, entry in raw.items()}
 
 
-def _read_environment(config: type[Any], environ: Any) -> RawSettings:
+def _read_environment(cls: type[Any], environ: Any) -> RawSettings:
     raw: RawSettings = {}
-    variables = _NODE_VARIABLES | {
-        ENV_PREFIX + path.upper().replace(".", "__"): path for path in setting_paths(config)
+    path_by_env_var = _NODE_PATH_BY_ENV_VAR | {
+        ENV_PREFIX + path.upper().replace(".", "__"): path for path in setting_paths(cls)
     }
     if not isinstance(environ, Mapping):
-        kind = type(environ).__name__
-        raise ConfigError(f"environ is of type {kind}: must be a mapping, like os.environ")
+        type_name = type(environ).__name__
+        raise ConfigError(f"environ is of type {type_name}: must be a mapping, like os.environ")
     for name, value in environ.items():
         if not isinstance(name, str) or (
             name.startswith(ENV_PREFIX) and not isinstance(value, str)
@@ -121,111 +114,112 @@ def _read_environment(config: type[Any], environ: Any) -> RawSettings:
             raise ConfigError(
                 f"environ: {quote(name)} and its value must be strings, as in os.environ"
             )
+        # A byte order mark in an env file becomes part of the first variable's name.
         if match := re.match(rf"\W+{ENV_PREFIX}\w*", name):
             raise ConfigError(
                 f"invalid variable {match[0]!r}: the characters before {ENV_PREFIX} come from a "
                 "file that is not plain text; save it as UTF-8 without a byte order mark"
             )
-        if not name.startswith(ENV_PREFIX) or name in _TEST_VARIABLES:
+        if not name.startswith(ENV_PREFIX) or name in _TEST_SUITE_ENV_VARS:
             continue
-        path = variables.get(name)
-        if path is None:
-            if is_kubernetes_variable(name, value):
-                continue
-            known = (*variables, *_TEST_VARIABLES)
-            raise unknown_name_error(
-                "unknown environment variable", name, {key: key for key in known}
-            )
-        if clean(value) or name not in _NODE_VARIABLES:
-            raw[path] = Written(value, name)
+        if name in path_by_env_var:
+            # An empty value is ignored, unless it sets a field of PlumtreeConfig.
+            if clean(value) or name not in _NODE_PATH_BY_ENV_VAR:
+                raw[path_by_env_var[name]] = Written(value, name)
+        elif not is_kubernetes_variable(name, value):
+            suggestions = {key: key for key in (*path_by_env_var, *_TEST_SUITE_ENV_VARS)}
+            raise unknown_name_error("unknown environment variable", name, suggestions)
     return raw
 
 
-def _read_file(config: type[Any], file: Written) -> RawSettings:
-    path, known_tables = str(file.value), _file_keys(config)
+def _read_file(cls: type[Any], filename: str, source: str) -> RawSettings:
+    """Read a configuration file. `source` is the flag or environment variable that named it."""
     try:
-        tables = parse_toml(read_text(Path(path)), path)
+        document = parse_toml(read_text(Path(filename)), filename)
     except ConfigError as error:
-        raise ConfigError(f"{file.place}: {error}")
+        raise ConfigError(f"{source}: {error}")
+    if {"allow", "deny", "deny_certificates"} & document.keys():
+        raise ConfigError(f"{source}: {filename} is a policy file; pass it with --policy")
+    schema = _file_schema(cls)
     raw: RawSettings = {}
-    if {"allow", "deny", "deny_certificates"} & tables.keys():
-        raise ConfigError(f"{file.place}: {path} is a policy file; pass it with --policy")
-    for name, table in tables.items():
-        if name in known_tables and isinstance(table, dict):
-            raw |= read_table(config, path, name, table)
+    for name, value in document.items():
+        if name in schema and isinstance(value, dict):
+            raw |= read_table(cls, filename, name, value)
             continue
-        known = {key: f"[{other}] {key}" for other, keys in known_tables.items() for key in keys}
-        known |= {section: f"[plumtree.{section}]" for section in _section_names(config)}
-        known |= {table_name: f"[{table_name}]" for table_name in known_tables}
-        noun, display = ("table", f"[{name}]") if isinstance(table, dict) else ("key", name)
-        raise unknown_name_error(f"{path}: unknown {noun}", display, known)
+        suggestions = {key: f"[{table}] {key}" for table in schema for key in schema[table]}
+        suggestions |= {section: f"[plumtree.{section}]" for section in _section_names(cls)}
+        suggestions |= {table: f"[{table}]" for table in schema}
+        noun, display_name = ("table", f"[{name}]") if isinstance(value, dict) else ("key", name)
+        raise unknown_name_error(f"{filename}: unknown {noun}", display_name, suggestions)
     return raw
 
 
 def read_table(
-    config: type[Any], file: "str | os.PathLike[str]", name: str, table: Mapping[str, object]
+    cls: type[Any], filename: "str | os.PathLike[str]", name: str, contents: Mapping[str, object]
 ) -> RawSettings:
     """Return the settings in the table ``[name]`` of a configuration file."""
-    tables = _file_keys(config)
-    keys, sections = tables[name], _section_names(config) if name == "plumtree" else ()
-    values: dict[str, object] = {}
-    for key, value in table.items():
+    schema = _file_schema(cls)
+    path_by_key = schema[name]
+    sections = _section_names(cls) if name == "plumtree" else []
+    flattened: dict[str, object] = {}
+    for key, value in contents.items():
         if key not in sections:
-            values[key] = value
+            flattened[key] = value
         elif isinstance(value, dict):
-            values |= {f"{key}.{inner}": item for inner, item in value.items()}
+            flattened |= {f"{key}.{subkey}": item for subkey, item in value.items()}
         else:
-            raise ConfigError(f"{file}: {key} is {quote(value)}; allowed: a table [{name}.{key}]")
-    for key in values:
-        if key not in keys:
-            known = {item: f"[{other}] {item}" for other in tables for item in tables[other]}
-            known |= {item: item for item in (*keys, *sections)}
-            raise unknown_name_error(f"{file}: unknown key", key, known)
+            problem = f"{key} must be a table [{name}.{key}], got {quote(value)}"
+            raise ConfigError(f"{filename}: {problem}")
     raw = {}
-    for key, value in values.items():
-        section, dot, inner = key.rpartition(".")
-        raw[keys[key]] = Written(value, f"{file} [{name}{dot}{section}] {inner}")
+    for key, value in flattened.items():
+        if key not in path_by_key:
+            suggestions = {item: f"[{table}] {item}" for table in schema for item in schema[table]}
+            suggestions |= {item: item for item in (*path_by_key, *sections)}
+            raise unknown_name_error(f"{filename}: unknown key", key, suggestions)
+        table, _, field_name = f"{name}.{key}".rpartition(".")
+        raw[path_by_key[key]] = Written(value, f"{filename} [{table}] {field_name}")
     return raw
 
 
 def make_preset(cls: type[_Config], name: str) -> _Config:
     """Return the preset called `name`, which must be in PRESETS."""
-    config: _Config = cls() if name == "default" else getattr(cls, name)()
-    return config
+    return cast(_Config, cls() if name == "default" else getattr(cls, name)())
 
 
 def build_config(cls: type[_Config], raw: RawSettings) -> _Config:
-    """Return the selected preset with the explicit settings applied."""
-    preset = raw.get("preset", Written("default", "default"))
+    """Return the selected preset, overridden by the values in `raw`."""
+    preset = raw.get("preset", Written("default", place="default"))
     if preset.value not in PRESETS:
         raise invalid_setting(preset.subject, preset.value, ", ".join(PRESETS))
     base: Any = make_preset(cls, str(preset.value))
-    changes: dict[str, Any] = {}
-    sections: dict[str, dict[str, Any]] = {}
+    overrides: dict[str, Any] = {}
+    overrides_by_section: dict[str, dict[str, Any]] = {}
     for path in setting_paths(cls):
         if path not in raw:
             continue
-        section, dot, key = path.rpartition(".")
-        field = getattr(attrs.fields(type(getattr(base, section) if dot else base)), key)
-        (sections.setdefault(section, {}) if dot else changes)[key] = raw[path].read(field)
-    for section, inner in sections.items():
-        sources = {key: raw[f"{section}.{key}"].place for key in inner}
-        with prefix_errors_with_source(sources):
-            changes[section] = attrs.evolve(getattr(base, section), **inner)
-    with prefix_errors_with_source({key: raw[key].place for key in changes if key in raw}):
-        return cast(_Config, attrs.evolve(base, **changes))
+        section, _, key = path.rpartition(".")
+        field = attrs.fields_dict(type(getattr(base, section) if section else base))[key]
+        target = overrides_by_section.setdefault(section, {}) if section else overrides
+        target[key] = raw[path].read(field)  # converts to the field's type
+    for section, values in overrides_by_section.items():
+        with prefix_errors_with_source({key: raw[f"{section}.{key}"].place for key in values}):
+            overrides[section] = attrs.evolve(getattr(base, section), **values)
+    with prefix_errors_with_source({key: raw[key].place for key in overrides if key in raw}):
+        return cast(_Config, attrs.evolve(base, **overrides))
 
 
 @contextlib.contextmanager
 def prefix_errors_with_source(
     sources: Mapping[str, str], *, always: bool = False
 ) -> Iterator[None]:
-    """Prefix a ConfigError with the sources of the fields it mentions, or of all if `always`."""
+    """Prefix a ConfigError raised in the block with where the offending values came from.
+
+    `sources` maps field names to sources. Unless `always` is set, only the fields that the error
+    mentions are included.
+    """
     try:
         yield
     except ConfigError as error:
         text = str(error)
-        mentioned = [
-            source for key, source in sources.items() if always or re.search(rf"\b{key}\b", text)
-        ]
-        raise type(error)(f"{', '.join(mentioned)}: {text}" if mentioned else text)
+        relevant = [sources[key] for key in sources if always or re.search(rf"\b{key}\b", text)]
+        raise type(error)(f"{', '.join(relevant)}: {text}" if relevant else text)

@@ -44,25 +44,22 @@ _TOKEN = re.compile(
     r"|#[^\n]*|[\[\]{}.,\n]",
     re.DOTALL,
 )
-# The tomllib messages that quote a key or character from the file.
-_QUOTES_CONTENT = re.compile(
+# The tomllib error messages that would reveal a key or character from the file.
+_REVEALING_MESSAGE = re.compile(
     r"(Cannot (?:declare|redefine|mutate)|Duplicate inline)|Found invalid character|Illegal char"
 )
 _POSITION = re.compile(r" \(at line (\d+), column (\d+)\)$")
-_TABLE = re.compile(r"\s*(\[\[?[^\]]*\]\]?)")
+_TABLE_HEADER = re.compile(r"\s*(\[\[?[^\]]*\]\]?)")
 _ENTRY = re.compile(r"""\s*((?>[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*\S|)""", re.ASCII)
-_ENV_FILE = re.compile(r"\s*(?:export\s+)?PLUMTREE_\w+\s*=")
+_ENV_FILE_LINE = re.compile(r"\s*(?:export\s+)?PLUMTREE_\w+\s*=")
 _LOOKALIKE_QUOTES = (
     "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u203a\u0060\u00b4"
 )
 
 
-# --- text ---------------------------------------------------------------------------------------
-
-
 def read_text(
     path: Path,
-    bytes_max: int = MAX_CONFIG_BYTES,
+    max_bytes: int = MAX_CONFIG_BYTES,
     description: str = "",
     *,
     timeout_s: float = PIPE_TIMEOUT_S,
@@ -72,15 +69,20 @@ def read_text(
     `description` labels the file in error messages. `timeout_s` applies to pipes.
 
     Raises:
-        ConfigError: The file is unreadable, larger than `bytes_max`, or not text.
+        ConfigError: The file is unreadable, larger than `max_bytes`, or not text.
     """
     name = f"{path} ({description})" if description else str(path)
     try:
-        content = read_bytes(path, bytes_max + 1, timeout_s)
+        content = read_bytes(path, max_bytes + 1, timeout_s)
     except OSError as error:
-        raise ConfigError(f"{name} cannot be read: {error.strerror}{_os_error_hint(error)}")
-    if len(content) > bytes_max:
-        raise ConfigError(f"{name} is larger than {bytes_max >> 20} MiB; is it the right file?")
+        hint = ""
+        if isinstance(error, IsADirectoryError):
+            hint = "; specify a file"
+        elif isinstance(error, PermissionError):
+            hint = f"; give uid {os.geteuid()} access to it and its parent directories"
+        raise ConfigError(f"{name} cannot be read: {error.strerror}{hint}")
+    if len(content) > max_bytes:
+        raise ConfigError(f"{name} is larger than {max_bytes >> 20} MiB; is it the right file?")
     return decode(content, name)
 
 
@@ -107,15 +109,6 @@ def read_bytes(path: Path, size: int, timeout_s: float = PIPE_TIMEOUT_S) -> byte
                 break
             content += chunk or b""
     return bytes(content)
-
-
-def _os_error_hint(error: OSError) -> str:
-    match error:
-        case IsADirectoryError():
-            return "; specify a file"
-        case PermissionError():
-            return f"; give uid {os.geteuid()} access to it and its parent directories"
-    return ""
 
 
 def decode(content: bytes, name: str) -> str:
@@ -149,16 +142,13 @@ def _describe_decode_error(error: UnicodeDecodeError) -> str:
     )
 
 
-# --- TOML ---------------------------------------------------------------------------------------
-
-
 def parse_toml(text: str, name: str) -> dict[str, Any]:
     """Parse TOML. `name` identifies the file in error messages. Raises ConfigError."""
+    import tomllib
+
     text = text.removeprefix("\ufeff")
     _check_limits(text, name)
     try:
-        import tomllib
-
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         # Numbers with thousands of digits raise ValueError.
@@ -188,10 +178,8 @@ def _check_limits(text: str, name: str) -> None:
             )
         if depth > MAX_TOML_DEPTH:
             line = text.count("\n", 0, token.start()) + 1
-            raise ConfigError(
-                f"{name} is not valid TOML: line {line}: keys or values are nested too deeply; the "
-                f"limit is {MAX_TOML_DEPTH} levels"
-            )
+            problem = f"keys or values are nested too deeply; the limit is {MAX_TOML_DEPTH} levels"
+            raise ConfigError(f"{name} is not valid TOML: line {line}: {problem}")
 
 
 def _explain(text: str, message: str) -> str:
@@ -199,13 +187,13 @@ def _explain(text: str, message: str) -> str:
     lines = text.split("\n")
     position = _POSITION.search(message)
     reason = message[: position.start()] if position else message
-    if quoting := _QUOTES_CONTENT.match(reason):
-        reason = "A key or table is defined twice" if quoting[1] else "Invalid character"
+    if revealing := _REVEALING_MESSAGE.match(reason):
+        reason = "A key or table is defined twice" if revealing[1] else "Invalid character"
     if position is None:
         return reason + (_duplicate_key_hint(lines) if "overwrite" in reason else _eof_hint(lines))
-    number, column = int(position[1]), int(position[2])
-    line = lines[number - 1] if number <= len(lines) else ""
-    return f"line {number}: {reason} (column {column}){_line_hint(line, column)}"
+    line_number, column = int(position[1]), int(position[2])
+    line = lines[line_number - 1] if line_number <= len(lines) else ""
+    return f"line {line_number}: {reason} (column {column}){_line_hint(line, column)}"
 
 
 def _eof_hint(lines: list[str]) -> str:
@@ -222,11 +210,10 @@ def _is_unterminated(value: str) -> bool:
 
 
 def _duplicate_key_hint(lines: list[str]) -> str:
-    """Return a hint that locates a duplicate key, or ""."""
     seen: dict[tuple[str, str], int] = {}
     table = ""
     for number, line in enumerate(lines, 1):
-        if header := _TABLE.match(line):
+        if header := _TABLE_HEADER.match(line):
             table = str(number) if header[1].startswith("[[") else header[1]
         elif (entry := _ENTRY.match(line)) and (first := seen.get((table, entry[1]))):
             return f"; the same key is on lines {first} and {number}: remove one"
@@ -239,15 +226,16 @@ def _line_hint(line: str, column: int) -> str:
     """Return a hint about this line of TOML, prefixed with a semicolon, or ""."""
     if line.strip().startswith("```"):
         return "; this is a Markdown code fence: delete the lines with ```"
-    if _ENV_FILE.match(line):
+    if _ENV_FILE_LINE.match(line):
         return (
             "; this is an env file: pass it to docker --env-file or systemd's EnvironmentFile, or "
             "load it in a shell: set -a; . FILE"
         )
-    bad = next((char for char in line[column - 1 :] + line if _is_confusable(char)), None)
-    if bad is not None:
-        hint = f"; it has U+{ord(bad):04X}, {unicodedata.name(bad, 'a control character').lower()}"
-        if bad in _LOOKALIKE_QUOTES:
+    confusable = next((char for char in line[column - 1 :] + line if _is_confusable(char)), None)
+    if confusable is not None:
+        name = unicodedata.name(confusable, "a control character").lower()
+        hint = f"; it has U+{ord(confusable):04X}, {name}"
+        if confusable in _LOOKALIKE_QUOTES:
             return f"""{hint}: use straight quotes, " or '"""
         return f"{hint}, which is invisible or looks like a space: delete it or use a plain space"
     entry = _ENTRY.match(line)
@@ -257,8 +245,8 @@ def _line_hint(line: str, column: int) -> str:
         if line.lstrip().startswith(("{", "---")):
             return "; this looks like JSON or YAML: TOML has lines like key = value"
         return ""
-    _, sign, value = entry.groups()
-    if sign == ":" and not value.startswith("="):
+    _, separator, value = entry.groups()
+    if separator == ":" and not value.startswith("="):
         return "; TOML uses = between key and value"
     if value.lower() in ("true", "false", "yes", "no", "on", "off"):
         return "; write true or false in lowercase"
@@ -275,6 +263,4 @@ def _line_hint(line: str, column: int) -> str:
 
 def _is_confusable(character: str) -> bool:
     """Whether `character` is invisible or easily mistaken for one that TOML accepts."""
-    if character in _LOOKALIKE_QUOTES:
-        return True
-    return not character.isascii() and not character.isprintable()
+    return character in _LOOKALIKE_QUOTES or not (character.isascii() or character.isprintable())

@@ -429,7 +429,7 @@ def test_toml_table_overrides_the_preset(tmp_path):
             r"plumtree\.toml: unknown key eager_fanot; did you mean eager_fanout",
         ),
         ("[plumtree.sync]\ninterval = 3", r"key sync\.interval; did you mean sync\.sync_interval"),
-        ("[plumtree]\nsync = 3", r"sync is 3; allowed: a table \[plumtree\.sync\]"),
+        ("[plumtree]\nsync = 3", r"sync must be a table \[plumtree\.sync\], got 3"),
         ("[plumtree.eager_fanout]\nx = 1", "eager_fanout is <dict>; allowed"),
         ("[plumtree]\neager_fanout = 3.5", "eager_fanout is 3.5; allowed"),
         ("[plumtree]\nuse_hash_ring = 1", "use_hash_ring is 1; allowed"),

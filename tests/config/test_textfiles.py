@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.config import PlumtreeConfig, Settings
-from plumtree_quic.config.raw import MAX_HOSTS_CHARACTERS, MAX_VALUE_CHARACTERS
+from plumtree_quic.config.raw import MAX_HOST_LIST_CHARACTERS, MAX_VALUE_CHARACTERS
 from plumtree_quic.config.textfiles import (
     MAX_CONFIG_BYTES,
     MAX_TOML_DEPTH,
@@ -223,7 +223,7 @@ def test_long_invalid_line_does_not_hang(start, filler):
         ("PLUMTREE_LINGER", MAX_VALUE_CHARACTERS),
         ("PLUMTREE_KEY_PASSWORD", MAX_VALUE_CHARACTERS),
         ("PLUMTREE_SOCKET_GROUP", MAX_VALUE_CHARACTERS),
-        ("PLUMTREE_SEEDS", MAX_HOSTS_CHARACTERS),
+        ("PLUMTREE_SEEDS", MAX_HOST_LIST_CHARACTERS),
     ],
 )
 def test_overlong_value_reports_the_limit(variable, limit):
