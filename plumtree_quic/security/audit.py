@@ -1,8 +1,8 @@
 """The security audit log: one JSON line per security event.
 
 A record has a kind from KINDS, a timestamp and flat fields. It never contains payloads, packets or
-unescaped peer input. Records are rate-limited to ten per minute for each source and kind, and the
-next record reports how many were suppressed.
+unescaped peer input. Records are rate-limited to ten per minute for each kind and source (a peer or
+an IP address), and the next record reports how many were suppressed.
 """
 
 import json
@@ -48,7 +48,8 @@ OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 RECORDS_PER_MINUTE = 10
 MAX_SOURCES = 4_096
 MAX_TEXT_CHARACTERS = 300
-# Evidence is useless if truncated. The signature of the largest RSA key takes 1,024 characters.
+# Evidence fields prove that a member signed conflicting messages, and are useless if truncated. The
+# signature of the largest RSA key takes 1,024 characters.
 MAX_EVIDENCE_CHARACTERS = 8_192
 _EVIDENCE_FIELDS = frozenset({"header", "signature", "held_header", "held_signature"})
 MAX_FILE_BYTES = 16 << 20
@@ -103,18 +104,18 @@ class AuditLog:
     def record(self, kind: str, fields: Mapping[str, object], now: float) -> SecurityRecord | None:
         """Write and return the record for an event, or return None if it is rate-limited."""
         assert kind in KINDS, kind
-        source = self._limiter_for(kind, fields)
-        recent = source.recent
+        limiter = self._limiter_for(kind, fields)
+        recent = limiter.recent
         while recent and recent[0] <= now - 60.0:
             recent.popleft()
         if len(recent) >= RECORDS_PER_MINUTE:
-            source.suppressed += 1
+            limiter.suppressed += 1
             self.suppressed += 1
             return None
         recent.append(now)
         sanitized = {str(name): _sanitize(name, value) for name, value in fields.items()}
-        record = SecurityRecord(kind, self._wall_ms(), sanitized, source.suppressed)
-        source.suppressed = 0
+        record = SecurityRecord(kind, self._wall_ms(), sanitized, limiter.suppressed)
+        limiter.suppressed = 0
         if self._path is not None:
             try:
                 self._append(self._path, record.to_json().encode() + b"\n")
@@ -125,17 +126,17 @@ class AuditLog:
 
     def _limiter_for(self, kind: str, fields: Mapping[str, object]) -> _SourceLimiter:
         peer = next((fields[name] for name in ("peer", "origin", "address") if name in fields), "")
-        # Ignore the port, which changes with every attempt.
+        # For an address, ignore the port, which changes with every attempt.
         text = str(peer)
         key = (kind, text.rpartition(":")[0] if "//" not in text and ":" in text else text)
-        source = self._limiters.get(key)
-        if source is None:
-            source = self._limiters[key] = _SourceLimiter()
+        limiter = self._limiters.get(key)
+        if limiter is None:
+            limiter = self._limiters[key] = _SourceLimiter()
             if len(self._limiters) > MAX_SOURCES:
                 self._limiters.popitem(last=False)
         else:
             self._limiters.move_to_end(key)
-        return source
+        return limiter
 
     def _append(self, path: Path, line: bytes) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)

@@ -1,8 +1,9 @@
-"""Cache of signing certificates, and validation of signed bundles, records and state updates.
+"""Cache of signing certificates, and verification of the messages signed with them.
 
-Certificates are cached by `key_id` for as long as messages may refer to them, so a bundle (a signed
-batch of messages) stays verifiable after its origin rotates its key, leaves or fails. verifier.py
-holds back messages whose certificate is not cached yet.
+Three things are signed: bundles (batches of messages from one origin), records (a member's identity
+and addresses) and SWIM state updates. Each names its certificate by a hash, `key_id`, so a cache
+entry is called a key. Entries are retained for as long as messages may refer to them, even after
+the signer rotates its key, leaves or fails. verifier.py fetches missing certificates.
 
 A certificate must be valid at signing time (`signed_at`), so old messages remain valid after it
 expires. An attacker with an expired key can backdate `signed_at`, but such a message ages out like
@@ -45,14 +46,15 @@ LIFETIME_MS = 24 * 3600 * 1000
 MAX_KEYS = 16_384
 """The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
 MAX_KEYS_PER_IDENTITY = 1_000
-"""Stops one identity from evicting all others. Certificates of live members do not count. The limit
-still lets all instances rotate at once while older messages are in flight."""
+"""Stops one identity from evicting all others. Certificates of live members do not count. It is
+high enough for all processes that share an identity to rotate their keys at once.
+"""
 # Grace period for messages that arrive after the retention window.
 RETENTION_GRACE_S = 60.0
-# A store may keep a bundle 5% beyond its retention, and checks the signer on every replay.
+# A store may keep a bundle 5% longer than its retention period, and verifies it on every replay.
 RETENTION_FACTOR = 1.1
 _CLOCK_SKEW_S = CLOCK_SKEW_MS // 1000
-# `used_at` of a local certificate, until the first `expire` call after it has been replaced.
+# The `used_at` of this node's certificate. After a rotation, `expire` sets it to the current time.
 _IN_USE = float("inf")
 
 
@@ -60,13 +62,13 @@ class SignatureVerdict(Enum):
     """The result of checking a signed message. The values appear in logs and close reasons."""
 
     GOOD = "good"
-    UNKNOWN_KEY = "signed under a certificate that is not known here"
+    UNKNOWN_KEY = "unknown signing certificate"
     BAD_SIGNATURE = "not signed by the key that it names"
-    UNTRUSTED = "not signed by who is said to speak"  # untrusted chain or wrong identity
-    OUT_OF_DATES = "signed outside of the certificate's validity"
+    UNTRUSTED = "untrusted or wrong signer"
+    OUT_OF_DATES = "signed outside validity period"
     TOO_NEW = "signed in the future"
     TOO_OLD = "too old"
-    REVOKED = "signed under a revoked certificate"
+    REVOKED = "signing certificate revoked"
     UNSIGNED = "not signed"
     NOT_ALLOWED = "not allowed by the policy"
 
@@ -78,7 +80,7 @@ class SignatureVerdict(Enum):
 
 @attrs.define(eq=False)
 class _PathSpan:
-    """A certification path and the period for which it holds.
+    """A certification path and the period during which it is valid.
 
     Attributes:
         first_s, last_s: Inclusive bounds, in Unix seconds.
@@ -99,7 +101,8 @@ class CachedCertificate:
     Attributes:
         chain: The DER chain to send to peers that request this certificate, leaf first.
         not_before_s, not_after_s: The leaf's validity period, in Unix seconds.
-        spans: The paths found with the trust anchors of `generation`.
+        spans: The cached path validation results.
+        generation: The version of the trust anchors for which `spans` was computed.
         used_at: The time of last use, in monotonic seconds.
     """
 
@@ -118,7 +121,7 @@ class CachedCertificate:
 
 @attrs.define
 class KeyCounters:
-    """Counters since node start. The fields from `keys_good` on count one verdict each."""
+    """Counters since node start. `keys_good` and the following fields each count one verdict."""
 
     keys_signatures_checked: int = 0
     keys_chains_checked: int = 0
@@ -161,7 +164,7 @@ class CertificateCache:
         self._retention_ms = int(retention_s * 1000) + CLOCK_SKEW_MS
         self._ttl_s = retention_s * RETENTION_FACTOR + RETENTION_GRACE_S
         self._is_revoked = is_revoked
-        # In LRU order, oldest first. The second index enforces the limit per identity.
+        # `_keys` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
         self._keys: OrderedDict[bytes, CachedCertificate] = OrderedDict()
         self._by_member: dict[MemberKey, list[CachedCertificate]] = {}
         self._pinned: Collection[bytes] = ()
@@ -257,7 +260,7 @@ class CertificateCache:
         return len(self._keys)
 
     def _parse(self, chain: tuple[bytes, ...]) -> CachedCertificate:
-        """Apply steps 4, 5 and 10 of identity.CHECKS. Raises CheckFailed."""
+        """Parse a chain and check the leaf's key type and identity. Raises CheckFailed."""
         certificates = parse_certificates(chain)
         leaf = certificates[0]
         public_key = public_key_of(leaf)
@@ -279,7 +282,8 @@ class CertificateCache:
     ) -> list[bytes]:
         """Drop intermediates that are neither on `path` nor issued by a trusted CA.
 
-        Off-path ones let other nodes reach their own anchors during a CA rollover. Returns DER.
+        Those off the path let other nodes reach their own anchors during a CA rollover. Returns the
+        remaining intermediates as DER.
         """
         trusted = (*self._credentials.anchors, *path)
         leaf, *intermediates = key.certificates
@@ -340,7 +344,7 @@ class CertificateCache:
     # --- path validation --------------------------------------------------------------------------
 
     def _span_at(self, key: CachedCertificate, at_s: int) -> _PathSpan:
-        """Return the path at time `at_s` (step 9), cached until the trust anchors change.
+        """Return the path that is valid at `at_s`, cached until the trust anchors change.
 
         The result can only change when one of the certificates becomes valid or expires.
         """
@@ -361,23 +365,21 @@ class CertificateCache:
         certs = (leaf, *issuers, *anchors)
         boundaries = [_unix_seconds(item.not_valid_before_utc) for item in certs]
         boundaries += [_unix_seconds(item.not_valid_after_utc) + 1 for item in certs]
-        span = _PathSpan(
-            max((item for item in boundaries if item <= at_s), default=at_s),
-            min((item for item in boundaries if item > at_s), default=at_s + 1) - 1,
-            path,
-        )
+        first_s = max((item for item in boundaries if item <= at_s), default=at_s)
+        last_s = min((item for item in boundaries if item > at_s), default=at_s + 1) - 1
+        span = _PathSpan(first_s, last_s, path)
         key.spans.append(span)
         return span
 
     def _latest_span(self, key: CachedCertificate) -> _PathSpan | None:
         """Return the most recent span with a valid path, or None if there has never been one."""
         until_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, key.not_after_s)
-        ends = {until_s}
+        candidate_times_s = {until_s}
         for cert in (*key.certificates[1:], *self._credentials.anchors):
             end_s = _unix_seconds(cert.not_valid_after_utc)
             if key.not_before_s <= end_s < until_s:
-                ends.add(end_s)
-        for end_s in sorted(ends, reverse=True):
+                candidate_times_s.add(end_s)
+        for end_s in sorted(candidate_times_s, reverse=True):
             span = self._span_at(key, max(end_s, key.not_before_s))
             if span.path:
                 return span
@@ -408,7 +410,7 @@ class CertificateCache:
         return self._count(self._check(update, kind, update.signer, oldest_ms, now))
 
     def check_record(self, record: Record, now: float) -> SignatureVerdict:
-        """Check that a record was signed by its subject, with the certificate that it embeds."""
+        """Check that a record was signed by its member, with the certificate that it embeds."""
         return self._count(self._check_record(record, now))
 
     def _check_record(self, record: Record, now: float) -> SignatureVerdict:
@@ -458,10 +460,8 @@ class CertificateCache:
         if not span.path:
             return SignatureVerdict.UNTRUSTED
         self.counters.keys_signatures_checked += 1
-        header, body = signed.signed_parts
-        if not verify(
-            key.public_key, signed.algorithm, self._context[kind], header, body, signed.signature
-        ):
+        (header, body), context = signed.signed_parts, self._context[kind]
+        if not verify(key.public_key, signed.algorithm, context, header, body, signed.signature):
             return SignatureVerdict.BAD_SIGNATURE
         self._touch(key, now)
         return SignatureVerdict.GOOD

@@ -21,12 +21,12 @@ _SERIAL_LABEL = re.compile(r"serial\s*(?:number|no\.?)?\s*[:=]?\s*", re.IGNORECA
 _DIGEST_LABEL = re.compile(r"(?:pin-)?(?:sha-?256)?\W*(?:fingerprint)?\W*", re.IGNORECASE)
 
 _ATTRIBUTE = re.compile(r"\s*([A-Za-z]\w*|(?:oid\.)?\d+(?:\.\d+)+)\s*=\s*(.*?)\s*", re.I | re.S)
-_SLASH = re.compile(r"/(?=(?:[A-Za-z]\w*|\d+(?:\.\d+)+)\s*=)")
+_SLASH_SEPARATOR = re.compile(r"/(?=(?:[A-Za-z]\w*|\d+(?:\.\d+)+)\s*=)")
 # Matches a quoted string, an escape, a run of ordinary characters, or a separator.
 _TOKENS = re.compile(r'"(?:[^"\\]|\\.)*"|\\.|[^,;+\n"\\]+|.', re.DOTALL)
 _ESCAPED = re.compile(r"((?:\\x?[0-9A-Fa-f]{2})+)|\\(.?)", re.DOTALL)
 
-_TYPES: dict[str, ObjectIdentifier] = {
+_OID_BY_ATTRIBUTE_NAME: dict[str, ObjectIdentifier] = {
     name.lower(): oid
     for names, oid in (
         ("CN commonName", NameOID.COMMON_NAME),
@@ -62,9 +62,6 @@ _TYPES: dict[str, ObjectIdentifier] = {
 }
 
 
-# --- names --------------------------------------------------------------------------------------
-
-
 def attributes_of(
     name: x509.Name | x509.RelativeDistinguishedName,
 ) -> frozenset[tuple[ObjectIdentifier, str | bytes]]:
@@ -81,16 +78,20 @@ def attributes_of(
 def parse_issuer(text: str) -> x509.Name:
     """Parse a distinguished name from a tool's output. Raises ValueError."""
     text = _NAME_LABEL.sub("", clean(text), count=1).strip()
-    parts = _SLASH.split(text)[1:] if text.startswith("/") else _split_attributes(text)
+    parts = _SLASH_SEPARATOR.split(text)[1:] if text.startswith("/") else _split_attributes(text)
     attributes = []
     for part in parts:
         match = _ATTRIBUTE.fullmatch(part)
         if match is None:
             raise ValueError(f"{part.strip()!r} is not of the form CN=...")
-        kind = match[1].lower().removeprefix("oid.")
-        if kind not in _TYPES and not kind[0].isdigit():
+        attribute_type = match[1].lower().removeprefix("oid.")
+        if attribute_type not in _OID_BY_ATTRIBUTE_NAME and not attribute_type[0].isdigit():
             raise ValueError(f"{match[1]!r} is not a name attribute such as CN, O or C")
-        oid = ObjectIdentifier(kind) if kind[0].isdigit() else _TYPES[kind]
+        oid = (
+            ObjectIdentifier(attribute_type)
+            if attribute_type[0].isdigit()
+            else _OID_BY_ATTRIBUTE_NAME[attribute_type]
+        )
         attributes.append(x509.NameAttribute(oid, _unescape(match[2])))
     if not attributes:
         raise ValueError("it is empty")
@@ -98,7 +99,7 @@ def parse_issuer(text: str) -> x509.Name:
 
 
 def _split_attributes(text: str) -> list[str]:
-    """Split a name into attributes. Commas can be part of a value: some tools do not quote them."""
+    """Split a name into attributes. Some tools do not escape the commas within a value."""
     parts = [""]
     for token in _TOKENS.findall(text):
         if token in (",", ";", "+", "\n"):
@@ -133,11 +134,8 @@ def _unescape(value: str) -> str:
     return _ESCAPED.sub(decode_escape, value)
 
 
-# --- numbers ------------------------------------------------------------------------------------
-
-
 def parse_serial(text: str) -> tuple[int, ...]:
-    """Parse a serial number from a tool's output. Return both values if its base is ambiguous.
+    """Parse a serial number from a tool's output. If its base is ambiguous, return both readings.
 
     A ``0x`` prefix, a letter, a leading zero or byte separators imply hex. Plain digits may be hex
     or decimal. Raises ValueError for anything else.

@@ -25,7 +25,8 @@ from OpenSSL.crypto import (
 # A trust anchor need not be a root. X509_STRICT is not set because it rejects CAs without keyUsage
 # and certificates without authorityKeyIdentifier, both of which RFC 5280 lets a verifier accept.
 _FLAGS = X509StoreFlags.PARTIAL_CHAIN | X509StoreFlags.POLICY_CHECK
-# An unauthenticated peer controls the names in its chain, and thus the number of candidate paths.
+# Limits the work per chain: an unauthenticated peer chooses the names in its chain, and thus the
+# number of candidate paths.
 MAX_ATTEMPTS = 16
 
 
@@ -49,7 +50,7 @@ def find_paths(
     """
     issuers = {cert.issuer for cert in (leaf, *chain)}
     candidates = [cert for cert in anchors if cert.subject in issuers]
-    # Comparing names rejects most foreign chains at a tenth of the cost of a validation.
+    # Comparing names rejects most chains from other CAs at a tenth of the cost of a validation.
     reason = "" if candidates else "not issued by a trusted CA"
     found = False
     for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), MAX_ATTEMPTS):
@@ -70,6 +71,7 @@ def find_paths(
 def _candidate_sets(
     chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> Iterator[tuple[Sequence[x509.Certificate], Sequence[x509.Certificate]]]:
+    """Yield the (intermediates, anchors) to try: first all of them, then each alternative."""
     if not anchors:
         return
     yield chain, anchors

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from plumtree_quic import system
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.credentials import QuicConfig, load_certificates, read_file
+from plumtree_quic.security.credentials import PrivateKey, QuicConfig, load_certificates, read_file
 from plumtree_quic.security.crl import crl_number
 
 __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
@@ -23,15 +23,13 @@ __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
 CRL_DAYS = 30
-"""Long enough not to be a burden, short enough that an overdue CRL is noticed."""
+"""Long enough that renewal is no burden, but short enough that an overdue CRL is noticed."""
 CA_DAYS = 3650
 """Longer than any development cluster is likely to live."""
 MAX_DAYS = 3650
 
 # Assumed maximum clock skew between machines that share a development CA.
 _BACKDATE = datetime.timedelta(minutes=5)
-
-_PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPrivateKey
 
 
 @attrs.frozen
@@ -85,11 +83,14 @@ class DevCa:
         cert_path, key_path = directory / "ca.crt", directory / "ca.key"
         for path in (cert_path, key_path):
             if os.path.lexists(path):
-                raise CredentialsError(
-                    f"{path} exists; use that CA, or choose another directory for a new one"
-                )
+                hint = "use that CA, or choose another directory for a new one"
+                raise CredentialsError(f"{path} exists; {hint}")
         ca = cls.make(directory, trust_domain, days)
-        _make_directory(directory)
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            message = f"cannot create directory {directory}: {error.strerror}"
+            raise CredentialsError(message) from None
         _write(key_path, _key_pem(ca._key), mode=0o600, replace=False)
         _write(cert_path, ca.pem, mode=0o644, replace=False)
         return ca
@@ -110,15 +111,8 @@ class DevCa:
             .not_valid_after(now + datetime.timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(key_usage(ca=True), critical=True)
-            .add_extension(
-                x509.SubjectAlternativeName(
-                    [x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")]
-                ),
-                critical=False,
-            )
-            .add_extension(
-                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
-            )
+            .add_extension(_uri_san(f"spiffe://{trust_domain}"), critical=False)
+            .add_extension(_key_identifier(key), critical=False)
             .sign(key, hashes.SHA256())
         )
         return cls(directory, trust_domain, cert, key)
@@ -138,10 +132,10 @@ class DevCa:
         """
         directory = Path(directory)
         cert_path, key_path = directory / "ca.crt", directory / "ca.key"
-        cert_pem, pem = read_file(cert_path), read_file(key_path)
+        cert_pem, key_pem = read_file(cert_path), read_file(key_path)
         cert = load_certificates(cert_pem, str(cert_path))[0]
         try:
-            key = serialization.load_pem_private_key(pem, password=None)
+            key = serialization.load_pem_private_key(key_pem, password=None)
         except (ValueError, TypeError):
             raise CredentialsError(f"{key_path} is not a PEM private key") from None
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != cert.public_key():
@@ -186,9 +180,8 @@ class DevCa:
         node_id = NodeId.parse(f"spiffe://{self.trust_domain}/node/{name}")
         for path in self._paths(name):
             if os.path.lexists(path) and not force:
-                raise CredentialsError(
-                    f"{path} exists; use --force to overwrite it, or omit {name}"
-                )
+                hint = f"use --force to overwrite it, or omit {name}"
+                raise CredentialsError(f"{path} exists; {hint}")
         return node_id
 
     def issued(self, name: str) -> Issued | None:
@@ -253,12 +246,13 @@ class DevCa:
 
     def _sign(
         self, name: str, node_id: NodeId, key_type: str = "p256", days: int = LEAF_DAYS
-    ) -> tuple[x509.Certificate, _PrivateKey]:
-        """Generate a key and a certificate for it."""
+    ) -> tuple[x509.Certificate, PrivateKey]:
         key = _generate_key(key_type)
         now = _now()
         not_after = min(now + datetime.timedelta(days=days), self.cert.not_valid_after_utc)
-        authority = self.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+        ca_key_id = self.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id)
+        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         cert = (
             x509.CertificateBuilder()
             .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])]))
@@ -269,23 +263,10 @@ class DevCa:
             .not_valid_after(not_after)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(key_usage(ca=False), critical=True)
-            .add_extension(
-                x509.ExtendedKeyUsage(
-                    [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-                ),
-                critical=False,
-            )
-            .add_extension(
-                x509.SubjectAlternativeName([x509.UniformResourceIdentifier(node_id)]),
-                critical=False,
-            )
-            .add_extension(
-                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
-            )
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(authority.value),
-                critical=False,
-            )
+            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+            .add_extension(_uri_san(node_id), critical=False)
+            .add_extension(_key_identifier(key), critical=False)
+            .add_extension(authority_key_id, critical=False)
             .sign(self._key, hashes.SHA256())
         )
         return cert, key
@@ -315,24 +296,17 @@ class DevCa:
                 cert.verify_directly_issued_by(self.cert)
             except (ValueError, TypeError, InvalidSignature):
                 raise CredentialsError(f"{cert_path} was not issued by this CA") from None
-            entries.setdefault(
-                cert.serial_number,
-                x509.RevokedCertificateBuilder()
-                .serial_number(cert.serial_number)
-                .revocation_date(now)
-                .build(),
-            )
+            revoked = x509.RevokedCertificateBuilder().serial_number(cert.serial_number)
+            entries.setdefault(cert.serial_number, revoked.revocation_date(now).build())
+        ca_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self.cert.subject)
             .last_update(now)
             .next_update(now + datetime.timedelta(days=days))
-            # RFC 5280 requires both (sections 5.2.1 and 5.2.3).
+            # RFC 5280 requires both extensions (sections 5.2.1 and 5.2.3).
             .add_extension(x509.CRLNumber(number + 1), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
-                critical=False,
-            )
+            .add_extension(ca_key_id, critical=False)
         )
         for entry in entries.values():
             builder = builder.add_revoked_certificate(entry)
@@ -350,10 +324,8 @@ class DevCa:
         except (ValueError, x509.InvalidVersion):
             raise CredentialsError(f"{path} is damaged; remove it to start a new CRL") from None
         if not crl.is_signature_valid(self._key.public_key()):
-            raise CredentialsError(
-                f"{path} was not signed by {self.directory / 'ca.crt'}; remove it to "
-                "start a new CRL"
-            )
+            problem = f"{path} was not signed by {self.directory / 'ca.crt'}"
+            raise CredentialsError(f"{problem}; remove it to start a new CRL")
         return entries, number
 
     def _paths(self, name: str) -> tuple[Path, Path]:
@@ -361,15 +333,12 @@ class DevCa:
 
 
 def check_name(name: str) -> None:
-    """Validate a node name.
-
-    Raises:
-        ConfigError: `name` is "ca" or is not a single path segment of an identity.
-    """
+    """Raise ConfigError if `name` is "ca" or is not a single path segment of an identity."""
     if name == "ca":
         raise ConfigError("name 'ca' is reserved for the CA's own files; choose another")
     if "/" in name:
         raise ConfigError(f"name {name!r}: '/' is not allowed; a name is one path segment")
+    # `is_plain` means that the ID has only the characters and length that release 0.1.0 accepts.
     if not NodeId.parse(f"spiffe://dev/node/{name}").is_plain:
         raise ConfigError(
             f"name {name!r:.80} must have at most 110 lower-case letters, digits, '.', '_' or '-'"
@@ -385,7 +354,7 @@ def _check_days(days: int) -> None:
         raise ConfigError(f"days is {days}; must be 1 to {MAX_DAYS}")
 
 
-def _generate_key(key_type: str) -> _PrivateKey:
+def _generate_key(key_type: str) -> PrivateKey:
     match key_type:
         case "p256":
             return ec.generate_private_key(ec.SECP256R1())
@@ -413,7 +382,15 @@ def key_usage(*, ca: bool) -> x509.KeyUsage:
     )
 
 
-def _key_pem(key: _PrivateKey) -> bytes:
+def _uri_san(uri: str) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
+
+
+def _key_identifier(key: PrivateKey) -> x509.SubjectKeyIdentifier:
+    return x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+
+
+def _key_pem(key: PrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -431,13 +408,6 @@ def _trust_domain(cert: x509.Certificate, path: Path) -> str:
             f"{path} was not created by this command: it names no trust domain "
             "(URI:spiffe://<trust-domain>)"
         ) from None
-
-
-def _make_directory(directory: Path) -> None:
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise CredentialsError(f"cannot create directory {directory}: {error.strerror}") from None
 
 
 def _write(path: Path, content: bytes, *, mode: int, replace: bool) -> None:

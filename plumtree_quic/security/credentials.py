@@ -1,7 +1,7 @@
 """Loading, validation and hot reloading of the node's certificate, key, trust anchors and CRLs.
 
 The local certificate is validated like a peer's. identity.py has the rules, and diagnostics.py the
-error messages.
+error messages. `QuicConfig` watches the files, and `Credentials` is a snapshot of their contents.
 """
 
 import contextlib
@@ -16,7 +16,6 @@ from pathlib import Path
 
 import attrs
 from cryptography import x509
-from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from plumtree_quic.config import Settings
@@ -31,7 +30,7 @@ from plumtree_quic.errors import ConfigError, CredentialsError, quote
 from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
 from plumtree_quic.security.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
 from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca, public_key_of
-from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key
+from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key, to_der
 from plumtree_quic.security.identity import (
     MAX_CHAIN_CERTIFICATES,
     CheckFailed,
@@ -53,6 +52,7 @@ MAX_CLUSTER_BYTES = 64
 MAX_FILE_BYTES = 1 << 20
 """The maximum size of a certificate, key or CA file."""
 TOO_LARGE = "is too large to sign with"
+"""Part of the warning about an oversized chain. `plumtree-quic config check` matches on it."""
 MAX_CAS = 1_024
 """The maximum number of certificates in `ca_path`. The Web PKI has about 150 roots."""
 
@@ -73,7 +73,7 @@ class Credentials:
     generation: int
     """Increases with every change."""
     link_generation: int = 1
-    """Increases when links must be replaced: on a new certificate, key or CA, but not a new CRL."""
+    """Increases when connections must be replaced: on a new certificate, key or CA."""
     revocation: Revocation = attrs.field(factory=Revocation)
     path: tuple[x509.Certificate, ...] = attrs.field(default=(), repr=False)
     """The validated chain, from the leaf to the topmost trust anchor."""
@@ -137,13 +137,13 @@ class QuicConfig:
     _paths: tuple[Path, Path, Path] | None
     _crl_path: Path | None = None
     _crl_on_stale: str = "open"
-    _contents: "_FileContents"
-    _last_read: "_FileContents | None"
+    _contents: _FileContents
+    _last_read: _FileContents | None
     _credentials: Credentials
-    _names: tuple[str, str, str]
+    _file_names: tuple[str, str, str]
     _key_password: str | bytes | None
     _ca_problem: str = ""
-    _last_crls: object = None
+    _last_polled_crls: object = None
     # The result of the last `read_crls`: the files, and the error if they could not be reread.
     _crls: tuple[tuple[CrlFile, ...], str] = ((), "")
 
@@ -175,15 +175,9 @@ class QuicConfig:
         if self._crl_path is not None:
             self._crls = read_crls(self._crl_path), ""
         contents, key_status = self._read_files(PIPE_TIMEOUT_S)
-        self._load(
-            contents=contents,
-            names=(cert_path, key_path, ca_path),
-            key_password=key_password,
-            trust_domain=trust_domain,
-            cluster=cluster,
-            notices=_key_mode_warnings(key_path, key_status),
-            crl_on_stale=crl_on_stale,
-        )
+        notices = _key_mode_warnings(key_path, key_status)
+        file_names = (cert_path, key_path, ca_path)
+        self._load(contents, file_names, key_password, trust_domain, cluster, notices, crl_on_stale)
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "QuicConfig":
@@ -192,8 +186,8 @@ class QuicConfig:
         Raises:
             CredentialsError, ConfigError: As for the constructor, or a required path is not set.
         """
-        expected = "the result of Settings.read()"
-        node = check_instance("settings", settings, Settings, expected).node
+        requirement = "the result of Settings.read()"
+        node = check_instance("settings", settings, Settings, requirement).node
         files = {"cert": node.cert, "key": node.key, "ca": node.ca}
         cert, key, ca = (_require_path(name, path) for name, path in files.items())
         with settings.naming("cluster", "trust_domain", "crl_on_stale"):
@@ -226,15 +220,9 @@ class QuicConfig:
         """
         config = cls.__new__(cls)
         config._paths = config._key_password = None
+        pems = _pem_bytes("cert", cert), _pem_bytes("key", key), _pem_bytes("ca", ca)
         config._load(
-            contents=_FileContents(
-                _pem_bytes("cert", cert), _pem_bytes("key", key), _pem_bytes("ca", ca)
-            ),
-            names=("cert", "key", "ca"),
-            key_password=key_password,
-            trust_domain=trust_domain,
-            cluster=cluster,
-            notices=(),
+            _FileContents(*pems), ("cert", "key", "ca"), key_password, trust_domain, cluster
         )
         return config
 
@@ -299,9 +287,9 @@ class QuicConfig:
         return contents, contents.crl_error or "".join(unusable[:1]) or self._ca_problem
 
     def _apply_crls_only(self, validate: CredentialsValidator | None) -> None:
-        """Apply only the new CRLs, so that a broken certificate, key or CA delays no revocation."""
+        """Apply only the new CRLs, so that a broken certificate, key or CA cannot delay them."""
         contents = attrs.evolve(self._contents, crls=self._crls[0])
-        previous, self._last_crls = self._last_crls, contents.crls
+        previous, self._last_polled_crls = self._last_polled_crls, contents.crls
         if contents != self._contents:
             with contextlib.suppress(ConfigError):
                 other = self._with_contents(contents, validate)
@@ -323,25 +311,22 @@ class QuicConfig:
         try:
             check_chain(creds.leaf, chain, creds.anchors, now)
         except CheckFailed as failed:
-            cert_name, _, ca_name = self._names
-            return explain(
-                failed, creds.leaf, chain, creds.anchors, cert_name=cert_name, ca_name=ca_name
-            )
+            cert_name, _, ca_name = self._file_names
+            return explain(failed, creds.leaf, chain, creds.anchors, cert_name, ca_name)
         return ""
 
     def _with_contents(
-        self, contents: "_FileContents", validate: CredentialsValidator | None
+        self, contents: _FileContents, validate: CredentialsValidator | None
     ) -> "QuicConfig":
         """Return a validated copy with new file contents. Raises CredentialsError."""
-        old = self._credentials
+        old, cert_name = self._credentials, self._file_names[0]
         other = QuicConfig.__new__(QuicConfig)
         other._load(
-            contents=contents,
-            names=self._names,
-            key_password=self._key_password,
-            trust_domain=old.trust_domain,
-            cluster=old.cluster,
-            notices=(),
+            contents,
+            self._file_names,
+            self._key_password,
+            old.trust_domain,
+            old.cluster,
             generation=old.generation + 1,
             link_generation=old.link_generation + (not contents.equals_except_crls(self._contents)),
             crl_on_stale=self._crl_on_stale,
@@ -349,29 +334,25 @@ class QuicConfig:
         )
         if other.node_id != old.node_id:
             raise CredentialsError(
-                f"{self._names[0]} now names {other.node_id}, but this node is {old.node_id}; a "
+                f"{cert_name} now names {other.node_id}, but this node is {old.node_id}; a "
                 "running node cannot change its identity: restart it"
             )
         if validate is not None:
             try:
                 validate(other._credentials)
             except ConfigError as error:
-                raise CredentialsError(f"{self._names[0]} cannot be used: {error}")
+                raise CredentialsError(f"{cert_name} cannot be used: {error}")
         return other
 
     def _adopt(self, other: "QuicConfig") -> None:
-        self._contents, self._credentials, self._ca_problem = (
-            other._contents,
-            other._credentials,
-            "",
-        )
+        self._contents, self._credentials = other._contents, other._credentials
+        self._ca_problem = ""
 
     def _is_regression_from(self, previous: "QuicConfig") -> bool:
         """Whether, compared with `previous`, a trust anchor is gone or a CRL has a new problem."""
         new, old = self._credentials, previous._credentials
-        return not set(old.anchors) <= set(new.anchors) or not (
-            set(new.revocation.problems) <= set(old.revocation.problems)
-        )
+        lost_anchors = set(old.anchors) - set(new.anchors)
+        return bool(lost_anchors or set(new.revocation.problems) - set(old.revocation.problems))
 
     def changed(self) -> bool:
         """Whether the files have changed since the last call. Never raises."""
@@ -408,7 +389,7 @@ class QuicConfig:
         credentials.revocation.verify(set(files) - set(previous), credentials.path[1:])
         self._crls = files, ""
 
-    def _read_files(self, timeout_s: float = 0.0) -> tuple["_FileContents", os.stat_result]:
+    def _read_files(self, timeout_s: float = 0.0) -> tuple[_FileContents, os.stat_result]:
         """Return the file contents and the key file's `stat` result.
 
         `timeout_s` is how long to wait for a pipe. A running node must not wait.
@@ -422,16 +403,16 @@ class QuicConfig:
 
     def _load(
         self,
-        *,
-        contents: "_FileContents",
-        names: tuple[str, str, str],
+        contents: _FileContents,
+        file_names: tuple[str, str, str],
         key_password: str | bytes | None,
         trust_domain: str | None,
         cluster: str,
-        notices: tuple[str, ...],
+        notices: tuple[str, ...] = (),
+        crl_on_stale: str = "open",
+        *,
         generation: int = 1,
         link_generation: int = 1,
-        crl_on_stale: str = "open",
         previous: Revocation | None = None,
     ) -> None:
         _reject_optimized_mode()
@@ -442,19 +423,22 @@ class QuicConfig:
             raise invalid_argument(
                 "key_password", type(key_password).__name__, "a string, bytes or None"
             )
-        cert_name, key_name, ca_name = names
+        cert_name, key_name, ca_name = file_names
         certificates = load_certificates(contents.cert, cert_name, key_password)
-        is_shared = is_pkcs12(contents.cert) or is_pkcs12(contents.ca)
-        key = _load_private_key(contents.key, key_name, key_password, is_shared=is_shared)
+        has_pkcs12 = is_pkcs12(contents.cert) or is_pkcs12(contents.ca)
+        key = read_private_key(contents.key, key_name, key_password, password_is_shared=has_pkcs12)
+        if not isinstance(key, PrivateKey):
+            raise CredentialsError(
+                f"{key_name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
+            )
         anchors, skipped = load_anchors(contents.ca, ca_name, key_password)
         notices += skipped
         leaf, chain = _split_chain(certificates, key, cert_name, key_name)
         try:
             node_id, path = _validate(leaf, chain, anchors, trust_domain)
         except CheckFailed as failed:
-            raise CredentialsError(
-                explain(failed, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)
-            ) from None
+            message = explain(failed, leaf, chain, anchors, cert_name, ca_name)
+            raise CredentialsError(message) from None
         if previous is None and (problem := chain_size_problem(leaf, chain)):
             notices += (f"{cert_name} {TOO_LARGE}; {problem}",)
             # Also use `warnings`: scripts that only validate files often do not configure logging.
@@ -467,8 +451,8 @@ class QuicConfig:
             revocation = attrs.evolve(revocation, problems=problems)
         self._credentials = Credentials(
             leaf=leaf,
-            leaf_der=_der(leaf),
-            chain_der=tuple(_der(cert) for cert in chain),
+            leaf_der=to_der(leaf),
+            chain_der=tuple(map(to_der, chain)),
             key=key,
             anchors=tuple(anchors),
             node_id=node_id,
@@ -480,7 +464,7 @@ class QuicConfig:
             path=tuple(complete_path(path, anchors)),
         )
         self._contents = self._last_read = contents
-        self._names = names
+        self._file_names = file_names
         self.warnings = notices
         """Non-fatal problems with the files. Each has been logged."""
         for warning in notices:
@@ -550,33 +534,23 @@ def _pem_bytes(name: str, value: object) -> bytes:
     raise invalid_argument(name, type(value).__name__, "PEM data, as a string or bytes")
 
 
-def _der(cert: x509.Certificate) -> bytes:
-    return cert.public_bytes(serialization.Encoding.DER)
-
-
-# --- files --------------------------------------------------------------------------------------
-
-
 def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
-    """Return the contents and `stat` result of a file."""
+    """Return the contents and `stat` result of a file. `argument` names it in error messages."""
     try:
         content, status = read_bytes(path, MAX_FILE_BYTES + 1, timeout_s), path.stat()
     except FileNotFoundError:
-        raise CredentialsError(
-            f"{path} ({argument}) does not exist; "
-            "for development certificates run: plumtree-quic certs NAME"
-        ) from None
+        problem = "does not exist; for development certificates run: plumtree-quic certs NAME"
     except IsADirectoryError:
-        raise CredentialsError(f"{path} ({argument}) is a directory; specify a file") from None
+        problem = "is a directory; specify a file"
     except PermissionError:
-        raise CredentialsError(
-            f"{path} ({argument}) cannot be read by uid {os.geteuid()}; grant that user read access"
-        ) from None
+        problem = f"cannot be read by uid {os.geteuid()}; grant that user read access"
     except OSError as error:
-        raise CredentialsError(f"{path} ({argument}) cannot be read: {error.strerror}") from None
-    if len(content) > MAX_FILE_BYTES:
-        raise CredentialsError(f"{path} ({argument}) is larger than 1 MiB; is it the right file?")
-    return content, status
+        problem = f"cannot be read: {error.strerror}"
+    else:
+        if len(content) <= MAX_FILE_BYTES:
+            return content, status
+        problem = "is larger than 1 MiB; is it the right file?"
+    raise CredentialsError(f"{path} ({argument}) {problem}") from None
 
 
 def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]:
@@ -613,9 +587,8 @@ def load_certificates(
     """
     parsed = read_certificates(pem, name, password)
     if parsed.errors:
-        raise CredentialsError(
-            f"{name}: {parsed.errors[0]}; copy the file again, or {REISSUE_HINT}"
-        )
+        hint = f"copy the file again, or {REISSUE_HINT}"
+        raise CredentialsError(f"{name}: {parsed.errors[0]}; {hint}")
     return sorted(parsed.certificates, key=is_ca)
 
 
@@ -635,38 +608,20 @@ def load_anchors(
             f"{name} contains {len(parsed.certificates):,} certificates (the limit is "
             f"{MAX_CAS:,}); keep only the CAs that issue your nodes' certificates"
         )
-    skipped = [f"{name}: {item}; using the other certificates" for item in parsed.errors]
+    skip_warnings = [f"{name}: {item}; using the other certificates" for item in parsed.errors]
     anchors = []
     for item in parsed.certificates:
         if is_ca(item):
             anchors.append(item)
             continue
         subject = ascii(item.subject.rfc4514_string())
-        skipped.append(
+        skip_warnings.append(
             f"{name} contains a non-CA certificate ({subject}); use the certificate of the "
             "CA that issues your nodes' certificates"
         )
     if not anchors:
-        raise CredentialsError(skipped[-1])
-    return anchors, tuple(skipped)
-
-
-def _load_private_key(
-    pem: bytes, name: str, password: str | bytes | None, *, is_shared: bool
-) -> PrivateKey:
-    key = read_private_key(pem, name, password, is_shared=is_shared)
-    if not isinstance(key, PrivateKey):
-        raise CredentialsError(
-            f"{name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
-        )
-    return key
-
-
-def _matches_key(certificate: x509.Certificate, key: PrivateKey) -> bool:
-    return public_key_of(certificate) == key.public_key()
-
-
-# --- validation -----------------------------------------------------------------------------------
+        raise CredentialsError(skip_warnings[-1])
+    return anchors, tuple(skip_warnings)
 
 
 def _split_chain(
@@ -674,8 +629,9 @@ def _split_chain(
 ) -> tuple[x509.Certificate, list[x509.Certificate]]:
     """Return the certificate that matches `key`, and the intermediates to send with it."""
     # The leaf is not always first: some tools put the CAs first or sort the file.
-    leaf, *chain = sorted(certificates, key=lambda cert: not _matches_key(cert, key))
-    if not _matches_key(leaf, key):
+    public_key = key.public_key()
+    leaf, *chain = sorted(certificates, key=lambda cert: public_key_of(cert) != public_key)
+    if public_key_of(leaf) != public_key:
         raise CredentialsError(f"{key_name} does not match {cert_name}; were they issued together?")
     return leaf, intermediates_to_send(chain, cert_name)
 
@@ -701,12 +657,13 @@ def intermediates_to_send(
 
 
 def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
-    """Return why this chain might not fit in a node's signed record, or ""."""
+    """Return why this chain might not fit in a signed membership record, or ""."""
     # Imported lazily so that `plumtree-quic certs` does not load the codecs.
     from plumtree_quic.wire.signed import MAX_ADDRESS_BYTES, POLICY_DIGEST_BYTES, build_record
 
     key = public_key_of(leaf)
-    signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139  # P-521
+    # the longest ECDSA signature (P-521)
+    signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139
     try:
         # Assume the maximum length for all other fields.
         build_record(
@@ -716,7 +673,7 @@ def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]
             addresses=("x" * MAX_ADDRESS_BYTES,),
             zone="x" * MAX_ZONE_BYTES,
             valid_until=1 << 40,
-            chain=tuple(map(_der, (leaf, *chain))),
+            chain=tuple(map(to_der, (leaf, *chain))),
             minor=1,
             policy_digest=bytes(POLICY_DIGEST_BYTES),
             key_id=bytes(16),
@@ -734,8 +691,8 @@ def _validate(
     anchors: Sequence[x509.Certificate],
     trust_domain: str | None,
 ) -> tuple[NodeId, list[x509.Certificate]]:
-    """Apply steps 4, 5, 8, 9 and 10 to the local certificate. Return its identity and path."""
-    parse_certificates([_der(cert) for cert in (leaf, *chain)])
+    """Validate the local certificate as a peer would. Return its identity and path."""
+    parse_certificates([to_der(cert) for cert in (leaf, *chain)])
     check_key(public_key_of(leaf))
     now = datetime.datetime.now(datetime.UTC)
     check_clock(now)

@@ -22,7 +22,7 @@ from plumtree_quic.security.issuers import Signature, normalize_name
 
 MAX_CRL_FILE_BYTES = 4 << 20
 MAX_FILES = 256
-# These totals are limited because a running node rereads all files every second.
+# The totals over all files are limited because a running node rereads them every second.
 MAX_TOTAL_BYTES = 16 << 20
 MAX_CRLS = 1_024
 
@@ -40,8 +40,9 @@ class Crl:
         key_id: The authority key identifier, if present.
         scope: The issuing distribution point, if present.
         number: The CRL number, or 0.
-        defect: Why it cannot prove a certificate good, or "". Its entries still apply.
-        series: Equal for CRLs from one CA that cover the same kind of revocations.
+        defect: Why this CRL cannot prove that a certificate is unrevoked, or "". The revocations
+            that it lists still apply.
+        series: A key that is equal for successive editions of the same CRL: its scope and defect.
         digest: A hash of the issuer and the serial numbers.
         signer: The CA that signed it, once known.
     """
@@ -102,7 +103,7 @@ class Crl:
         return name == self.name and (key_id == self.key_id or None in (key_id, self.key_id))
 
     def unusable_reason(self, ca: x509.Certificate) -> str:
-        """Return why this CRL, signed by `ca`, cannot prove a certificate good, or ""."""
+        """Return why this CRL from `ca` cannot prove that a certificate is unrevoked, or ""."""
         if not self.names_issuer(ca):
             return (
                 f"its issuer {format_name(self.issuer)} or key identifier differs from that of its "
@@ -151,7 +152,7 @@ class CaIndex:
                 self._cas.setdefault(key, []).append(ca)
 
     def candidates(self, crl: Crl) -> list[x509.Certificate]:
-        """Return the CAs that match the CRL's key identifier, or its issuer if either has no ID."""
+        """Return the CAs that match by key identifier, or by name if either side has no ID."""
         keys = (crl.key_id, (crl.name, None)) if crl.key_id else (crl.name,)
         return [ca for key in keys for ca in self._cas.get(key, ())]
 
@@ -182,8 +183,8 @@ class CrlFile:
             except Exception:  # noqa: S112 - reported as damage
                 continue
         # `parts` omits a PEM block that has lost its BEGIN line.
-        expected = max(len(parts), content.count(b"-----END X509 CRL"))
-        return cls(name, content, tuple(crls), len(crls) < expected)
+        expected_count = max(len(parts), content.count(b"-----END X509 CRL"))
+        return cls(name, content, tuple(crls), len(crls) < expected_count)
 
 
 def read_crls(
@@ -218,14 +219,12 @@ def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
         for file in files:
             content = b"" if file.is_dir() else read_bytes(file, MAX_CRL_FILE_BYTES + 1, timeout_s)
             if len(content) > MAX_CRL_FILE_BYTES:
-                raise CredentialsError(
-                    f"{file} (crl_path) is larger than {MAX_CRL_FILE_BYTES >> 20} MiB"
-                )
+                limit_mib = MAX_CRL_FILE_BYTES >> 20
+                raise CredentialsError(f"{file} (crl_path) is larger than {limit_mib} MiB")
             remaining -= len(content)
             if remaining < 0:
-                raise CredentialsError(
-                    f"{path} (crl_path) contains more than {MAX_TOTAL_BYTES >> 20} MiB"
-                )
+                limit_mib = MAX_TOTAL_BYTES >> 20
+                raise CredentialsError(f"{path} (crl_path) contains more than {limit_mib} MiB")
             contents.append((str(file), content))
     except FileNotFoundError as error:
         raise CredentialsError(
@@ -255,7 +254,6 @@ def format_name(name: x509.Name) -> str:
 
 @functools.lru_cache(maxsize=4_096)
 def _name_and_key_id(ca: x509.Certificate) -> tuple[object, bytes | None]:
-    """Return the normalized name and the key identifier of a CA."""
     key_id = extension_of(ca, x509.SubjectKeyIdentifier)
     return normalize_name(ca.subject), key_id.digest if key_id is not None else None
 

@@ -1,4 +1,8 @@
-"""Error messages for rejected certificates. The validation rules are in identity.py."""
+"""Error messages for rejected certificates, and helpers that read certificate fields.
+
+The validation rules are in identity.py. The `_explain_*` functions return the rest of a sentence
+that begins with the name of the certificate file.
+"""
 
 import datetime
 from collections.abc import Sequence
@@ -35,7 +39,6 @@ def explain(
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
-    *,
     cert_name: str,
     ca_name: str,
 ) -> str:
@@ -43,7 +46,7 @@ def explain(
 
     `cert_name` and `ca_name` identify the certificate and CA files in the message.
     """
-    text: str | None = None
+    text: str | None
     if failed.step == _STEP_KEY:
         text = _explain_key(failed, leaf, chain)
     elif failed.step == _STEP_DATES:
@@ -54,8 +57,7 @@ def explain(
         text = _explain_chain(leaf, chain, anchors, ca_name, failed.detail)
     else:
         text = _explain_usages(leaf)
-    if text is None:
-        text = f"would be rejected by every peer: {failed.reason}; {REISSUE_HINT}"
+    text = text or f"would be rejected by every peer: {failed.reason}; {REISSUE_HINT}"
     return f"{cert_name} {text}"
 
 
@@ -109,14 +111,11 @@ def _explain_usages(leaf: x509.Certificate) -> str | None:
     if is_ca(leaf):
         return f"is a CA certificate (CA:TRUE) and cannot identify a node; {REISSUE_HINT}"
     usages = extension_of(leaf, x509.ExtendedKeyUsage)
-    missing = [
-        name
-        for name, oid in (
-            ("serverAuth", ExtendedKeyUsageOID.SERVER_AUTH),
-            ("clientAuth", ExtendedKeyUsageOID.CLIENT_AUTH),
-        )
-        if usages is not None and oid not in usages
-    ]
+    required = {
+        "serverAuth": ExtendedKeyUsageOID.SERVER_AUTH,
+        "clientAuth": ExtendedKeyUsageOID.CLIENT_AUTH,
+    }
+    missing = [name for name, oid in required.items() if usages is not None and oid not in usages]
     if missing:
         return (
             f"lacks the extended key usage {' and '.join(missing)}; a node is both TLS client and "
@@ -138,11 +137,9 @@ def _explain_usages(leaf: x509.Certificate) -> str | None:
 
 def _explain_identity(leaf: x509.Certificate) -> str:
     uris = uris_of(leaf)
-    template = "spiffe://<trust-domain>/<path>"
     if not uris:
-        return (
-            f"has no identity: its subjectAltName needs exactly one URI, {template}; {REISSUE_HINT}"
-        )
+        problem = "its subjectAltName needs exactly one URI, spiffe://<trust-domain>/<path>"
+        return f"has no identity: {problem}; {REISSUE_HINT}"
     if len(uris) > 1:
         listed = ", ".join(ascii(uri)[:80] for uri in uris[:4])
         return f"has {len(uris)} URIs ({listed}); exactly one is allowed; {REISSUE_HINT}"
@@ -203,9 +200,8 @@ def _explain_chain(
             algorithm = current.signature_hash_algorithm
         except UnsupportedAlgorithm:
             return f"was signed with an unsupported algorithm; {REISSUE_HINT}"
-        prefix = (
-            "" if current is leaf else f"chains through {_format_name(current.subject)}, which "
-        )
+        subject = _format_name(current.subject)
+        prefix = "" if current is leaf else f"chains through {subject}, which "
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
             return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
         candidates = [ca for ca in (*anchors, *remaining) if ca.subject == current.issuer]
@@ -225,8 +221,7 @@ def _explain_chain(
                 f"(it contains {anchor_names}); use that CA as ca_path, add missing intermediates, "
                 f"or {REISSUE_HINT}"
             )
-        problem = _ca_problem(issuer)
-        if problem is not None:
+        if problem := _ca_problem(issuer):
             source = f"{ca_name}: " if issuer in anchors else ""
             return f"is not trusted: its CA {source}{_format_name(issuer.subject)} {problem}"
         path.append(issuer)
@@ -240,25 +235,25 @@ def _explain_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -
     """Explain which constraint rejects a path whose signatures and dates are valid."""
     leaf, *issuers = path
     for cert in path:
-        unknown = [
+        oids = [
             extension.oid.dotted_string
             for extension in cert.extensions
             if extension.critical and isinstance(extension.value, x509.UnrecognizedExtension)
         ]
-        if unknown:
+        if oids:
             prefix = "" if cert is leaf else f"is not trusted: its CA {_format_name(cert.subject)} "
             return (
-                f"{prefix}has an unrecognized critical extension ({', '.join(unknown)}), so it "
+                f"{prefix}has an unrecognized critical extension ({', '.join(oids)}), so it "
                 "must be rejected (RFC 5280, section 4.2); omit it or make it non-critical"
             )
     for depth, ca in enumerate(issuers):
         constraints = extension_of(ca, x509.BasicConstraints)
-        allowed = None if constraints is None else constraints.path_length
-        if allowed is not None and depth > allowed:
+        max_depth = None if constraints is None else constraints.path_length
+        if max_depth is not None and depth > max_depth:
             return (
                 f"has {depth} intermediates below {_format_name(ca.subject)}, whose "
-                f"pathLenConstraint allows {allowed}; issue it from a higher CA, or create that CA "
-                f"with pathlen:{depth}"
+                f"pathLenConstraint allows {max_depth}; issue it from a higher CA, or create that "
+                f"CA with pathlen:{depth}"
             )
     constrained = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
     if constrained and ("subtree" in reason or "constraint" in reason):
@@ -266,25 +261,23 @@ def _explain_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -
     return f"does not chain to {ca_name}: {reason}; {REISSUE_HINT}"
 
 
-def _explain_constraints(leaf: x509.Certificate, constrained: Sequence[x509.Certificate]) -> str:
+def _explain_constraints(
+    leaf: x509.Certificate, constrained_cas: Sequence[x509.Certificate]
+) -> str:
     names = extension_of(leaf, x509.SubjectAlternativeName)
-    listed = ", ".join(_format_general_name(name) for name in names or ()) or "no name"
+    name_list = ", ".join(_format_general_name(name) for name in names or ()) or "no name"
     rules = []
-    for ca in constrained:
+    for ca in constrained_cas:
         constraints = extension_of(ca, x509.NameConstraints)
         assert constraints is not None
-        subtrees = [
-            f"permitted;{_format_general_name(name)}"
-            for name in constraints.permitted_subtrees or ()
-        ]
-        subtrees += [
-            f"excluded;{_format_general_name(name)}" for name in constraints.excluded_subtrees or ()
-        ]
+        permitted, excluded = constraints.permitted_subtrees, constraints.excluded_subtrees
+        subtrees = [f"permitted;{_format_general_name(name)}" for name in permitted or ()]
+        subtrees += [f"excluded;{_format_general_name(name)}" for name in excluded or ()]
         rules.append(f"{_format_name(ca.subject)} has {', '.join(subtrees)}")
     (uri, *_) = uris_of(leaf) or ["spiffe://TRUST-DOMAIN/"]
     domain = uri.removeprefix("spiffe://").partition("/")[0]
     return (
-        f"names {listed}, which the name constraints of its CA forbid ({' and '.join(rules)}); "
+        f"names {name_list}, which the name constraints of its CA forbid ({' and '.join(rules)}); "
         "issue it from a CA that permits these names, or create the CA with "
         f"nameConstraints=critical,permitted;URI:{ascii(domain)[1:-1]}"
     )

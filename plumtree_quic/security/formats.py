@@ -21,7 +21,7 @@ from cryptography.utils import CryptographyDeprecationWarning
 
 from plumtree_quic.errors import CredentialsError
 
-# Everything that `cryptography` raises for malformed input. Not all of it is a ValueError.
+# The exceptions that `cryptography` raises for malformed input. Not all derive from ValueError.
 _PARSE_ERRORS = (
     ValueError,
     TypeError,
@@ -34,7 +34,7 @@ _PARSE_ERRORS = (
 _BEGIN, _END, _DASHES = b"-----BEGIN ", b"-----END ", b"-----"
 _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{16,}={0,2}")
-_SEQUENCE = b"\x30"  # every DER structure read here starts with this tag
+_SEQUENCE_TAG = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
 _CRL_LABEL = "X509 CRL"
 _CRL_FILE_NAME = re.compile(r"\.(crl|pem|der|r\d+)$", re.IGNORECASE)
@@ -61,10 +61,7 @@ _WRONG_FILE_HINTS = {
         "base64 -d",
     ),
     "HTML": ("a web page", "was it downloaded from the right URL?"),
-    "JSON": (
-        "JSON",
-        "save it as PEM (a SPIFFE bundle: spire-server bundle show -format pem)",
-    ),
+    "JSON": ("JSON", "save it as PEM (a SPIFFE bundle: spire-server bundle show -format pem)"),
 }
 
 
@@ -97,9 +94,6 @@ class ParsedCertificates:
     errors: tuple[str, ...] = ()
 
 
-# --- entry points ---------------------------------------------------------------------------------
-
-
 def read_certificates(
     content: bytes, name: str, password: str | bytes | None = None
 ) -> ParsedCertificates:
@@ -111,12 +105,12 @@ def read_certificates(
     blocks = _split_blocks(content, name, "certificate")
     certificates: list[x509.Certificate] = []
     errors: list[str] = []
-    number = 0
+    certificate_number = 0
     for block in blocks:
         if block.label not in _CERTIFICATE_LABELS:
             continue
-        number += 1
-        location = f"certificate {number} (line {block.line})"
+        certificate_number += 1
+        location = f"certificate {certificate_number} (line {block.line})"
         if block.error == _TRUNCATED and block is blocks[-1]:
             raise CredentialsError(f"{name} is truncated in {location}; copy it again")
         try:
@@ -141,19 +135,24 @@ def is_pkcs12(content: bytes) -> bool:
 
 
 def read_private_key(
-    content: bytes, name: str, password: str | bytes | None = None, *, is_shared: bool = False
+    content: bytes,
+    name: str,
+    password: str | bytes | None = None,
+    *,
+    password_is_shared: bool = False,
 ) -> PrivateKeyTypes:
     """Return the first private key in a file. `name` identifies the file in error messages.
 
-    With `is_shared`, the password may be for another file, so an unencrypted key is accepted.
+    With `password_is_shared`, the password may be meant for another file, so an unencrypted key is
+    accepted.
 
     Raises:
         CredentialsError: There is no key, the key is damaged, or the password is wrong.
     """
     blocks = _split_blocks(content, name, "private key")
-    secret = _encode_password(password)
+    password_bytes = _encode_password(password)
     if blocks[0].label == "PKCS12":
-        key = _load_pkcs12(blocks[0].content, name, secret).key
+        key = _load_pkcs12(blocks[0].content, name, password_bytes).key
         if key is None:
             raise CredentialsError(f"{name} contains certificates (PKCS#12) but no private key")
         return key
@@ -164,26 +163,26 @@ def read_private_key(
         raise CredentialsError(f"{name} is truncated in its private key; copy it again")
     is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.pem
     is_encrypted = is_legacy or block.label.startswith("ENCRYPTED")
-    if is_encrypted and not secret:
+    if is_encrypted and not password_bytes:
         raise CredentialsError(f"{name} is encrypted; set key_password or PLUMTREE_KEY_PASSWORD")
     is_ssh = block.label.startswith("OPENSSH")
-    if secret and not is_encrypted and not is_ssh:
-        if not is_shared:
+    if password_bytes and not is_encrypted and not is_ssh:
+        if not password_is_shared:
             raise CredentialsError(f"{name} is not encrypted; omit key_password")
-        secret = None
+        password_bytes = None
     try:
         if is_ssh:
-            return serialization.load_ssh_private_key(block.pem, secret)
+            return serialization.load_ssh_private_key(block.pem, password_bytes)
         if is_legacy:
-            return serialization.load_pem_private_key(block.pem, secret)
-        return serialization.load_der_private_key(block.content, secret)
+            return serialization.load_pem_private_key(block.pem, password_bytes)
+        return serialization.load_der_private_key(block.content, password_bytes)
     except UnsupportedAlgorithm:
         raise CredentialsError(
             f"{name}: unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
         ) from None
     except (ValueError, TypeError):
         raise CredentialsError(
-            f"{name} cannot be decrypted: {_wrong_password_message(secret)}"
+            f"{name} cannot be decrypted: {_wrong_password_message(password_bytes)}"
             if is_encrypted
             else f"{name} has a damaged private key; copy it again, or issue a new certificate"
         ) from None
@@ -233,7 +232,7 @@ def _detect_encoding(content: bytes) -> str:
 
 def _unwrap(content: bytes) -> bytes:
     """Strip extra encoding, quoting and escaping from PEM or DER data."""
-    if content.startswith(_SEQUENCE):
+    if content.startswith(_SEQUENCE_TAG):
         return content
     encoding = _detect_encoding(content)
     if encoding:
@@ -243,18 +242,16 @@ def _unwrap(content: bytes) -> bytes:
         return content.replace(b"\\r", b"").replace(b"\\n", b"\n")
     packed = b"".join(content.split()).strip(b"\"'")
     if _BASE64.fullmatch(packed):
-        try:
+        with contextlib.suppress(binascii.Error):
             return _unwrap(base64.b64decode(packed, validate=True))
-        except binascii.Error:
-            pass
     return content
 
 
-def _split_blocks(content: bytes, name: str, expected: str) -> list[_Block]:
+def _split_blocks(content: bytes, name: str, content_type: str) -> list[_Block]:
     """Return a file's PEM blocks, or a single block if it is not PEM. Rejects an empty file."""
     content = _unwrap(content)
     if not content.strip():
-        raise CredentialsError(f"{name} is empty; it must contain a PEM {expected}")
+        raise CredentialsError(f"{name} is empty; it must contain a PEM {content_type}")
     if _BEGIN in content:
         return _pem_blocks(content)
     return [_Block(_detect_label(content), content)]
@@ -285,22 +282,22 @@ def _pem_block(part: bytes, line: int) -> _Block:
         return _Block(name, b"", pem, line, f"not base64: {error}")
 
 
-def _describe_mismatch(blocks: Sequence[_Block], expected: str) -> str:
-    """Describe what a file contains instead of `expected`, with a hint."""
+def _describe_mismatch(blocks: Sequence[_Block], content_type: str) -> str:
+    """Describe what a file contains instead of `content_type`, with a hint."""
     for block in blocks:
         for label, (kind, hint) in _WRONG_FILE_HINTS.items():
             if block.label.endswith(label):
-                return f"{kind} but no {expected}; {hint}"
-    return f"no {expected} in PEM or DER format; is it the right file?"
+                return f"{kind} but no {content_type}; {hint}"
+    return f"no {content_type} in PEM or DER format; is it the right file?"
 
 
 # --- DER ------------------------------------------------------------------------------------------
 
-_PKCS7_TYPE = bytes.fromhex("06092a864886f70d010702")
-_REJECTED_USES = 0xA0
+_PKCS7_SIGNED_DATA_OID = bytes.fromhex("06092a864886f70d010702")
+_REJECTED_USES_TAG = 0xA0  # in OpenSSL's trust settings
 _PKCS12_VERSION = b"\x02\x01\x03\x30"
 _KUBERNETES_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
-_JAVA_KEYSTORES = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
+_JAVA_KEYSTORE_MAGIC = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
 _PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
     ("CERTIFICATE", x509.load_der_x509_certificate),
     ("CERTIFICATE REQUEST", x509.load_der_x509_csr),
@@ -311,8 +308,8 @@ _PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
 
 def _detect_label(content: bytes) -> str:
     """Detect the type of a non-PEM file, and return the equivalent PEM label."""
-    if not content.startswith(_SEQUENCE):
-        if content.startswith(_JAVA_KEYSTORES):
+    if not content.startswith(_SEQUENCE_TAG):
+        if content.startswith(_JAVA_KEYSTORE_MAGIC):
             return "JAVA KEYSTORE"
         if _KUBERNETES_SECRET.search(content):
             return "SECRET"
@@ -320,26 +317,22 @@ def _detect_label(content: bytes) -> str:
     prefix = _value_prefix(content)
     if prefix.startswith(_PKCS12_VERSION):
         return "PKCS12"
-    if prefix.startswith(_PKCS7_TYPE):
+    if prefix.startswith(_PKCS7_SIGNED_DATA_OID):
         return "PKCS7"
     try:
         serialization.load_der_private_key(content, None)
+        return "PRIVATE KEY"
     except TypeError:
         return "ENCRYPTED PRIVATE KEY"
     except UnsupportedAlgorithm:
         return "PRIVATE KEY"
     except ValueError:
         pass
-    else:
-        return "PRIVATE KEY"
     for label, parse in _PARSERS:
-        try:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                parse(content)
-        except _PARSE_ERRORS:
-            continue
-        return label
+        with contextlib.suppress(*_PARSE_ERRORS), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            parse(content)
+            return label
     return ""
 
 
@@ -350,14 +343,14 @@ def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x
     if block.label == "PKCS12":
         store = _load_pkcs12(block.content, name, password)
         entries = [store.cert, *store.additional_certs]
-        ders = [_der(item.certificate) for item in entries if item is not None]
-    elif block.label == "PKCS7" or _value_prefix(block.content).startswith(_PKCS7_TYPE):
+        ders = [to_der(item.certificate) for item in entries if item is not None]
+    elif block.label == "PKCS7" or _value_prefix(block.content).startswith(_PKCS7_SIGNED_DATA_OID):
         # Imported lazily: it is rarely needed and loads the `email` package.
         from cryptography.hazmat.primitives.serialization import pkcs7
 
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Windows writes the certificates unsorted
-            ders = [_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
+            ders = [to_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
     elif block.label.startswith("TRUSTED"):
         ders = [_strip_trust_settings(block.content)]
     else:
@@ -365,7 +358,8 @@ def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x
     return [_parse_certificate(item) for item in ders]
 
 
-def _der(certificate: x509.Certificate) -> bytes:
+def to_der(certificate: x509.Certificate) -> bytes:
+    """Return the DER encoding of a certificate."""
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
@@ -405,9 +399,9 @@ def _load_pkcs12(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12
 
 def _value_bounds(der: bytes) -> tuple[int, int]:
     """Return the start and end offsets of the first DER element's value."""
-    first = der[1] if len(der) > 1 else 0
-    start = 2 + (first & 0x7F if first & 0x80 else 0)
-    end = start + (int.from_bytes(der[2:start]) if start > 2 else first)
+    length_byte = der[1] if len(der) > 1 else 0
+    start = 2 + (length_byte & 0x7F if length_byte & 0x80 else 0)
+    end = start + (int.from_bytes(der[2:start]) if start > 2 else length_byte)
     if end > len(der):
         raise ValueError("it is truncated")
     return start, end
@@ -430,7 +424,7 @@ def _strip_trust_settings(der: bytes) -> bytes:
         start, stop = _value_bounds(rest)
         rest = rest[start:stop]
     while rest:
-        if rest[0] == _REJECTED_USES:
+        if rest[0] == _REJECTED_USES_TAG:
             raise ValueError("it is marked as rejected (openssl x509 -addreject)")
         rest = rest[_value_bounds(rest)[1] :]
     return der[:end]

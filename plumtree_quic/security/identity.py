@@ -1,8 +1,9 @@
 """Certificate validation rules, and extraction of the SPIFFE identity (NodeId).
 
 Both sides of a handshake (net/engine/aioquic/tls.py) and the node's own credentials
-(credentials.py) go through these checks. The order of the steps and their alerts are part of the
-security design. A peer only learns the alert and a fixed reason, never any detail.
+(credentials.py) go through these checks. CHECKS lists the numbered steps; those that are not in
+this file are part of the handshake. The order of the steps and their alerts are part of the
+security design. A peer learns only the alert and a fixed reason, never any detail.
 """
 
 import datetime
@@ -30,18 +31,17 @@ MAX_RSA_BITS = 4096
 MAX_RSA_EXPONENT = 1 << 32
 """Keys normally use 65537 or 3. An exponent as long as the modulus verifies 60 times slower."""
 OWN_IDENTITY = "that is our own identity"
-"""Step 12 reason: the peer has our NodeId, so this node dialed itself or its key was copied."""
+"""The failure reason if the peer has our NodeId: this node dialed itself or its key was copied."""
 
 UNSUPPORTED_KEY = "it cannot check our kind of key"
-"""Step 3 reason: the acceptor runs release 0.1.0, which does not support our P-521 key."""
+"""The failure reason if the server runs release 0.1.0, which does not support our P-521 key."""
 
 CLOCK_IS_WRONG = "our own clock is wrong"
-"""Step 8 reason: the local clock is earlier than MIN_CLOCK."""
+"""The failure reason if the local clock is earlier than EARLIEST_VALID_TIME."""
 MIN_CLOCK = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 """This release did not exist before this date, so an earlier clock must be wrong."""
 
 _ALLOWED_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
-"""The hash algorithms allowed in CA signatures."""
 
 # Accept a new certificate even if the local clock is slightly behind the CA's.
 NOT_BEFORE_GRACE = datetime.timedelta(seconds=60)
@@ -75,43 +75,31 @@ class ValidationStep:
     fix: str
 
 
-CHECKS: tuple[ValidationStep, ...] = (
-    ValidationStep(
-        1, "handshake messages are well-formed and in order", "is this a plumtree-quic node?"
-    ),
-    ValidationStep(
-        2, "application protocol and transport parameters", "is this a plumtree-quic node?"
-    ),
-    ValidationStep(
-        3, "the acceptor requests our certificate", "the peer must require client certificates"
-    ),
-    ValidationStep(4, "a certificate was sent and parses", "configure a certificate on the peer"),
-    ValidationStep(
-        5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"
-    ),
-    ValidationStep(
-        6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"
-    ),
-    ValidationStep(
-        7, "the peer holds the private key", "the peer's key does not match its certificate"
-    ),
-    ValidationStep(8, "validity dates", "issue a new certificate, or set the clock"),
-    ValidationStep(
-        9, "chain to our CA and key usages", "issue it from the same CA, with both usages"
-    ),
-    ValidationStep(
+_WRONG_PROTOCOL = "is this a plumtree-quic node?"
+_STEPS = (
+    (1, "handshake messages are well-formed and in order", _WRONG_PROTOCOL),
+    (2, "application protocol and transport parameters", _WRONG_PROTOCOL),
+    (3, "the acceptor requests our certificate", "the peer must require client certificates"),
+    (4, "a certificate was sent and parses", "configure a certificate on the peer"),
+    (5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"),
+    (6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"),
+    (7, "the peer holds the private key", "the peer's key does not match its certificate"),
+    (8, "validity dates", "issue a new certificate, or set the clock"),
+    (9, "chain to our CA and key usages", "issue it from the same CA, with both usages"),
+    (
         10,
         "exactly one identity in our trust domain",
         "issue it with one URI, spiffe://OUR-DOMAIN/PATH",
     ),
-    ValidationStep(
+    (
         11,
         "not revoked",
         "issue a new certificate; with crl_on_stale 'closed', also check that the CRLs are current",
     ),
-    ValidationStep(12, "identity is expected and admitted", "dial the right address, or admit it"),
-    ValidationStep(13, "handshake finished with an identity", "is this a plumtree-quic node?"),
+    (12, "identity is expected and admitted", "dial the right address, or admit it"),
+    (13, "handshake finished with an identity", _WRONG_PROTOCOL),
 )
+CHECKS = tuple(ValidationStep(*step) for step in _STEPS)
 """The steps in order, as printed by `plumtree-quic connect`."""
 
 
@@ -145,7 +133,7 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
     if not ders:
         raise CheckFailed(4, Alert.CERTIFICATE_REQUIRED, "no certificate was sent")
     if len(ders) > MAX_CHAIN_CERTIFICATES or sum(map(len, ders)) > MAX_CHAIN_BYTES:
-        raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate list is too long")
+        raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate chain is too long")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", CryptographyDeprecationWarning)
@@ -154,7 +142,7 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
                 # These fields are parsed lazily, so force any errors now.
                 _ = cert.extensions, cert.not_valid_before_utc, cert.not_valid_after_utc
     except (ValueError, TypeError, x509.DuplicateExtension, UnsupportedAlgorithm) as error:
-        raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate does not parse", str(error))
+        raise CheckFailed(4, Alert.BAD_CERTIFICATE, "cannot parse certificate", str(error))
     except (CryptographyDeprecationWarning, x509.InvalidVersion) as error:
         raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate is malformed", str(error))
     return certificates
@@ -165,43 +153,31 @@ def check_key(public_key: object) -> None:
 
     This precedes any signature verification, which a huge RSA key would make very expensive.
     """
-    match public_key:
-        case ec.EllipticCurvePublicKey() if isinstance(
-            public_key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1
-        ):
-            return
-        case ed25519.Ed25519PublicKey():
-            return
-        case rsa.RSAPublicKey() if _is_rsa_within_limits(public_key):
-            return
-    raise CheckFailed(
-        5, Alert.UNSUPPORTED_CERTIFICATE, "key type or size", _describe_key(public_key)
-    )
+    if not _is_supported_key(public_key):
+        detail = _describe_key(public_key)
+        raise CheckFailed(5, Alert.UNSUPPORTED_CERTIFICATE, "unsupported key type or size", detail)
 
 
-def _is_rsa_within_limits(key: rsa.RSAPublicKey) -> bool:
-    return (
-        MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS and key.public_numbers().e <= MAX_RSA_EXPONENT
-    )
+def _is_supported_key(key: object) -> bool:
+    if isinstance(key, rsa.RSAPublicKey):
+        is_size_ok = MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS
+        return is_size_ok and key.public_numbers().e <= MAX_RSA_EXPONENT
+    return is_strong(key)
 
 
 def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
     """Step 5 for intermediates, with the same requirements as `check_key`. Raises CheckFailed."""
-    for cert in chain:
-        key = public_key_of(cert)
-        if not is_strong(key) or (
-            isinstance(key, rsa.RSAPublicKey) and not _is_rsa_within_limits(key)
-        ):
-            raise CheckFailed(
-                5, Alert.UNSUPPORTED_CERTIFICATE, "issuer key type or size", _describe_key(key)
-            )
+    for key in map(public_key_of, chain):
+        if not _is_supported_key(key):
+            detail = _describe_key(key)
+            raise CheckFailed(5, Alert.UNSUPPORTED_CERTIFICATE, "issuer key is unsupported", detail)
 
 
 def check_clock(now: datetime.datetime) -> None:
     """Step 8, first part: reject a clock that was reset, which would revive expired certificates.
 
     Raises:
-        CheckFailed: `now` is before MIN_CLOCK. The reason is CLOCK_IS_WRONG.
+        CheckFailed: `now` is before EARLIEST_VALID_TIME. The reason is CLOCK_IS_WRONG.
     """
     if now < MIN_CLOCK:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, CLOCK_IS_WRONG)
@@ -215,11 +191,7 @@ def check_chain(
 ) -> list[x509.Certificate]:
     """Steps 5 (for intermediates), 8 and 9: validate dates, key usages and the path.
 
-    Args:
-        leaf: The node's certificate, whose key has already been checked.
-        chain: The intermediates that the peer sent.
-        anchors: The trust anchors.
-        now: The current time, timezone-aware.
+    `chain` holds the intermediates that the peer sent. The leaf's key must already be checked.
 
     Returns:
         The path from the leaf to a trust anchor.
@@ -236,7 +208,7 @@ def check_chain(
     try:
         _check_usages(leaf)
     except (ValueError, x509.DuplicateExtension) as error:
-        raise CheckFailed(9, Alert.BAD_CERTIFICATE, "extensions do not parse", str(error))
+        raise CheckFailed(9, Alert.BAD_CERTIFICATE, "cannot parse extensions", str(error))
     problem = ""
     try:
         for path in find_paths(leaf, chain, anchors, max(now, leaf.not_valid_before_utc)):
@@ -289,7 +261,7 @@ def _check_usages(leaf: x509.Certificate) -> None:
     extensions = leaf.extensions
     try:
         if extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
-            raise CheckFailed(9, Alert.BAD_CERTIFICATE, "a CA is not a node")
+            raise CheckFailed(9, Alert.BAD_CERTIFICATE, "leaf is a CA certificate")
     except x509.ExtensionNotFound:
         pass  # optional for end-entity certificates (RFC 5280, section 4.2.1.9)
     try:
@@ -297,17 +269,17 @@ def _check_usages(leaf: x509.Certificate) -> None:
     except x509.ExtensionNotFound:
         raise CheckFailed(9, Alert.UNSUPPORTED_CERTIFICATE, "key usage is missing")
     if not usage.digital_signature or usage.key_cert_sign or usage.crl_sign:
-        raise CheckFailed(9, Alert.UNSUPPORTED_CERTIFICATE, "key usage does not fit a node")
+        raise CheckFailed(9, Alert.UNSUPPORTED_CERTIFICATE, "invalid key usage for a node")
     try:
         purposes = extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
         return  # no extension means no restriction (X509-SVID, section 4.4)
-    for purpose, name in (
+    for purpose, reason in (
         (ExtendedKeyUsageOID.SERVER_AUTH, "serverAuth is missing"),
         (ExtendedKeyUsageOID.CLIENT_AUTH, "clientAuth is missing"),
     ):
         if purpose not in purposes:
-            raise CheckFailed(9, Alert.UNSUPPORTED_CERTIFICATE, name)
+            raise CheckFailed(9, Alert.UNSUPPORTED_CERTIFICATE, reason)
 
 
 def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
@@ -324,7 +296,7 @@ def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     except x509.ExtensionNotFound:
         raise CheckFailed(10, Alert.BAD_CERTIFICATE, "no identity (URI SAN)")
     except (ValueError, x509.DuplicateExtension) as error:
-        raise CheckFailed(10, Alert.BAD_CERTIFICATE, "subjectAltName does not parse", str(error))
+        raise CheckFailed(10, Alert.BAD_CERTIFICATE, "cannot parse subjectAltName", str(error))
     if not uris:
         raise CheckFailed(10, Alert.BAD_CERTIFICATE, "no identity (URI SAN)")
     if len(uris) > 1:
@@ -336,25 +308,24 @@ def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     if node_id.instance:
         raise CheckFailed(10, Alert.BAD_CERTIFICATE, "identity names an instance", uris[0])
     if trust_domain is not None and node_id.trust_domain != trust_domain:
-        raise CheckFailed(
-            10, Alert.BAD_CERTIFICATE, "identity of another domain", node_id.trust_domain
-        )
+        raise CheckFailed(10, Alert.BAD_CERTIFICATE, "trust domain mismatch", node_id.trust_domain)
     return node_id
 
 
-def check_expected_peer(node_id: NodeId, local_id: NodeId | None, expected: NodeId | None) -> None:
+def check_expected_peer(node_id: NodeId, local_id: NodeId | None, dialed_id: NodeId | None) -> None:
     """Step 12, first part: check that the peer is the node we dialed, and not this node itself.
 
-    `local_id` is None if other instances may share our identity. `expected` is None to accept any
-    peer; its instance name is compared later, against the Hello.
+    `local_id` is None if other processes (instances) may share our identity. `dialed_id` is None to
+    accept any peer. Its instance name is checked after the handshake, against the peer's Hello
+    frame.
 
     Raises:
         CheckFailed: The peer is unexpected. If it has our NodeId, the reason is OWN_IDENTITY.
     """
     if node_id == local_id:
         raise CheckFailed(12, Alert.ACCESS_DENIED, OWN_IDENTITY)
-    if expected is not None and node_id != expected.identity:
-        raise CheckFailed(12, Alert.ACCESS_DENIED, "not the identity we dialled", node_id)
+    if dialed_id is not None and node_id != dialed_id.identity:
+        raise CheckFailed(12, Alert.ACCESS_DENIED, "unexpected peer identity", node_id)
 
 
 def is_issued_by(cert: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -381,6 +352,6 @@ def _describe_key(public_key: object) -> str:
         case ec.EllipticCurvePublicKey():
             return public_key.curve.name
         case rsa.RSAPublicKey():
-            exponent = public_key.public_numbers().e.bit_length()
-            return f"RSA {public_key.key_size}, exponent of {exponent} bits"
+            exponent_bits = public_key.public_numbers().e.bit_length()
+            return f"RSA {public_key.key_size}, exponent of {exponent_bits} bits"
     return type(public_key).__name__.lstrip("_")

@@ -1,7 +1,7 @@
 """Determines which CA issued a certificate or a CRL.
 
-The signature decides. Names only narrow the search, and are compared by value because tools encode
-the same name in different ASN.1 string types.
+The issuer is identified by its signature. Names only narrow the search, and are normalized first
+because tools encode the same name in different ASN.1 string types.
 """
 
 import functools
@@ -80,8 +80,8 @@ def complete_path(
 ) -> list[x509.Certificate]:
     """Extend `path` (leaf first) up to the topmost trust anchor above it.
 
-    Path validation stops at the first trust anchor. If that is an intermediate, a CRL or deny list
-    can still reject it or a CA above it.
+    Path validation stops at the first trust anchor. If that anchor is an intermediate CA, a CRL or
+    deny list may still reject it or one of the CAs above it.
     """
     chain = list(path)
     while (issuer := _issuer_of(chain[-1], tuple(anchors))) is not None and issuer not in chain:

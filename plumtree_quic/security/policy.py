@@ -38,8 +38,9 @@ may not join are never delivered. In patterns, ``*`` matches zero or more charac
 segment and ``**`` matches one or more segments. The separator is ``/`` in identities and ``.`` in
 topics and handlers. Denied identities are matched case-insensitively.
 
-Patterns match identities, so all instances of an identity have the same permissions. Only
-``deny_certificates`` can name a single instance, which can still return under another name.
+Several processes (instances) can share one identity, and all of them have the same permissions.
+Only ``deny_certificates`` can name a single instance, and that process can rejoin under another
+instance name.
 """
 
 import hashlib
@@ -61,7 +62,8 @@ from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_pat
 
 __all__ = ["ACTIONS", "Policy", "Rule"]
 
-# Decisions are cached so that a bundle costs one lookup. Only members' identities are looked up.
+# Decisions are cached so that a batch of messages costs one lookup. Only authenticated members are
+# looked up.
 MAX_DECISIONS = 65_536
 
 logger = logging.getLogger("plumtree_quic")
@@ -100,10 +102,8 @@ class Policy:
 
     def __attrs_post_init__(self) -> None:
         # Without private handlers, nodes do not check requests at all.
-        rules = (*self.allow, *self.deny)
-        if not self.private_handlers and any(
-            action in rule.may for rule in rules for action in RPC_ACTIONS
-        ):
+        actions = {action for rule in (*self.allow, *self.deny) for action in rule.may}
+        if not self.private_handlers and actions.intersection(RPC_ACTIONS):
             raise ConfigError(
                 f"{self.name} has rules for 'call' or 'serve', but no private_handlers; list the "
                 'handlers to protect at the top of the file: private_handlers = ["payments.**"]'
@@ -183,13 +183,12 @@ class Policy:
     @cached_property
     def digest(self) -> bytes:
         """The SHA-256 of the rules, independent of their order, formatting and comments."""
-        rules = [
-            sorted(
-                repr([_canonical(x) for x in (r.identities, r.may, r.topics, r.handlers)])
-                for r in group
-            )
-            for group in (self.allow, self.deny)
-        ]
+
+        def canonical_rule(rule: Rule) -> str:
+            parts = (rule.identities, rule.may, rule.topics, rule.handlers)
+            return repr([_canonical(part) for part in parts])
+
+        rules = [sorted(map(canonical_rule, group)) for group in (self.allow, self.deny)]
         lists = (
             self.private_handlers,
             self.denied_certificates,
@@ -248,10 +247,8 @@ def _canonical(values: Iterable[object] | None) -> list[str] | None:
 
 def spki_sha256_of(certificate: x509.Certificate) -> bytes:
     """Return the SHA-256 of the certificate's SubjectPublicKeyInfo, as used by `spki_sha256`."""
-    key = certificate.public_key()
-    return hashlib.sha256(
-        key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    ).digest()
+    spki = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(spki).digest()
 
 
 def _sibling_pattern(local_id: NodeId) -> str:

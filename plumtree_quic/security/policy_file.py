@@ -1,4 +1,7 @@
-"""Parses and lints policy files. The format is described in policy.py."""
+"""Parses and lints policy files. The format is described in policy.py.
+
+`label` arguments locate a value for error messages, as in ``policy.toml: allow[0].topics``.
+"""
 
 import difflib
 import re
@@ -47,15 +50,13 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
         raise ConfigError(f"{label} is not a table; write [deny_certificates]")
     _check_keys(denied, ("sha256", "spki_sha256", "identities", "serials"), label)
     warnings: list[str] = []
-    private = (
-        _parse_patterns(document, "private_handlers", f"{name}: private_handlers", warnings) or ()
-    )
+    private = _parse_patterns(document, "private_handlers", f"{name}: private_handlers", warnings)
     allow, deny = (_parse_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
-    _check_handlers_are_private(allow, private, name, warnings)
+    _warn_about_public_handlers(allow, private or (), name, warnings)
     return {
         "allow": allow,
         "deny": deny,
-        "private_handlers": private,
+        "private_handlers": private or (),
         "denied_certificates": _parse_digests(denied.get("sha256", []), f"{name}: sha256"),
         "denied_keys": _parse_digests(denied.get("spki_sha256", []), f"{name}: spki_sha256"),
         "denied_identities": _parse_identities(
@@ -74,9 +75,9 @@ def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> No
                 f"{label} has {key}; move it to the top of the file, above all tables"
             )
         if key not in allowed:
-            close = difflib.get_close_matches(key, allowed, 1)
-            hint = f"; did you mean {close[0]}?" if close else f"; allowed: {', '.join(allowed)}"
-            raise ConfigError(f"{label} has no setting {quote_name(key)!r}{hint}")
+            matches = difflib.get_close_matches(key, allowed, 1)
+            hint = f"did you mean {matches[0]}?" if matches else f"allowed: {', '.join(allowed)}"
+            raise ConfigError(f"{label} has no setting {quote_name(key)!r}; {hint}")
 
 
 def _parse_strings(value: object, label: str, limit: int = MAX_PATTERNS) -> tuple[str, ...]:
@@ -85,9 +86,8 @@ def _parse_strings(value: object, label: str, limit: int = MAX_PATTERNS) -> tupl
     if len(value) > limit:
         raise ConfigError(f"{label} has {len(value):,} entries; the limit is {limit:,}")
     if any(len(item) > MAX_ENTRY_LENGTH for item in value):
-        raise ConfigError(
-            f"{label} has an entry longer than the limit of {MAX_ENTRY_LENGTH:,} characters"
-        )
+        limit_text = f"{MAX_ENTRY_LENGTH:,} characters"
+        raise ConfigError(f"{label} has an entry longer than the limit of {limit_text}")
     return tuple(clean(item) for item in value)
 
 
@@ -112,36 +112,30 @@ def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_de
             raise ConfigError(f"{label} has no {key}")
     identities = _parse_strings(table["identities"], f"{label}.identities")
     for pattern in identities:
+        prefix = f"{label}.identities: {quote(pattern)}"
         if not pattern.startswith("/"):
             path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]
             example = path if pattern.startswith("spiffe://") else "/node/*"
-            raise ConfigError(
-                f"{label}.identities: {quote(pattern)} is not a path; start it with '/', as in "
-                f"{example!r}"
-            )
+            raise ConfigError(f"{prefix} is not a path; start it with '/', as in {example!r}")
         if reason := _unmatchable_reason(pattern):
-            problem = f"{label}.identities: {quote(pattern)} can match no identity: {reason}"
+            problem = f"{prefix} can match no identity: {reason}"
             if is_deny:
                 raise ConfigError(problem)
             warnings.append(problem)
-        elif re.search(r"[-_]\.\*", pattern):
-            suggestion = pattern.replace(".*", "*")
-            warnings.append(
-                f"{label}.identities: {quote(pattern)} needs a literal dot; write {suggestion!r}"
-            )
-    may = frozenset(_parse_strings(table["may"], f"{label}.may"))
-    if unknown := may.difference(ALL_ACTIONS):
-        raise ConfigError(
-            f"{label}.may: {quote(min(unknown))} is not one of {', '.join(ALL_ACTIONS)}"
-        )
-    if "topics" in table and "publish" not in may:
+        elif re.search(r"[-_]\.\*", pattern):  # probably meant as a regular expression
+            warnings.append(f"{prefix} needs a literal dot; write {pattern.replace('.*', '*')!r}")
+    actions = frozenset(_parse_strings(table["may"], f"{label}.may"))
+    if unknown := actions.difference(ALL_ACTIONS):
+        choices = ", ".join(ALL_ACTIONS)
+        raise ConfigError(f"{label}.may: {quote(min(unknown))} is not one of {choices}")
+    if "topics" in table and "publish" not in actions:
         raise ConfigError(f"{label}.topics applies only to 'publish'; add it to may")
-    if "handlers" in table and may.isdisjoint(RPC_ACTIONS):
+    if "handlers" in table and actions.isdisjoint(RPC_ACTIONS):
         raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to may")
     return Rule(
         # A stray capital letter must not defeat a deny rule.
         tuple(identity.lower() for identity in identities) if is_deny else identities,
-        may,
+        actions,
         _parse_patterns(table, "topics", f"{label}.topics", warnings),
         ignores_case=is_deny,
         handlers=_parse_patterns(table, "handlers", f"{label}.handlers", warnings),
@@ -171,7 +165,7 @@ def _parse_patterns(
     return patterns
 
 
-def _check_handlers_are_private(
+def _warn_about_public_handlers(
     allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
 ) -> None:
     """Warn about rules that appear to restrict a handler that is in fact open to all members."""
@@ -226,51 +220,50 @@ def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[
         raise ConfigError(f"{label} is not a list of tables; write [[deny_certificates.serials]]")
     denied: set[tuple[str, int]] = set()
     for number, table in enumerate(value):
-        entry = f"{label}[{number}]"
-        _check_keys(table, ("issuer", "serials"), entry)
+        prefix = f"{label}[{number}]"
+        _check_keys(table, ("issuer", "serials"), prefix)
         issuer = table.get("issuer")
         try:
-            name = parse_issuer(issuer if isinstance(issuer, str) else "").rfc4514_string()
+            issuer_name = parse_issuer(issuer if isinstance(issuer, str) else "").rfc4514_string()
         except ValueError as error:
             raise ConfigError(
-                f"{entry}.issuer: {quote(issuer)} is not a CA name such as 'CN=prod CA': {error}"
+                f"{prefix}.issuer: {quote(issuer)} is not a CA name such as 'CN=prod CA': {error}"
             ) from None
         serials = table.get("serials", [])
         if serials == []:
-            warnings.append(f"{entry} has no serials, so it denies nothing; list them in serials")
+            warnings.append(f"{prefix} has no serials, so it denies nothing; list them in serials")
         if isinstance(serials, list) and any(type(item) is int for item in serials):
-            raise ConfigError(
-                f'{entry}.serials: write each serial number in quotes, like "0x1f042b"'
-            )
-        for text in _parse_strings(serials, f"{entry}.serials", MAX_DENIED):
+            hint = 'write each serial number in quotes, like "0x1f042b"'
+            raise ConfigError(f"{prefix}.serials: {hint}")
+        for text in _parse_strings(serials, f"{prefix}.serials", MAX_DENIED):
             try:
                 candidates = parse_serial(text)
             except ValueError:
                 raise ConfigError(
-                    f"{entry}.serials: {quote(text)} is not a serial number in hex (1f:04:2b, "
+                    f"{prefix}.serials: {quote(text)} is not a serial number in hex (1f:04:2b, "
                     "0x1f042b) or decimal"
                 ) from None
             if len(candidates) > 1:
                 as_hex, as_decimal = (f"0x{item:x}" for item in candidates)
                 warnings.append(
-                    f"{entry}.serials: {text!r} may be hex or decimal, so both certificates are "
+                    f"{prefix}.serials: {text!r} may be hex or decimal, so both certificates are "
                     f"denied; write {as_hex!r} or {as_decimal!r} to deny one of them"
                 )
-            denied.update((name, item) for item in candidates)
+            denied.update((issuer_name, item) for item in candidates)
     return frozenset(denied)
 
 
 def _parse_identities(
     value: object, name: str, trust_domain: str | None, warnings: list[str]
 ) -> frozenset[str]:
-    texts = _parse_strings(value, f"{name}: deny_certificates.identities", MAX_DENIED)
+    label = f"{name}: deny_certificates.identities"
+    texts = _parse_strings(value, label, MAX_DENIED)
     try:
         node_ids = [NodeId.parse(text.lower()) for text in texts]
     except ConfigError as error:
-        raise ConfigError(f"{name}: deny_certificates.identities: {error}")
+        raise ConfigError(f"{label}: {error}")
     warnings += [
-        f"{name}: deny_certificates.identities: {node_id} cannot be a member; the trust domain of "
-        f"this cluster is {trust_domain}"
+        f"{label}: {node_id} cannot be a member; the trust domain of this cluster is {trust_domain}"
         for node_id in node_ids
         if trust_domain not in (None, node_id.trust_domain)
     ]

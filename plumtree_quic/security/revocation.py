@@ -46,8 +46,8 @@ class Revocation:
     Attributes:
         crls: The CRLs in the files, plus earlier ones that have not been superseded.
         problems: Warnings for the operator. None of them prevents a node from starting.
-        unusable: The problems that would cause a restarted node to miss revocations.
-        unread: The problem with each damaged file that has never been read successfully. Such a
+        unusable: The subset of `problems` that would cause a restarted node to miss revocations.
+        unread: Error messages by file name, for damaged files that have never been read. Such a
             file might revoke any certificate, so no chain counts as good.
     """
 
@@ -61,8 +61,6 @@ class Revocation:
     # CAs that were removed from ca_path at run time. Their CRLs may be removed too.
     _retired: frozenset[x509.Certificate] = frozenset()
 
-    # --- checking ---------------------------------------------------------------------------------
-
     def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> RevocationResult:
         """Return the status of a chain, given leaf first.
 
@@ -72,27 +70,22 @@ class Revocation:
         if not self._is_configured and not fail_closed:
             return RevocationResult(RevocationStatus.GOOD)
         certs = complete_path(path, self.anchors)
-        top = certs[-1]
+        topmost = certs[-1]
         for certificate, ca in zip_longest(certs, certs[1:]):
             for crl in self.crls:
                 if certificate.serial_number in crl.serials and self._is_from(crl, certificate, ca):
-                    subject = "the certificate"
+                    description = "the certificate"
                     if certificate is not certs[0]:
-                        subject = f"the CA {format_name(certificate.subject)}"
-                    reason = f"{crl.source} revokes {subject}; issue a new one"
+                        description = f"the CA {format_name(certificate.subject)}"
+                    reason = f"{crl.source} revokes {description}; issue a new one"
                     return RevocationResult(RevocationStatus.REVOKED, reason, is_rejected=True)
         reasons = list(self.unread.values())
-        reasons += (
-            self._unknown_reason(certificate, ca, now) for certificate, ca in pairwise(certs)
-        )
-        if top not in self.anchors:
-            reasons.append(f"{format_name(top.issuer)} is not a trusted CA; add it to ca_path")
-        reason = next(filter(None, reasons), "")
-        return (
-            RevocationResult(RevocationStatus.UNKNOWN, reason, fail_closed)
-            if reason
-            else RevocationResult(RevocationStatus.GOOD)
-        )
+        reasons += (self._unknown_reason(cert, ca, now) for cert, ca in pairwise(certs))
+        if topmost not in self.anchors:
+            reasons.append(f"{format_name(topmost.issuer)} is not a trusted CA; add it to ca_path")
+        if reason := next(filter(None, reasons), ""):
+            return RevocationResult(RevocationStatus.UNKNOWN, reason, is_rejected=fail_closed)
+        return RevocationResult(RevocationStatus.GOOD)
 
     def _is_from(
         self, crl: Crl, certificate: x509.Certificate, ca: x509.Certificate | None
@@ -121,7 +114,7 @@ class Revocation:
                 f"{usable[0].source}: its issuing distribution point excludes a certificate from "
                 f"{format_name(ca.subject)}; add the CRL that covers it"
             )
-        return min(reasons)
+        return min(reasons)  # "" if any CRL is current
 
     def stale_warnings(self, now: datetime.datetime) -> tuple[str, ...]:
         """Return a warning for each CA and scope whose CRLs are all stale or not yet valid."""
@@ -130,8 +123,6 @@ class Revocation:
             series = crl.name, crl.key_id, crl.signer, crl.series
             reasons.setdefault(series, []).append(crl.stale_reason(now))
         return tuple(filter(None, map(min, reasons.values())))
-
-    # --- loading --------------------------------------------------------------------------------
 
     @classmethod
     def load(
@@ -147,7 +138,6 @@ class Revocation:
 
         Args:
             files: The result of `read_crls`, or empty if no CRLs are configured.
-            anchors: The trust anchors.
             intermediates: The node's own intermediates. A CRL from any other CA is verified when a
                 peer presents that CA's certificate.
             on_stale: See `ON_STALE`.
@@ -159,19 +149,18 @@ class Revocation:
             return cls(anchors=tuple(anchors), on_stale=on_stale)
         issuers = tuple(dict.fromkeys((*anchors, *intermediates)))
         previous.verify(files, issuers)
-        index, trusted, names = CaIndex(issuers), set(anchors), {file.name for file in files}
+        index, trusted, file_names = CaIndex(issuers), set(anchors), {file.name for file in files}
         retired = (previous._retired | set(previous.anchors)) - trusted
-        had_crls = {crl.source for crl in previous.crls} - previous.unread.keys()
+        previously_read = {crl.source for crl in previous.crls} - previous.unread.keys()
         damaged = {
             file.name: f"{file.name}: {damage}"
             for file in files
-            if (damage := _describe_damage(file, index, had_crls=file.name in had_crls))
+            if (damage := _describe_damage(file, index, had_crls=file.name in previously_read))
         }
         crls = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
-        notes = [
-            note for file in files if file.name not in damaged for note in _file_warnings(file)
-        ]
+        intact = [file for file in files if file.name not in damaged]
+        warnings = [warning for file in intact for warning in _file_warnings(file)]
         for old, is_rolled_back in _not_superseded(previous.crls, crls):
             is_trusted = old.signer in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
@@ -180,19 +169,19 @@ class Revocation:
             if old.source not in damaged:
                 problem = "was rolled back" if is_rolled_back else "a CRL has disappeared"
                 # The CRL of a retired intermediate is expected to disappear from a shared file.
-                is_error = is_trusted or is_rolled_back or old.source not in names
-                (unusable if is_error else notes).append(
+                is_error = is_trusted or is_rolled_back or old.source not in file_names
+                (unusable if is_error else warnings).append(
                     f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
                 )
         covered = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
-        notes += [_missing_crl_message(ca) for ca in issuers if ca not in covered]
+        warnings += [_missing_crl_message(ca) for ca in issuers if ca not in covered]
         return cls(
             tuple(crls),
             tuple(anchors),
             on_stale,
-            problems=tuple(dict.fromkeys((*unusable, *notes))),
+            problems=tuple(dict.fromkeys((*unusable, *warnings))),
             unusable=tuple(unusable),
-            unread={name: damaged[name] for name in damaged if name not in had_crls},
+            unread={name: damaged[name] for name in damaged if name not in previously_read},
             is_configured=True,
             retired=retired,
         )
@@ -254,20 +243,18 @@ def _not_superseded(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tupl
     current = set(loaded)
 
     def supersedes(new: Crl, old: Crl) -> bool:
-        # A previous CRL can supersede another one, so that rollbacks do not accumulate.
-        is_newer = (
-            new.issue_order >= old.issue_order
-            if new in current
-            else new.issue_order > old.issue_order
-        )
-        return is_newer and _can_supersede(new, old)
+        # One previous CRL can supersede another, so that repeated rollbacks do not accumulate CRLs.
+        if new in current:
+            return new.issue_order >= old.issue_order and _can_supersede(new, old)
+        return new.issue_order > old.issue_order and _can_supersede(new, old)
 
-    kept = []
+    still_in_use = []
     for old in previous:
         series = by_series[old.name, old.key_id, old.series]
         if not any(supersedes(crl, old) for crl in chain(series, by_issuer[old.name])):
-            kept.append((old, any(crl in current and _can_supersede(crl, old) for crl in series)))
-    return kept
+            is_rolled_back = any(crl in current and _can_supersede(crl, old) for crl in series)
+            still_in_use.append((old, is_rolled_back))
+    return still_in_use
 
 
 def _can_supersede(new: Crl, old: Crl) -> bool:

@@ -1,4 +1,4 @@
-"""Allow and deny rules of the authorization policy."""
+"""Allow and deny rules of the authorization policy. policy.py describes the file format."""
 
 from collections.abc import Iterable
 
@@ -53,5 +53,5 @@ class Rule:
         path = node_id.path.lower() if self.ignores_case else node_id.path
         if action not in self.may or not self._trees["identities"].find(path):
             return False
-        names = self._trees.get(action)
-        return topic is None or names is None or bool(names.find(topic))
+        name_patterns = self._trees.get(action)
+        return topic is None or name_patterns is None or bool(name_patterns.find(topic))

@@ -1,4 +1,4 @@
-"""Signing and signature verification for bundles, records and state updates.
+"""Signing and verification of bundles (message batches), member records and SWIM state updates.
 
 A signature covers a domain separation tag, the trust domain, the cluster name and the message's
 wire encoding (docs/wire.md). cert_cache.py decides whether the signer's certificate is valid.
@@ -17,9 +17,11 @@ from plumtree_quic.security.credentials import Credentials
 
 KEY_ID_BYTES = 16
 
-_SHA256 = ec.ECDSA(hashes.SHA256())
-_SHA384 = ec.ECDSA(hashes.SHA384())
-_SHA512 = ec.ECDSA(hashes.SHA512())
+_ECDSA = {
+    SignatureAlgorithm.ECDSA_P256_SHA256: ec.ECDSA(hashes.SHA256()),
+    SignatureAlgorithm.ECDSA_P384_SHA384: ec.ECDSA(hashes.SHA384()),
+    SignatureAlgorithm.ECDSA_P521_SHA512: ec.ECDSA(hashes.SHA512()),
+}
 _PSS = padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32)
 
 
@@ -84,20 +86,20 @@ class Signer:
         }
 
     def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
-        """Return the `sign` callback for the `wire.build_*` functions."""
+        """Return a function that signs a header and a body, for the `wire.build_*` functions."""
         prefix = self._context[kind]
         key = self._key
 
-        def signature(header: bytes, body: bytes) -> bytes:
+        def sign_parts(header: bytes, body: bytes) -> bytes:
             data = b"".join((prefix, len(header).to_bytes(4, "big"), header, body))
             match key:
                 case ed25519.Ed25519PrivateKey():
                     return key.sign(data)
                 case rsa.RSAPrivateKey():
                     return key.sign(data, _PSS, hashes.SHA256())
-            return key.sign(data, _ecdsa(self.algorithm))
+            return key.sign(data, _ECDSA[self.algorithm])
 
-        return signature
+        return sign_parts
 
 
 def signing_context(kind: SignatureKind, trust_domain: str, cluster: str) -> bytes:
@@ -114,14 +116,10 @@ def verify(
     body: bytes,
     signature: bytes,
 ) -> bool:
-    """Whether `signature` is valid for `public_key`. Never raises.
+    """Whether `signature` is valid for a message's header and body. Never raises.
 
-    Args:
-        public_key: The key of a validated certificate. Unsupported types never verify.
-        algorithm: The algorithm that the message declares. It must match the key.
-        prefix: The result of `signing_context`.
-        header, body: The message's `signed_parts`.
-        signature: The received signature.
+    `algorithm` is the one that the message declares, and must match the key. Unsupported key types
+    never verify. `prefix` is the result of `signing_context`.
     """
     if algorithm is not algorithm_of(public_key):
         return False
@@ -133,13 +131,7 @@ def verify(
             case rsa.RSAPublicKey():
                 public_key.verify(signature, data, _PSS, hashes.SHA256())
             case ec.EllipticCurvePublicKey():
-                public_key.verify(signature, data, _ecdsa(algorithm))
+                public_key.verify(signature, data, _ECDSA[algorithm])
     except (InvalidSignature, UnsupportedAlgorithm, ValueError):
         return False
     return True
-
-
-def _ecdsa(algorithm: SignatureAlgorithm) -> ec.ECDSA:
-    if algorithm is SignatureAlgorithm.ECDSA_P256_SHA256:
-        return _SHA256
-    return _SHA384 if algorithm is SignatureAlgorithm.ECDSA_P384_SHA384 else _SHA512

@@ -1,8 +1,9 @@
 """Verifies incoming frames before they reach the protocol core. Performs no I/O.
 
-The driver passes every decoded frame to `admit` and hands the result to the core. A frame signed
-with an unknown certificate waits in a bounded queue while the certificate is requested over the
-same link. The peer must have the certificate, because it verified the frame itself.
+Frames carry signed bundles (message batches), member records and SWIM state updates. The driver
+passes every decoded frame to `admit` and hands the result to the core. A frame signed with an
+unknown certificate waits in a bounded queue while the certificate is requested over the same link.
+The peer must have the certificate, because it verified the frame itself.
 
 An invalid signature earns the link a strike (a penalty point), because no honest peer forwards one.
 Other rejections (unknown, expired or revoked certificates, future timestamps) are only counted,
@@ -30,7 +31,7 @@ from plumtree_quic.security.signatures import key_id_of
 MAX_PENDING = 64
 MAX_PENDING_BYTES = 1 << 20
 PENDING_TIMEOUT_S = 2.0
-# Limits on one certificate request and one reply (docs/wire.md).
+# The maximum number of certificates per request, and of bytes per reply (docs/wire.md).
 MAX_REQUESTED = 64
 MAX_CERTIFICATES_BYTES = 30_720
 # Minimum interval between requests for the same certificate on one link.
@@ -49,13 +50,13 @@ _Signed = TypeVar("_Signed", Bundle, StateUpdate, Record)
 class SignatureChecker(Protocol):
     """Checks signatures. Implemented by CertificateCache and by the simulator."""
 
-    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:
+    def check_bundle(self, bundle: Bundle, now: float, /) -> SignatureVerdict:
         """Check a bundle's signature."""
 
-    def check_record(self, record: Record, now: float) -> SignatureVerdict:
+    def check_record(self, record: Record, now: float, /) -> SignatureVerdict:
         """Check a record's signature and cache its certificates."""
 
-    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
+    def check_update(self, update: StateUpdate, now: float, /) -> SignatureVerdict:
         """Check a state update's signature."""
 
     def add_chain(self, chain: Sequence[bytes], now: float) -> bool:
@@ -71,17 +72,11 @@ class SignatureChecker(Protocol):
 class UnsignedChecker:
     """The checker for clusters with signing disabled. It rejects anything that is signed."""
 
-    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
-        """Accept only an unsigned bundle."""
-        return _check_unsigned(bundle)
+    def _check_unsigned(self, item: Bundle | Record | StateUpdate, _now: float) -> SignatureVerdict:
+        is_unsigned = item.algorithm is SignatureAlgorithm.NONE
+        return SignatureVerdict.GOOD if is_unsigned else SignatureVerdict.UNTRUSTED
 
-    def check_record(self, record: Record, now: float) -> SignatureVerdict:  # noqa: ARG002
-        """Accept only an unsigned record."""
-        return _check_unsigned(record)
-
-    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:  # noqa: ARG002
-        """Accept only an unsigned state update."""
-        return _check_unsigned(update)
+    check_bundle = check_record = check_update = _check_unsigned
 
     def add_chain(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
         """Ignore the chain."""
@@ -94,27 +89,20 @@ class UnsignedChecker:
         """Return None: no certificates are cached."""
 
 
-def _check_unsigned(signed: Bundle | Record | StateUpdate) -> SignatureVerdict:
-    return (
-        SignatureVerdict.GOOD
-        if signed.algorithm is SignatureAlgorithm.NONE
-        else SignatureVerdict.UNTRUSTED
-    )
-
-
-def _strip_relayed(frame: Frame, key: MemberKey) -> Frame | None:
+def _strip_relayed(frame: Frame, peer_key: MemberKey) -> Frame | None:
     """Filter a frame from a peer that may not relay. Return None if nothing is left.
 
-    Only bundles, announcements and digest entries of the peer's own origin pass. DigestHashes
+    Only bundles, announcements and digest entries that originate at the peer pass. DigestHashes
     frames are queries, so they pass unchanged.
     """
     match frame:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-            return frame if bundle.origin == key else None
+            return frame if bundle.origin == peer_key else None
         case IHave(announcements):
-            return IHave(tuple(item for item in announcements if item.origin == key))
-        case Digest(rows):
-            return attrs.evolve(frame, entries=tuple(item for item in rows if item.origin == key))
+            return IHave(tuple(item for item in announcements if item.origin == peer_key))
+        case Digest(entries):
+            entries = tuple(item for item in entries if item.origin == peer_key)
+            return attrs.evolve(frame, entries=entries)
     return frame
 
 
@@ -136,7 +124,6 @@ class AdmitResult:
         frames: The frames to hand to the core, in order.
         checked: The number of signatures and certificates that were verified.
         replies: The frames to send back on the same link.
-        rejections: The items that were rejected.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -147,12 +134,12 @@ class AdmitResult:
     @property
     def strikes(self) -> int:
         """The number of rejections that no honest peer would have caused."""
-        return sum(refusal.verdict.is_strike for refusal in self.rejections)
+        return sum(rejection.verdict.is_strike for rejection in self.rejections)
 
 
 @attrs.define
 class VerifierCounters:
-    """Counters since node start."""
+    """Counters since node start. The names are `stats()` keys, in which "gate" is the verifier."""
 
     gate_waited: int = 0
     gate_wait_expired: int = 0
@@ -246,9 +233,8 @@ class MessageVerifier:
         if policy is not None and not policy.may_relay(peer):
             allowed = _strip_relayed(frame, member_key(peer))
             if allowed is None:
-                result.rejections.append(
-                    Rejection("relayed bundle", SignatureVerdict.NOT_ALLOWED, b"")
-                )
+                rejection = Rejection("relayed bundle", SignatureVerdict.NOT_ALLOWED, b"")
+                result.rejections.append(rejection)
                 self.counters.gate_refused += 1
                 return result
             frame = allowed
@@ -304,14 +290,14 @@ class MessageVerifier:
     def _check(
         self, check: Callable[[_Signed, float], SignatureVerdict], item: _Signed, now: float
     ) -> SignatureVerdict:
-        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the instance."""
+        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the signer."""
         verdict, policy = check(item, now), self._policy
         if verdict is SignatureVerdict.GOOD and item.instance and policy is not None:
             # A record carries its NodeId, so this also works with signing disabled.
-            name = (
+            signer = (
                 item.node_id if isinstance(item, Record) else self._checker.identity_of(item.key_id)
             )
-            if name is not None and policy.denies((), name.with_instance(item.instance)):
+            if signer is not None and policy.denies((), signer.with_instance(item.instance)):
                 return SignatureVerdict.NOT_ALLOWED
         return verdict
 
@@ -355,11 +341,12 @@ class MessageVerifier:
             elif verdict is SignatureVerdict.UNKNOWN_KEY:
                 pending.append(update)
             else:
+                # "fact" is the security log's name for a state update.
                 result.rejections.append(Rejection("fact", verdict, update.key_id, update.instance))
-        if len(valid) == len(frame.updates) and not isinstance(frame, Records):
-            result.frames.append(frame)
-        elif isinstance(frame, Records):
+        if isinstance(frame, Records):
             result.frames.append(attrs.evolve(frame, records=records, updates=tuple(valid)))
+        elif len(valid) == len(frame.updates):
+            result.frames.append(frame)
         else:
             # A Ping must be acknowledged even if its updates were rejected.
             result.frames.append(attrs.evolve(frame, updates=tuple(valid)))
@@ -376,19 +363,14 @@ class MessageVerifier:
             # One check for the record and one for its chain.
             result.checked += 2
             verdict = self._check(self._checker.check_record, record, now)
-            policy = self._policy
-            if (
-                verdict is SignatureVerdict.GOOD
-                and policy is not None
-                and not policy.may_join(record.node_id)
-            ):
+            is_good, policy = verdict is SignatureVerdict.GOOD, self._policy
+            if is_good and policy is not None and not policy.may_join(record.node_id):
                 verdict = SignatureVerdict.NOT_ALLOWED
             if verdict is SignatureVerdict.GOOD:
                 valid.append(record)
             else:
-                result.rejections.append(
-                    Rejection("record", verdict, record.key_id, record.instance)
-                )
+                rejection = Rejection("record", verdict, record.key_id, record.instance)
+                result.rejections.append(rejection)
         return tuple(valid)
 
     def _check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
@@ -441,7 +423,7 @@ class MessageVerifier:
         if link is None:
             return
         chains: list[tuple[bytes, ...]] = []
-        remaining = MAX_CERTIFICATES_BYTES - 16
+        remaining = MAX_CERTIFICATES_BYTES - 16  # leaves space for the frame's own encoding
         for key_id in dict.fromkeys(key_ids):
             chain = self._checker.chain(key_id)
             if chain is None or not link.serve_limit.take(now):
