@@ -1,6 +1,8 @@
 """Cold start scenario: many nodes start at once and know only a few seeds, as after an outage.
 
-The seeds must not be overloaded, and a node's link count must not grow with the cluster size.
+The seeds must not be overloaded, and a node's link count must not grow with the cluster size. A
+join link is a temporary connection from a new node (a joiner) to a seed. Overlay links are the
+lasting ones that carry broadcasts.
 """
 
 import attrs
@@ -25,10 +27,10 @@ class BootstrapResult:
         seconds: Virtual time until membership converged, or None on timeout.
         sizes: The number of distinct cluster sizes that nodes saw (Rapid paper, section 7.1).
         seed_bytes_per_joiner: Bytes sent by the busiest seed, divided by the number of joiners.
-        seed_bytes_max: The most bytes that a seed sent to one joiner over a join link.
+        max_seed_bytes: The most bytes that a seed sent to one joiner over a join link.
         bytes_per_node: Average bytes sent per node.
-        overlay_links_max: The peak number of overlay links on any node.
-        join_links_max: The peak number of joiners served by any node.
+        max_overlay_links: The peak number of overlay links on any node.
+        max_join_links: The peak number of joiners served by any node.
         shed: The number of links shed because a node was at capacity.
         suspected: The number of suspicions and failure declarations, all of them false.
     """
@@ -51,46 +53,44 @@ def bootstrap(
 
     Bytes are counted until convergence, and everything else until the links have stabilized.
     """
-    sent: dict[str, int] = {}
-    served: dict[tuple[NodeId, NodeId], int] = {}
+    bytes_sent: dict[str, int] = {}
+    join_link_bytes: dict[tuple[NodeId, NodeId], int] = {}
     original_hook = cluster.network.on_frame
 
     def on_frame(
         now: float, source: LinkEnd, target: LinkEnd, lane: Lane | None, body: bytes
     ) -> None:
         name = source.owner.id.name
-        sent[name] = sent.get(name, 0) + len(body)
+        bytes_sent[name] = bytes_sent.get(name, 0) + len(body)
         seed = seed_hosts.get(source.owner.id)
         if seed is not None and not (source.wanted_by_peer or seed.core.overlay.wants(source.peer)):
             pair = (source.owner.id, source.peer)
-            served[pair] = served.get(pair, 0) + len(body)
+            join_link_bytes[pair] = join_link_bytes.get(pair, 0) + len(body)
         original_hook(now, source, target, lane, body)
 
     started_at = cluster.time.now
     hosts = cluster.start_many(nodes, seeds=seeds)
     seed_hosts = {host.id: host for host in hosts[:seeds]}
     cluster.network.on_frame = on_frame
-    sizes: dict[int, None] = {}
+    sizes: set[int] = set()
     converged = False
     while not converged and cluster.time.now < started_at + timeout_s:
         cluster.run(POLL_INTERVAL_S)
-        sizes.update((host.core.table.alive_count(), None) for host in hosts)
+        sizes.update(host.core.table.alive_count() for host in hosts)
         converged = cluster.views_agree()
     seconds = cluster.time.now - started_at if converged else None
     cluster.network.on_frame = original_hook
     cluster.run(SETTLE_S)
+    busiest_seed_bytes = max(bytes_sent.get(host.name, 0) for host in hosts[:seeds])
+    events = [event for _, _, event in cluster.journal.member_events]
     return BootstrapResult(
         seconds=seconds,
         sizes=len(sizes),
-        seed_bytes_per_joiner=max(sent.get(host.name, 0) for host in hosts[:seeds])
-        / max(1, nodes - seeds),
-        seed_bytes_max=max(served.values(), default=0),
-        bytes_per_node=sum(sent.values()) / nodes,
+        seed_bytes_per_joiner=busiest_seed_bytes / max(1, nodes - seeds),
+        seed_bytes_max=max(join_link_bytes.values(), default=0),
+        bytes_per_node=sum(bytes_sent.values()) / nodes,
         overlay_links_max=max(host.peak_overlay_links for host in hosts),
         join_links_max=max(host.peak_join_links for host in hosts),
         shed=sum(host.core.links_shed for host in hosts),
-        suspected=sum(
-            type(event) in (MemberSuspected, MemberFailed)
-            for _, _, event in cluster.journal.member_events
-        ),
+        suspected=sum(type(event) in (MemberSuspected, MemberFailed) for event in events),
     )

@@ -1,18 +1,19 @@
 """The scenarios of `plumtree-quic sim`, and the bounds that their metrics must meet.
 
-The journal also checks the safety invariants while a scenario runs. Metric names are keys in the
-JSON output and must stay stable. "rmr" is the relative message redundancy of the Plumtree paper.
+The simulator's journal also checks the safety invariants while a scenario runs. An origin is a node
+that publishes, and a bundle is a batch of its messages. "rmr" is the relative message redundancy of
+the Plumtree paper.
 """
 
-import contextlib
 import gc
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from random import Random
 from statistics import median
 
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.config.sources import make_preset
 from plumtree_quic.proto.core import MAX_JOINERS
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
@@ -33,16 +34,48 @@ MIN_HUGE_PAGES_NODES = 500
 # An estimate of how long operators will wait for a new cluster.
 BOOTSTRAP_TIMEOUT_S = 30.0
 
+# A metric's key in the JSON output is its label, except for these, which keep their released keys.
+_JSON_KEY_BY_LABEL = {
+    "max hops with flooding": "largest hop of flooding",
+    "last delivery with flooding": "last delivery of flooding",
+    "time until all survivors caught up": "every survivor has everything after",
+    "time to reconverge": "one view again after",
+    "time to converge": "all know all after",
+    "time to recover": "all have all after",
+    "converged at the end": "views that agree at the end",
+    "suspicion events": "told of suspicions",
+    "suspicion events about healthy nodes": "told of suspicions of well nodes",
+    "suspicions raised": "accusations",
+    "healthy nodes declared failed": "well nodes declared failed",
+    "degraded nodes declared failed": "unwell nodes declared failed",
+    "known to all healthy nodes, median": "known to all who are well, median",
+    "max local health multiplier": "most that local health stretched",
+    "border crossings, max": "border crossings, most",
+    "seed traffic per joiner": "a seed sends per joiner",
+    "seed traffic to one joiner, max": "a seed sends one joiner, most",
+    "traffic per node": "a node sends",
+    "overlay links, max": "overlay links, most",
+    "join links, max": "join links, most",
+    "links per node, max": "links per node, most",
+    "links shed": "links turned away",
+}
+
 
 @attrs.frozen
 class Metric:
     """A measured value. `bound` is an optional upper limit, or a lower limit if `at_least`."""
 
-    name: str
+    label: str
     value: float
     unit: str = ""
     bound: float | None = None
     at_least: bool = False
+
+    @property
+    def name(self) -> str:
+        """The key in the JSON output. A prefix of the label, such as "lossy: ", is kept."""
+        prefix, separator, label = self.label.rpartition(": ")
+        return prefix + separator + _JSON_KEY_BY_LABEL.get(label, label)
 
     @property
     def passed(self) -> bool:
@@ -68,7 +101,7 @@ class ScenarioResult:
     @property
     def passed(self) -> bool:
         """Whether all invariants and bounds held."""
-        return not self.violation and all(figure.passed for figure in self.metrics)
+        return not self.violation and all(metric.passed for metric in self.metrics)
 
 
 @attrs.define
@@ -76,15 +109,10 @@ class ScenarioRun:
     """The parameters and state of one scenario run.
 
     Attributes:
-        nodes: The cluster size.
-        seed: The random seed.
-        preset: The name of the configuration preset.
         fraction: The fraction of nodes affected by a fault.
-        rings: The number of overlay rings (K), or None for the preset's.
+        rings: The number of hash rings that determine neighbors, or None for the preset's default.
         seconds: The virtual duration of open-ended scenarios, or None for their default.
         on_cluster: Called with the cluster before it starts.
-        on_progress: Called with progress messages.
-        cluster: The cluster, once created.
         origin: The name of the publisher.
     """
 
@@ -101,14 +129,11 @@ class ScenarioRun:
 
     def config(self) -> PlumtreeConfig:
         """Return the configuration for all nodes."""
-        config: PlumtreeConfig = (
-            PlumtreeConfig() if self.preset == "default" else getattr(PlumtreeConfig, self.preset)()
-        )
+        config = make_preset(PlumtreeConfig, self.preset)
         if self.rings is None:
             return config
         # The ring count is half the sum of the two fanouts. Adjust only `lazy_fanout`.
-        lazy = 2 * self.rings - config.eager_fanout
-        return attrs.evolve(config, lazy_fanout=lazy)
+        return attrs.evolve(config, lazy_fanout=2 * self.rings - config.eager_fanout)
 
     def create_cluster(self) -> Cluster:
         """Create an empty cluster."""
@@ -123,9 +148,8 @@ class ScenarioRun:
         gc.freeze()
         if self.nodes >= MIN_HUGE_PAGES_NODES:
             use_huge_pages()
-        self.on_progress(
-            f"{self.nodes} nodes, links stable, {cluster.time.now - cluster.started_at:.0f} s"
-        )
+        elapsed_s = cluster.time.now - cluster.started_at
+        self.on_progress(f"{self.nodes} nodes, links stable, {elapsed_s:.0f} s")
         return cluster
 
 
@@ -136,33 +160,35 @@ def stable(run: ScenarioRun) -> ScenarioResult:
     run.origin = host.name
     result = ScenarioResult()
     redundancy: list[tuple[float, float]] = []
-    since = 0
-    slowest: list[float] = []
+    first_index = 0
+    max_latencies: list[float] = []
     for number in range(WARM_UP_MESSAGES + MEASURED_MESSAGES):
         if number == WARM_UP_MESSAGES:
-            since = cluster.journal.published()
+            first_index = cluster.journal.published()
             run.on_progress("warm-up done")
         bundle = host.publish(PAYLOAD)
         cluster.run(1.0)
         trace = cluster.journal.stats_of(bundle)
-        needed = max(1, len(trace.latencies))
-        redundancy.append((number + 1, trace.copies / needed - 1))
+        receivers = max(1, len(trace.latencies))
+        redundancy.append((number + 1, trace.copies / receivers - 1))
         if number >= WARM_UP_MESSAGES:
-            slowest.append(max(trace.latencies, default=0.0))
+            max_latencies.append(max(trace.latencies, default=0.0))
     # Wait for the last announcements, and longer if deliveries are missing.
     cluster.run(1.0)
     cluster.run(4.0, cluster.all_delivered, poll_s=1.0)
     flood = Graph.of(cluster).flood(host.name)
-    report = cluster.report(since)
+    report = cluster.report(first_index)
     result.curves["redundancy of each message"] = redundancy
-    result.curves["fraction of nodes reached, by milliseconds"] = _latency_cdf(cluster, since)
+    result.curves["fraction of nodes reached, by milliseconds"] = _latency_cdf(cluster, first_index)
     result.metrics += [
         _reliability(report.delivered, report.expected),
         Metric("rmr", report.rmr, bound=0.02),
         Metric("last delivery hop", report.hop_last, "links", bound=flood.hops + 2),
-        Metric("largest hop of flooding", flood.hops, "links"),
-        Metric("last delivery, median", 1e3 * median(slowest), "ms", bound=1.5e3 * flood.seconds),
-        Metric("last delivery of flooding", 1e3 * flood.seconds, "ms"),
+        Metric("max hops with flooding", flood.hops, "links"),
+        Metric(
+            "last delivery, median", 1e3 * median(max_latencies), "ms", bound=1.5e3 * flood.seconds
+        ),
+        Metric("last delivery with flooding", 1e3 * flood.seconds, "ms"),
         *_link_metrics(cluster),
         Metric("frames", report.frames),
     ]
@@ -179,25 +205,22 @@ def origins(run: ScenarioRun) -> ScenarioResult:
     cluster.run(2.0)
     run.on_progress("all broadcast trees are built")
     first_report = cluster.report()
-    since = cluster.journal.published()
+    first_index = cluster.journal.published()
     for _ in range(10):
         for host in hosts:
             host.publish(PAYLOAD)
         cluster.run(1.0)
     cluster.run(5.0)
-    report = cluster.report(since)
-    first_rmr = first_report.rmr_total
-    return ScenarioResult(
-        [
-            _reliability(report.delivered, report.expected),
-            Metric("rmr after the first bundles", report.rmr, bound=0.02),
-            Metric("rmr of the first bundles", first_rmr),
-            Metric("latency p99", 1e3 * report.latency_s[1], "ms"),
-            Metric("grafts", report.grafts),
-            *_link_metrics(cluster),
-        ],
-        {"fraction of nodes reached, by milliseconds": _latency_cdf(cluster, since)},
-    )
+    report = cluster.report(first_index)
+    metrics = [
+        _reliability(report.delivered, report.expected),
+        Metric("rmr after the first bundles", report.rmr, bound=0.02),
+        Metric("rmr of the first bundles", first_report.rmr_total),
+        Metric("latency p99", 1e3 * report.latency_s[1], "ms"),
+        Metric("grafts", report.grafts),
+    ]
+    curves = {"fraction of nodes reached, by milliseconds": _latency_cdf(cluster, first_index)}
+    return ScenarioResult(metrics + _link_metrics(cluster), curves)
 
 
 def crash(run: ScenarioRun) -> ScenarioResult:
@@ -217,9 +240,9 @@ def crash(run: ScenarioRun) -> ScenarioResult:
     started_at = cluster.time.now
     for name in victims:
         cluster.crash(name)
-    since = cluster.journal.published()
+    first_index = cluster.journal.published()
     curve: list[tuple[float, float]] = []
-    initial = 0.0
+    initial = 0.0  # the fraction delivered within the first second
     limit_s = 30.0 if run.fraction <= 0.5 else 60.0
     settled_s = float("inf")
     while cluster.time.now < started_at + limit_s:
@@ -228,8 +251,8 @@ def crash(run: ScenarioRun) -> ScenarioResult:
                 host.publish(PAYLOAD)
         cluster.run(1.0)
         elapsed = cluster.time.now - started_at
-        missing = len(cluster.journal.missing(since))
-        expected = (cluster.journal.published() - since) * (len(survivors) - 1)
+        missing = len(cluster.journal.missing(first_index))
+        expected = (cluster.journal.published() - first_index) * (len(survivors) - 1)
         fraction = 1 - missing / expected
         curve.append((elapsed, fraction))
         if not initial:
@@ -238,15 +261,15 @@ def crash(run: ScenarioRun) -> ScenarioResult:
         if not missing and elapsed >= 10.0:
             settled_s = elapsed
             break
-    minority = run.fraction <= 0.5
-    bounds = (None, 100.0) if minority else (97.0, 99.9)
-    figures = [
+    is_minority = run.fraction <= 0.5
+    bounds = (None, 100.0) if is_minority else (97.0, 99.9)
+    metrics = [
         Metric("delivered within the first second", 100 * initial, "%", bounds[0], at_least=True),
         Metric("delivered at the end", 100 * curve[-1][1], "%", bounds[1], at_least=True),
-        Metric("every survivor has everything after", settled_s, "s", 30.0 if minority else None),
+        Metric("time until all survivors caught up", settled_s, "s", 30.0 if is_minority else None),
         Metric("survivors", len(survivors)),
     ]
-    return ScenarioResult(figures, {"fraction delivered, by seconds after the crash": curve})
+    return ScenarioResult(metrics, {"fraction delivered, by seconds after the crash": curve})
 
 
 def partition(run: ScenarioRun) -> ScenarioResult:
@@ -266,18 +289,16 @@ def partition(run: ScenarioRun) -> ScenarioResult:
     cluster.run(120.0, cluster.views_agree, poll_s=1.0)
     converged_s = cluster.time.now - healed_at if cluster.views_agree() else float("inf")
     run.on_progress(f"converged {converged_s:.0f} s after the partition healed")
-    since = cluster.journal.published()
+    first_index = cluster.journal.published()
     for host in (left, right):
         host.publish(PAYLOAD)
     cluster.run(10.0)
-    report = cluster.report(since)
-    return ScenarioResult(
-        [
-            Metric("one view again after", converged_s, "s", bound=30.0),  # convergence time
-            _reliability(report.delivered, report.expected),
-            *_link_metrics(cluster),
-        ]
-    )
+    report = cluster.report(first_index)
+    metrics = [
+        Metric("time to reconverge", converged_s, "s", bound=30.0),
+        _reliability(report.delivered, report.expected),
+    ]
+    return ScenarioResult(metrics + _link_metrics(cluster))
 
 
 def churn(run: ScenarioRun) -> ScenarioResult:
@@ -301,85 +322,73 @@ def churn(run: ScenarioRun) -> ScenarioResult:
                 cluster.time.after(rng.uniform(1.0, 20.0), cluster.restart, name)
     cluster.run(60.0, cluster.views_agree, poll_s=1.0)
     missing = [process for process, _ in cluster.journal.missing() if process.name in set(steady)]
-    return ScenarioResult(
-        [
-            Metric("deliveries missing at nodes that stayed", len(missing), bound=0),
-            Metric(
-                "views that agree at the end", int(cluster.views_agree()), bound=1, at_least=True
-            ),
-            *_link_metrics(cluster),
-        ]
-    )
+    metrics = [
+        Metric("deliveries missing at nodes that stayed", len(missing), bound=0),
+        Metric("converged at the end", int(cluster.views_agree()), bound=1, at_least=True),
+    ]
+    return ScenarioResult(metrics + _link_metrics(cluster))
 
 
 def stalls(run: ScenarioRun) -> ScenarioResult:
     """For an hour, 4 of 100 nodes stall at random for up to 5 s."""
-    stats = detection.stalls(
-        run.seed, nodes=run.nodes, seconds=run.seconds or 3_600.0, config=run.config()
-    )
+    seconds = run.seconds or 3_600.0
+    stats = detection.stalls(run.seed, nodes=run.nodes, seconds=seconds, config=run.config())
     return _detection_result(stats)
 
 
 def losses(run: ScenarioRun) -> ScenarioResult:
     """20% packet loss for half an hour."""
-    stats = detection.losses(
-        run.seed, nodes=run.nodes, seconds=run.seconds or 1_800.0, config=run.config()
-    )
+    seconds = run.seconds or 1_800.0
+    stats = detection.losses(run.seed, nodes=run.nodes, seconds=seconds, config=run.config())
     return _detection_result(stats)
 
 
 def paths(run: ScenarioRun) -> ScenarioResult:
     """Some nodes cannot reach a node that the others can."""
-    figures: list[Metric] = []
+    metrics: list[Metric] = []
     for kind in detection.BAD_PATHS:
         result = detection.bad_paths(
             run.seed, kind, nodes=run.nodes, seconds=run.seconds or 40.0, config=run.config()
         )
         failed = result.failed_healthy + result.failed_degraded
         suspected = result.suspected_healthy + result.suspected_degraded
-        figures += [
+        metrics += [
             Metric(f"{kind}: declared failed", failed, bound=0),
-            Metric(f"{kind}: told of suspicions", suspected, bound=0),  # MemberSuspected events
-            Metric(f"{kind}: accusations", result.suspicions),  # suspicions raised
+            Metric(f"{kind}: suspicion events", suspected, bound=0),
+            Metric(f"{kind}: suspicions raised", result.suspicions),
         ]
-    return ScenarioResult(figures)
+    return ScenarioResult(metrics)
 
 
 def crashes(run: ScenarioRun) -> ScenarioResult:
     """Nodes crash one at a time while 4 of 100 stall at random."""
     times = detection.crashes(run.seed, nodes=run.nodes, count=20, config=run.config())
     known, known_to_healthy = times.known_to_all_s, times.known_to_healthy_s
-    return ScenarioResult(
-        [
-            Metric("crashes", len(known)),
-            Metric("known to all, median", quantile(known, 0.5), "s", bound=10.0),
-            Metric("known to all, p99", quantile(known, 0.99), "s", bound=20.0),
-            Metric("known to all who are well, median", quantile(known_to_healthy, 0.5), "s"),
-            Metric("first suspicion, median", quantile(times.suspected_s, 0.5), "s"),
-            Metric("well nodes declared failed", times.failed_healthy, bound=0),
-        ]
-    )
+    metrics = [
+        Metric("crashes", len(known)),
+        Metric("known to all, median", quantile(known, 0.5), "s", bound=10.0),
+        Metric("known to all, p99", quantile(known, 0.99), "s", bound=20.0),
+        Metric("known to all healthy nodes, median", quantile(known_to_healthy, 0.5), "s"),
+        Metric("first suspicion, median", quantile(times.suspected_s, 0.5), "s"),
+        Metric("healthy nodes declared failed", times.failed_healthy, bound=0),
+    ]
+    return ScenarioResult(metrics)
 
 
 def borders(run: ScenarioRun) -> ScenarioResult:
     """200 broadcasts across 4 zones, then one zone loses all its bridges."""
     result = zones.measure_crossings(run.nodes, config=run.config(), seed=run.seed)
-    return ScenarioResult(
-        [
-            # Twice the minimum for four zones.
-            Metric("border crossings, median", median(result.crossed), bound=6.0),
-            Metric("border crossings, most", max(result.crossed)),
-            Metric("lost", result.lost + result.lost_after, bound=0),
-            Metric("bridges killed", result.bridges),
-            Metric(
-                "all have all after",  # recovery time
-                result.healed_s if result.healed_s is not None else float("inf"),
-                "s",
-                bound=10.0,
-            ),
-            Metric("border crossings after that, median", median(result.crossed_after)),
-        ]
-    )
+    recovery_s = result.healed_s if result.healed_s is not None else float("inf")
+    metrics = [
+        # The bound is twice the minimum for four zones.
+        Metric("border crossings, median", median(result.crossed), bound=6.0),
+        Metric("border crossings, max", max(result.crossed)),
+        Metric("lost", result.lost + result.lost_after, bound=0),
+        Metric("bridges killed", result.bridges),
+        Metric("time to recover", recovery_s, "s", bound=10.0),
+        Metric("border crossings after that, median", median(result.crossed_after)),
+    ]
+    return ScenarioResult(metrics)
 
 
 def cold_start(run: ScenarioRun) -> ScenarioResult:
@@ -388,38 +397,31 @@ def cold_start(run: ScenarioRun) -> ScenarioResult:
     stats = bootstrap(cluster, run.nodes, timeout_s=BOOTSTRAP_TIMEOUT_S)
     rings = -(-(cluster.config.eager_fanout + cluster.config.lazy_fanout) // 2)
     seconds = stats.seconds if stats.seconds is not None else float("inf")
-    return ScenarioResult(
-        [
-            Metric(
-                "all know all after", seconds, "s", bound=BOOTSTRAP_TIMEOUT_S
-            ),  # convergence time
-            Metric("distinct sizes seen", stats.sizes),
-            Metric("a seed sends per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
-            Metric("a seed sends one joiner, most", stats.seed_bytes_max / 1e3, "KB", bound=200.0),
-            Metric("a node sends", stats.bytes_per_node / 1e3, "KB"),
-            Metric("overlay links, most", stats.overlay_links_max, bound=3 * (2 * rings + 2)),
-            Metric("join links, most", stats.join_links_max, bound=MAX_JOINERS),
-            Metric("links turned away", stats.shed),
-            Metric("suspected or declared failed", stats.suspected, bound=0),
-            *_link_metrics(cluster),
-        ]
-    )
+    metrics = [
+        Metric("time to converge", seconds, "s", bound=BOOTSTRAP_TIMEOUT_S),
+        Metric("distinct sizes seen", stats.sizes),
+        Metric("seed traffic per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
+        Metric("seed traffic to one joiner, max", stats.seed_bytes_max / 1e3, "KB", bound=200.0),
+        Metric("traffic per node", stats.bytes_per_node / 1e3, "KB"),
+        Metric("overlay links, max", stats.overlay_links_max, bound=3 * (2 * rings + 2)),
+        Metric("join links, max", stats.join_links_max, bound=MAX_JOINERS),
+        Metric("links shed", stats.shed),
+        Metric("suspected or declared failed", stats.suspected, bound=0),
+    ]
+    return ScenarioResult(metrics + _link_metrics(cluster))
 
 
 def _detection_result(stats: detection.DetectionStats) -> ScenarioResult:
-    return ScenarioResult(
-        [
-            # "well" nodes are healthy, and "unwell" nodes are degraded.
-            Metric("well nodes declared failed", stats.failed_healthy, bound=0),
-            Metric("unwell nodes declared failed", stats.failed_degraded),
-            Metric("told of suspicions of well nodes", stats.suspected_healthy),
-            Metric("accusations", stats.suspicions),
-            Metric("probes failed", stats.probes_failed),
-            Metric("pings", stats.pings),
-            # The highest Lifeguard local health multiplier.
-            Metric("most that local health stretched", stats.health_multiplier_max),
-        ]
-    )
+    metrics = [
+        Metric("healthy nodes declared failed", stats.failed_healthy, bound=0),
+        Metric("degraded nodes declared failed", stats.failed_degraded),
+        Metric("suspicion events about healthy nodes", stats.suspected_healthy),
+        Metric("suspicions raised", stats.suspicions),
+        Metric("probes failed", stats.probes_failed),
+        Metric("pings", stats.pings),
+        Metric("max local health multiplier", stats.health_multiplier_max),
+    ]
+    return ScenarioResult(metrics)
 
 
 @attrs.frozen
@@ -433,10 +435,10 @@ class Scenario:
 
 
 def _scenario(
-    run: Callable[[ScenarioRun], ScenarioResult], nodes: int, nodes_min: int = 2
+    run: Callable[[ScenarioRun], ScenarioResult], nodes: int, min_nodes: int = 2
 ) -> Scenario:
     description = (run.__doc__ or "").partition("\n")[0]
-    return Scenario(run, nodes, nodes_min, description)
+    return Scenario(run, nodes, min_nodes, description)
 
 
 SCENARIOS: dict[str, Scenario] = {
@@ -457,23 +459,16 @@ SCENARIOS: dict[str, Scenario] = {
 
 def run_scenario(scenario: Scenario, run: ScenarioRun) -> ScenarioResult:
     """Run a scenario. An invariant violation is reported in the result rather than raised."""
-    with _reduced_gc():
-        try:
-            return scenario.run(run)
-        except Violation as error:
-            return ScenarioResult(violation=str(error))
-
-
-@contextlib.contextmanager
-def _reduced_gc() -> Iterator[None]:
-    """Raise the GC threshold. By default, collection takes a third of the time and frees little."""
-    before = gc.get_threshold()
-    gc.set_threshold(GC_THRESHOLD, *before[1:])
+    # With the default threshold, garbage collection takes a third of the time and frees little.
+    thresholds = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD, *thresholds[1:])
     try:
-        yield
+        return scenario.run(run)
+    except Violation as error:
+        return ScenarioResult(violation=str(error))
     finally:
         gc.unfreeze()
-        gc.set_threshold(*before)
+        gc.set_threshold(*thresholds)
 
 
 def _reliability(delivered: int, expected: int) -> Metric:
@@ -483,17 +478,17 @@ def _reliability(delivered: int, expected: int) -> Metric:
 
 def _link_metrics(cluster: Cluster) -> list[Metric]:
     graph = Graph.of(cluster)
-    degrees: Sequence[int] = graph.degrees() or [0]
+    degrees = graph.degrees() or [0]
     return [
         Metric("links per node, median", median(degrees)),
-        Metric("links per node, most", degrees[-1]),
+        Metric("links per node, max", degrees[-1]),
         Metric("connected", int(graph.is_connected()), bound=1, at_least=True),
     ]
 
 
-def _latency_cdf(cluster: Cluster, since: int) -> list[tuple[float, float]]:
-    """Return the latency CDF of messages from `since` on, as (milliseconds, fraction) points."""
-    times = sorted(cluster.journal.latencies(since))
+def _latency_cdf(cluster: Cluster, first_index: int) -> list[tuple[float, float]]:
+    """Return the latency CDF from message `first_index` on, as (milliseconds, fraction) points."""
+    times = sorted(cluster.journal.latencies(first_index))
     step = max(1, len(times) // 200)
     return [(1e3 * delay, (i + 1) / len(times)) for i, delay in enumerate(times)][::step]
 

@@ -1,7 +1,8 @@
 """Chaos test: nodes with durable stores are killed, partitioned, throttled and overloaded.
 
 Run it with `python -m plumtree_quic.sim --chaos --seed N`. Each node has a durable consumer that
-logs and acknowledges messages, and resumes from the store after a restart. The invariants:
+logs and acknowledges messages, and resumes from the store after a restart. The invariants, by the
+names that violations are reported under:
 
 - once: a consumer receives no message twice between restarts.
 - again: only unacknowledged messages are redelivered after a restart, and they are marked as such.
@@ -39,6 +40,7 @@ from plumtree_quic.store.contract import Kept
 CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
 """50 to 150 ms of latency between any two nodes, and 20% packet loss."""
 CHAOS_S = 60.0
+# Pairs are ranges from which a value is drawn at random.
 PARTITION_S = (1.0, 30.0)
 DOWN_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
@@ -46,15 +48,16 @@ FULL_DISK_S = (0.5, 20.0)
 QUOTA_S = (5.0, 40.0)
 SLOW_LINKS_S = (5.0, 20.0)
 SLOW_BYTES_PER_S = (20e3, 200e3)
-# The probability of also publishing a large message, or a burst that triggers backpressure.
+# The probability that a publish is followed by a large message.
 LARGE_PROBABILITY = 0.02
 LARGE_BYTES = (70_000, 300_000)
+# The probability that a publish is followed by a burst that triggers backpressure.
 BURST_PROBABILITY = 0.02
 BURST_BYTES, BURST_MESSAGES = 8_000, 60
 # The time allowed for convergence after the faults stop. Redial backoff grows to a minute.
 RECOVERY_S = 240.0
 CONSUMER_NAME = "log"
-BUFFER = 50
+CONSUMER_BUFFER = 50
 # How long a consumer waits for a message that may be lost. If a node with a full disk is killed
 # after sending only some of its messages, the rest are gone for good. RECOVERY_S must exceed two
 # such timeouts, one for each start of the node.
@@ -65,7 +68,7 @@ PROCESSING_S = (0.0, 0.01)
 ACK_S = (0.0, 0.5)
 TICK_INTERVAL_S = 0.25
 
-_MessageId = tuple[MemberKey, int, int]
+_MessageId = tuple[MemberKey, int, int]  # origin, epoch (its start time), sequence number
 
 
 @attrs.define(eq=False)
@@ -73,10 +76,8 @@ class _ConsumerLog:
     """What one node's consumer received, across restarts.
 
     Attributes:
-        ids: The messages received.
         gaps: The messages reported as lost.
         acked: The messages whose acknowledgment is durable.
-        redelivered: The number of redeliveries.
     """
 
     ids: dict[_MessageId, None] = attrs.field(factory=dict)
@@ -86,15 +87,18 @@ class _ConsumerLog:
 
 
 class _Consumer:
-    """The consumer for one run of a node. It logs each message and acknowledges it later."""
+    """The consumer for one run of a node. It logs each message and acknowledges it later.
+
+    It also implements the callbacks of `CatchUp`, which replays stored bundles (`Kept`).
+    """
 
     def __init__(self, host: Host, log: _ConsumerLog) -> None:
         self._host = host
         self._log = log
         self._rng = Random(f"{host.world.seed} reader {host.name} {host.epoch}")
         self._messages = OrderedSubscription(
-            lambda _: None, None, False, BUFFER, gap_timeout_s=GAP_TIMEOUT_S, quiet_s=QUIET_S,
-            when_full="wait",
+            lambda _: None, None, False, CONSUMER_BUFFER, gap_timeout_s=GAP_TIMEOUT_S,
+            quiet_s=QUIET_S, when_full="wait",
         )  # fmt: skip
         disk = host.disk
         assert disk is not None
@@ -204,17 +208,17 @@ class ConsumerLogs:
 
     def missing(self) -> list[str]:
         """Describe each message that is missing from a log that must contain it."""
-        expected = dict.fromkeys(_message_ids(self._cluster.accepted), "accepted")
-        lost = {key for log in self._logs.values() for key in log.gaps if key not in expected}
+        required = dict.fromkeys(_message_ids(self._cluster.accepted), "accepted")
+        lost = {key for log in self._logs.values() for key in log.gaps if key not in required}
         for name, log in self._logs.items():
             for key in log.ids:
                 if key not in lost:
-                    expected.setdefault(key, f"read by {name}")
+                    required.setdefault(key, f"read by {name}")
         names = {host.core.key: name for name, host in self._cluster.hosts.items()}
         return [
-            f"{name} lacks {names.get(key[0])}/{key[1]}/{key[2]}, {reason}"
+            f"{name} is missing {names.get(key[0])}/{key[1]}/{key[2]}, {reason}"
             for name, log in self._logs.items()
-            for key, reason in expected.items()
+            for key, reason in required.items()
             if key not in log.ids and names.get(key[0]) != name
         ]
 
@@ -267,12 +271,12 @@ def run_chaos(seed: int) -> RunResult:
     logs = ConsumerLogs(cluster)
     FifoChecker(cluster)
     violation = catch_violation(lambda: _run(cluster, logs, rng, nodes))
-    options = (
+    description = (
         f"{len(cluster.identities)} nodes, {len(cluster.accepted)} bundles accepted, "
         f"{len(cluster.journal.crashes)} kills, {logs.redelivered} redeliveries, cache of "
         f"{config.message_cache_ttl:g} s and {config.message_cache_max_size}"
     )
-    return RunResult(seed, options, cluster.report(), violation, chaos=True)
+    return RunResult(seed, description, cluster.report(), violation, chaos=True)
 
 
 def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
@@ -294,14 +298,13 @@ def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
     for name in names:
         cluster.restart(name)
     cluster.heal_network()
-    done = cluster.run(
+    recovered = cluster.run(
         RECOVERY_S, lambda: len(cluster.hosts) == nodes and not logs.missing(), poll_s=2.0
     )
-    if not done:
+    if not recovered:
         missing = logs.missing()
-        raise Violation(
-            f"same: {len(missing)} messages missing after {RECOVERY_S:g} s: {missing[:3]}"
-        )
+        count, examples = len(missing), missing[:3]
+        raise Violation(f"same: {count} messages missing after {RECOVERY_S:g} s: {examples}")
     # Keep running to catch late violations.
     cluster.run(10.0)
 
@@ -315,7 +318,7 @@ def _burst(host: Host, rng: Random) -> None:
 
 
 def _message_ids(bundles: Sequence[Bundle]) -> Iterator[_MessageId]:
-    """Yield message IDs. A chunked message has its first chunk's ID, and counts if complete."""
+    """Yield message IDs. A chunked message has the ID of its first chunk, and must be complete."""
     chunk_counts: Counter[_MessageId] = Counter()
     for bundle in bundles:
         if not bundle.is_chunk:

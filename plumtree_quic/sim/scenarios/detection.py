@@ -1,11 +1,13 @@
 """Failure detection scenarios: false positives and detection latency.
 
-Each scenario starts from a converged cluster and is deterministic for a given seed.
+Each scenario starts from a converged cluster and is deterministic for a given seed. A degraded node
+is alive, but stalls or has bad network paths.
 """
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from random import Random
 
 import attrs
@@ -31,10 +33,12 @@ BAD_PATH_PEERS = 3
 """The number of peers affected by a bad path."""
 FLAP_S = 1.0
 LOSSY_FRACTION = 0.3
-# Shorter than any timeout, so that retransmissions can get through.
+# The drop decision is redrawn this often. It is shorter than any timeout, so that retransmissions
+# can get through.
 LOSSY_S = 0.02
-# The deadline for all nodes to detect a crash, and the recovery time afterward.
+# The deadline for all nodes to detect a crash.
 DETECTION_TIMEOUT_S = 120.0
+# The recovery time after a fault.
 SETTLE_S = 5.0
 
 
@@ -46,7 +50,7 @@ class DetectionStats:
         failed_healthy, failed_degraded: MemberFailed events about healthy and degraded members.
         suspected_healthy, suspected_degraded: The same for MemberSuspected events.
         suspicions, probes_failed, pings, refutations: Counters, summed over all nodes.
-        health_multiplier_max: The highest Lifeguard local health multiplier on any node.
+        max_health_multiplier: The highest Lifeguard local health multiplier on any node.
     """
 
     failed_healthy: int
@@ -94,11 +98,7 @@ def stalls(
 
 
 def losses(
-    seed: int,
-    *,
-    nodes: int = 50,
-    seconds: float = 1800.0,
-    config: PlumtreeConfig | None = None,
+    seed: int, *, nodes: int = 50, seconds: float = 1800.0, config: PlumtreeConfig | None = None
 ) -> DetectionStats:
     """Drop 20% of all packets."""
     cluster = Cluster(seed=seed, config=config)
@@ -164,27 +164,25 @@ def crashes(
         # Crash at a random point in the probe cycle.
         cluster.run(SETTLE_S + rng.uniform(0.0, 5.0))
         name = rng.choice(healthy)
-        dead = member_key(cluster.hosts[name].id)
-        since = len(cluster.journal.member_events)
+        crashed_key = member_key(cluster.hosts[name].id)
+        first_event = len(cluster.journal.member_events)
         crashed_at = cluster.time.now
         cluster.crash(name)
         survivors = {id(host.run): member_key(host.id) for host in cluster.hosts.values()}
-        if not cluster.run(
-            DETECTION_TIMEOUT_S, _is_detected(cluster, dead, since, nodes - 1), poll_s=0.5
-        ):
-            raise Violation(
-                f"not all nodes detected the crash of {name} in {DETECTION_TIMEOUT_S:g} s"
-            )
-        first = math.inf
+        is_detected = partial(_is_detected, cluster, crashed_key, first_event, nodes - 1)
+        if not cluster.run(DETECTION_TIMEOUT_S, is_detected, poll_s=0.5):
+            timeout = f"{DETECTION_TIMEOUT_S:g} s"
+            raise Violation(f"not all nodes detected the crash of {name} in {timeout}")
+        first_suspicion_s = math.inf
         times: dict[MemberKey, float] = {}
-        for time, process, event in cluster.journal.member_events[since:]:
-            if _is_event_about(event, MemberSuspected, dead):
-                first = min(first, time - crashed_at)
-            elif _is_event_about(event, MemberFailed, dead):
+        for time, process, event in cluster.journal.member_events[first_event:]:
+            if _is_event_about(event, MemberSuspected, crashed_key):
+                first_suspicion_s = min(first_suspicion_s, time - crashed_at)
+            elif _is_event_about(event, MemberFailed, crashed_key):
                 times[survivors[id(process)]] = time - crashed_at
             elif isinstance(event, MemberFailed):
                 failed_healthy += member_key(event.node_id) not in stalling
-        suspected.append(first)
+        suspected.append(first_suspicion_s)
         known_to_all.append(max(times.values()))
         known_to_healthy.append(max(time for key, time in times.items() if key not in stalling))
         cluster.start(name, *[other for other in healthy if other != name][:3])
@@ -194,12 +192,10 @@ def crashes(
     )
 
 
-def _is_detected(cluster: Cluster, dead: MemberKey, since: int, count: int) -> Callable[[], bool]:
-    """Return a predicate: have `count` nodes declared the member failed?"""
-    events = cluster.journal.member_events
-    return lambda: (
-        sum(_is_event_about(event, MemberFailed, dead) for _, _, event in events[since:]) >= count
-    )
+def _is_detected(cluster: Cluster, key: MemberKey, first_event: int, observers: int) -> bool:
+    """Whether at least `observers` nodes have declared the member failed."""
+    events = cluster.journal.member_events[first_event:]
+    return sum(_is_event_about(event, MemberFailed, key) for _, _, event in events) >= observers
 
 
 def _is_event_about(
@@ -209,7 +205,7 @@ def _is_event_about(
 
 
 def _degrade_nodes(
-    cluster: Cluster, hosts: Sequence[Host], count: int, gap_s_max: float, rng: Random
+    cluster: Cluster, hosts: Sequence[Host], count: int, max_gap_s: float, rng: Random
 ) -> dict[MemberKey, None]:
     """Make `count` of the nodes stall at random, and return their keys."""
 
@@ -218,11 +214,11 @@ def _degrade_nodes(
             return
         seconds = rng.uniform(0.0, MAX_STALL_S)
         host.pause(seconds)
-        cluster.time.after(seconds + rng.uniform(0.0, gap_s_max), stall, host)
+        cluster.time.after(seconds + rng.uniform(0.0, max_gap_s), stall, host)
 
     degraded = rng.sample(list(hosts), count)
     for host in degraded:
-        cluster.time.after(rng.uniform(0.0, gap_s_max), stall, host)
+        cluster.time.after(rng.uniform(0.0, max_gap_s), stall, host)
     return {member_key(host.id): None for host in degraded}
 
 
@@ -231,34 +227,36 @@ def _observe(
 ) -> DetectionStats:
     """Run for `seconds` and count suspicions and failures."""
     degraded = dict.fromkeys(degraded_keys)
-    multiplier_max = 1
+    max_multiplier = 1
 
     def sample() -> None:
-        nonlocal multiplier_max
+        nonlocal max_multiplier
         worst = max(host.core.swim.health.score for host in cluster.hosts.values())
-        multiplier_max = max(multiplier_max, 1 + worst)
+        max_multiplier = max(max_multiplier, 1 + worst)
         cluster.time.after(1.0, sample)
 
     sample()
     before = _sum_counters(cluster)
-    start = len(cluster.journal.member_events)
+    first_event = len(cluster.journal.member_events)
     cluster.run(seconds)
     counts = _sum_counters(cluster)
     counts.subtract(before)
-    events = {(kind, flag): 0 for kind in (MemberFailed, MemberSuspected) for flag in (0, 1)}
-    for _, _, event in cluster.journal.member_events[start:]:
+    about_healthy: Counter[type] = Counter()
+    about_degraded: Counter[type] = Counter()
+    for _, _, event in cluster.journal.member_events[first_event:]:
         if isinstance(event, MemberFailed | MemberSuspected):
-            events[type(event), int(member_key(event.node_id) in degraded)] += 1
+            tally = about_degraded if member_key(event.node_id) in degraded else about_healthy
+            tally[type(event)] += 1
     return DetectionStats(
-        failed_healthy=events[MemberFailed, 0],
-        failed_degraded=events[MemberFailed, 1],
-        suspected_healthy=events[MemberSuspected, 0],
-        suspected_degraded=events[MemberSuspected, 1],
+        failed_healthy=about_healthy[MemberFailed],
+        failed_degraded=about_degraded[MemberFailed],
+        suspected_healthy=about_healthy[MemberSuspected],
+        suspected_degraded=about_degraded[MemberSuspected],
         suspicions=counts["accusations_made"],
         probes_failed=counts["probes_failed"],
         pings=counts["pings_sent"],
         refutations=counts["refutations"],
-        health_multiplier_max=multiplier_max,
+        health_multiplier_max=max_multiplier,
     )
 
 

@@ -20,7 +20,7 @@ _MAX_LINKS_DRAWN = 20_000
 
 
 def draw(
-    folder: Path, cluster: Cluster | None, origin: Host | None, outcome: ScenarioResult
+    folder: Path, cluster: Cluster | None, origin: Host | None, result: ScenarioResult
 ) -> list[Path]:
     """Write PNG files to `folder`, creating it if necessary, and return their paths.
 
@@ -33,7 +33,7 @@ def draw(
     folder.mkdir(parents=True, exist_ok=True)
     paths = [
         _draw_curve(folder / f"{_file_name(title)}.png", title, points)
-        for title, points in outcome.curves.items()
+        for title, points in result.curves.items()
         if points
     ]
     if cluster is not None and cluster.hosts:
@@ -42,7 +42,7 @@ def draw(
 
 
 def _layout(names: Sequence[str], cluster: Cluster) -> dict[str, tuple[float, float]]:
-    """Lay out the nodes on a circle, in the order of ring 0."""
+    """Lay out the nodes on a circle, in their order on the overlay's first hash ring."""
     order = sorted(names, key=lambda name: ring_positions(cluster.hosts[name].id, 1)[0])
     return {
         name: (cos(2 * pi * index / len(order)), sin(2 * pi * index / len(order)))
@@ -55,30 +55,27 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
     from matplotlib.collections import LineCollection
 
     graph = Graph.of(cluster)
-    xy = _layout(list(graph.links), cluster)
+    position = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
     edges = list(graph.edges())[:_MAX_LINKS_DRAWN]
-    axes.add_collection(
-        LineCollection([(xy[a], xy[b]) for a, b in edges], colors=_LINK_COLOR, linewidths=0.4)
-    )
+    lines = [(position[a], position[b]) for a, b in edges]
+    axes.add_collection(LineCollection(lines, colors=_LINK_COLOR, linewidths=0.4))
     branches: list[tuple[str, str]] = []
     if origin is not None:
         key = member_key(origin.id)
         for name, host in cluster.hosts.items():
             parent = host.core.broadcasts.trees.parent(key)
-            if parent is not None and parent.name in xy:
+            if parent is not None and parent.name in position:
                 branches.append((parent.name, name))
-        axes.add_collection(
-            LineCollection(
-                [(xy[a], xy[b]) for a, b in branches], colors=_TREE_COLOR, linewidths=0.9
-            )
-        )
-    size = max(1.0, min(30.0, 6_000 / max(1, len(xy))))
-    xs, ys = [x for x, _ in xy.values()], [y for _, y in xy.values()]
+        lines = [(position[a], position[b]) for a, b in branches]
+        axes.add_collection(LineCollection(lines, colors=_TREE_COLOR, linewidths=0.9))
+    size = max(1.0, min(30.0, 6_000 / max(1, len(position))))
+    xs, ys = [x for x, _ in position.values()], [y for _, y in position.values()]
     axes.scatter(xs, ys, s=size, color="#24292f", zorder=3)
-    title = f"{len(xy)} nodes, {len(list(graph.edges()))} links"
+    title = f"{len(position)} nodes, {len(list(graph.edges()))} links"
     if origin is not None:
-        axes.scatter([xy[origin.name][0]], [xy[origin.name][1]], s=80, color=_ROOT_COLOR, zorder=4)
+        x, y = position[origin.name]
+        axes.scatter([x], [y], s=80, color=_ROOT_COLOR, zorder=4)
         title += f"; tree of {origin.name} in blue ({len(branches)} edges)"
     axes.set_title(title)
     axes.set_aspect("equal")

@@ -1,8 +1,8 @@
 """Randomized fault runs: clusters of random size and configuration under random faults.
 
-A run is determined by its seed. While faults are injected, the journal checks the safety
-invariants. The faults then stop, and all live nodes must converge and receive every message within
-a deadline (as in TigerBeetle's VOPR).
+A run is determined by its seed. While faults are injected, the simulator's journal checks the
+safety invariants. The faults then stop, and all live nodes must converge and receive every message
+within a deadline (as in TigerBeetle's simulator, the VOPR).
 """
 
 import traceback
@@ -53,7 +53,7 @@ def catch_violation(run: Callable[[], None]) -> str:
     except Violation as error:
         return str(error)
     except Exception as error:
-        # In a real driver, an exception would abort the current turn.
+        # A real node would survive this exception, but lose the rest of that event loop iteration.
         traceback.print_exc()
         return f"{type(error).__name__}: {error}"
     return ""
@@ -87,14 +87,14 @@ def run_randomized(seed: int) -> RunResult:
     seconds = rng.uniform(*FAULT_PHASE_S)
     rate = min(rng.choice((0.5, 5.0, 50.0)), MAX_DELIVERIES / (seconds * nodes))
     size = rng.choice((16, 1_000, 8_000))
-    options = (
+    description = (
         f"{nodes} nodes in {zones} zones, {preset}, "
         f"max_eager_peers {config.max_eager_peers}, batches of "
         f"{config.ihave_batch_size}, window {config.lane_window}, {seconds:.0f} s, {rate:g}/s of "
         f"{size} bytes, {cluster.conditions}"
     )
     violation = catch_violation(lambda: _run(cluster, rng, nodes, seconds, rate, size))
-    return RunResult(seed, options, cluster.report(), violation)
+    return RunResult(seed, description, cluster.report(), violation)
 
 
 def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float, size: int) -> None:
@@ -105,7 +105,7 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
     schedule = FaultSchedule.generate(rng, names, seconds)
     cluster.inject(schedule)
     publishers = rng.sample(names, rng.randrange(1, len(names) + 1))
-    # A separate generator keeps existing seeds reproducible.
+    # A separate generator, so that large messages do not alter the other random choices of a seed.
     large_rng = Random(f"large messages {cluster.seed}")
     large_fraction = large_rng.choice(LARGE_FRACTIONS)
     end = cluster.time.now + seconds

@@ -1,6 +1,6 @@
 """Measures cross-zone traffic, and how a zone recovers from losing its bridges.
 
-One copy of each message should enter each zone. A bridge is a node that receives that copy.
+Ideally, one copy of each message enters each zone. A bridge is a node that receives that copy.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,6 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 from plumtree_quic.sim.host import Host
 
 BROADCAST_INTERVAL_S = 0.05
-"""The interval between broadcasts."""
 DRAIN_S = 3.0
 """The time allowed after the last broadcast for IHAVEs and the grafts they trigger."""
 HEAL_TIMEOUT_S = 60.0
@@ -51,13 +50,13 @@ def zones_by_number(zones: int) -> Callable[[str], str]:
 
 def bridges(cluster: Cluster, zone: str, origin: MemberKey) -> list[Host]:
     """Return the nodes in `zone` whose parent in this origin's tree is in another zone."""
-    result = []
-    for host in cluster.hosts.values():
-        if host.config.zone == zone:
-            parent = host.core.broadcasts.trees.parent(origin)
-            if parent is not None and cluster.network.zones[parent] != zone:
-                result.append(host)
-    return result
+    return [
+        host
+        for host in cluster.hosts.values()
+        if host.config.zone == zone
+        and (parent := host.core.broadcasts.trees.parent(origin)) is not None
+        and cluster.network.zones[parent] != zone
+    ]
 
 
 def measure_crossings(
@@ -70,21 +69,13 @@ def measure_crossings(
     conditions: NetworkConditions = LAN_CONDITIONS,
     seed: int = 0,
 ) -> Crossings:
-    """Count zone crossings, including those of the first messages, then kill one zone's bridges.
+    """Count the copies that cross zones, from the first broadcast on. Then kill a zone's bridges.
 
-    Args:
-        nodes, zones: The number of nodes and of equally sized zones.
-        broadcasts, origins: The number of broadcasts and of nodes that take turns sending them.
-        config: The configuration of all nodes. Defaults to `large_cluster`.
-        conditions, seed: As for `Cluster`.
+    The zones are of equal size, and `origins` nodes take turns sending the `broadcasts`.
     """
     zone_of = zones_by_number(zones)
-    cluster = Cluster(
-        config=config or PlumtreeConfig.large_cluster(),
-        conditions=conditions,
-        seed=seed,
-        zone_of=zone_of,
-    )
+    config = config or PlumtreeConfig.large_cluster()
+    cluster = Cluster(config=config, conditions=conditions, seed=seed, zone_of=zone_of)
     cluster.start_converged(nodes)
     rng = Random(f"{seed} origins")
     # Choose origins outside the zone that will lose its bridges.
@@ -101,22 +92,22 @@ def measure_crossings(
             victims[host.name] = None
     for name in victims:
         cluster.crash(name)
-    since, killed_at = cluster.journal.published(), cluster.time.now
+    first_after_kill, killed_at = cluster.journal.published(), cluster.time.now
     for name in publishers:
         cluster.hosts[name].publish()
-    healed = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(since))
+    healed = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
     healed_s = cluster.time.now - killed_at if healed else None
     cluster.run(SETTLE_S)
 
-    after = cluster.journal.published()
+    first_after_recovery = cluster.journal.published()
     _broadcast_round_robin(cluster, publishers, broadcasts // 2)
     return Crossings(
         crossed=crossed,
         lost=lost,
         bridges=len(victims),
         healed_s=healed_s,
-        crossed_after=tuple(cluster.journal.crossings(after)),
-        lost_after=cluster.report(since).lost,
+        crossed_after=tuple(cluster.journal.crossings(first_after_recovery)),
+        lost_after=cluster.report(first_after_kill).lost,
     )
 
 
