@@ -38,7 +38,6 @@ def _setting(
     neither a flag nor a configuration file key.
     """
     metadata = {"metavar": metavar, "help": help_text, "flag": flag, "env_var": env_var}
-    metadata["told"] = help_text
     options.setdefault("repr", lambda value: redact(repr(value)))
     return attrs.field(default=default, metadata=metadata, **options)
 
