@@ -14,6 +14,7 @@ predate its join and are not delivered (join/baseline.py).
 from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from random import Random
+from typing import Protocol
 
 import attrs
 
@@ -24,7 +25,6 @@ from plumtree_quic.messages.broadcast import MAX_DIGEST_ROUND, Digest, DigestEnt
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MAX_ANNOUNCED_IDS, MissingRanges, StreamKey
-from plumtree_quic.proto.broadcast.streams import Stream
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.rates import TokenBucket
@@ -55,6 +55,24 @@ REPLY_TIMEOUT_S = 10.0
 def floor_to_minute(ms: int) -> int:
     """Round down to a whole minute, so that most peers can share one set of hashes."""
     return max(0, ms - ms % 60_000)
+
+
+class SyncStream(Protocol):
+    """The view of a stream that anti-entropy needs."""
+
+    @property
+    def seen(self) -> Intervals:
+        """Messages that need not be fetched."""
+
+    @property
+    def history(self) -> Intervals:
+        """Pre-join messages that are still being fetched."""
+
+    def available_ranges(self) -> list[Range]:
+        """Return the ranges that can be retransmitted, in ascending order."""
+
+    def cached_since(self, since: float) -> list[Range]:
+        """Return the cached ranges received at or after `since`, in ascending order."""
 
 
 @attrs.define(eq=False)
@@ -110,7 +128,7 @@ class AntiEntropy:
 
     _config: SyncConfig
     _rng: Random
-    _streams: Mapping[StreamKey, Stream]
+    _streams: Mapping[StreamKey, SyncStream]
     _hashes: SeenHashes
     _missing: MissingRanges
     _counters: Counters

@@ -27,8 +27,11 @@ from plumtree_quic.messages.broadcast import DigestEntry
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
-from plumtree_quic.proto.broadcast.streams import Stream
-from plumtree_quic.proto.broadcast.sync.anti_entropy import MAX_DIGEST_RANGES_PER_ENTRY, AntiEntropy
+from plumtree_quic.proto.broadcast.sync.anti_entropy import (
+    MAX_DIGEST_RANGES_PER_ENTRY,
+    AntiEntropy,
+    SyncStream,
+)
 
 # How far beyond the highest seen sequence number messages are requested or awaited.
 MAX_AHEAD_IDS = 65_536
@@ -186,7 +189,7 @@ class Puller:
 
     _local_key: StreamKey
     _config: PlumtreeConfig
-    _streams: Mapping[StreamKey, Stream]
+    _streams: Mapping[StreamKey, SyncStream]
     _missing: MissingRanges
     _sync: AntiEntropy
     _counters: Counters
@@ -248,8 +251,6 @@ class Puller:
         if any(link.truncated for link in self._links.values()):
             return None
         return {key for link in self._links.values() for key in link.backlog}
-
-    # --- pages ----------------------------------------------------------------------------------
 
     def next_requests(self, peer: NodeId, now: float) -> list[PullRequest]:
         """Remove and return the next ranges to request from `peer`.
@@ -322,8 +323,6 @@ class Puller:
                 unseen = [part for span in unseen for part in state.gone.missing(*span)]
             result += unseen
         return result
-
-    # --- replies --------------------------------------------------------------------------------
 
     def served_at(self, peer: NodeId) -> float:
         """Return when `peer` last served a request."""
