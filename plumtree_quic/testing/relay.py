@@ -63,7 +63,9 @@ class Relay:
         else:
             self.disconnect(name)
             proxy = previous.proxy
-        node = self._nodes[name] = RelayAddresses((HOST, _free_port()), proxy)
+        # A node that has not started, or has crashed, has no socket to protect its port.
+        port = _free_port(reserved={other.real[1] for other in self._nodes.values()})
+        node = self._nodes[name] = RelayAddresses((HOST, port), proxy)
         self._names[node.real] = name
         return node
 
@@ -112,9 +114,10 @@ class Relay:
                 self._nodes[source].proxy.sendto(data, node.real)
 
 
-def _free_port() -> int:
+def _free_port(reserved: set[int]) -> int:
     while True:
-        port = random.choice(PORTS)
+        if (port := random.choice(PORTS)) in reserved:
+            continue
         with (
             socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe,
             contextlib.suppress(OSError),
