@@ -478,7 +478,7 @@ async def test_invalid_arguments_are_rejected_as_by_a_node(node, tmp_path):
             client.subscribe(on_gap=3)
         with pytest.raises(ConfigError, match="timeout"):
             await client.broadcast(b"", timeout="soon")
-        with pytest.raises(ConfigError, match="too long: nothing was sent"):
+        with pytest.raises(ConfigError, match=r"exceed the limit .*; nothing was sent"):
             await client.subscribe([f"{number}" * 50 for number in range(1_000)]).__aenter__()
         with pytest.raises(ConfigError, match="payload"):
             await client.broadcast("text")

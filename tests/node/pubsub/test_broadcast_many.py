@@ -109,7 +109,7 @@ async def test_coverage_requires_every_message_of_the_call(pki):
 async def test_all_messages_are_durable_when_the_call_returns(pki, tmp_path):
     async with node(pki, "a", store=SqliteStore(tmp_path / "a.db")) as a:
         receipt = await a.broadcast_many(numbered(2_500))
-        assert inside.publisher(a)._durable[1] == receipt._last == 2_500
+        assert inside.publisher(a)._durable_through[1] == receipt._last == 2_500
 
 
 async def test_topic_is_reauthorized_after_a_policy_change(pki):
