@@ -4,8 +4,9 @@ import asyncio
 import contextvars
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import cast
 
 from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
@@ -13,6 +14,8 @@ from plumtree_quic.client import hosts
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
+from plumtree_quic.concurrency.stepping import Stepper
+from plumtree_quic.concurrency.user_code import CallOutcome, is_awaitable
 from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
@@ -89,13 +92,21 @@ class SubscriberTask(SubscriberRunner):
         size = 1 if self.thread is None or queue.options.name else MAX_BATCH
         while queue.pending and len(batch) < size:
             batch.append(queue.pop())
-        # Use a separate task, in case the subscriber cancels the task that it runs in.
-        call = asyncio.create_task(self.dispatch(self._base_context))
         self._is_calling = True
         try:
-            await asyncio.wait([call])
+            await self.dispatch(self._base_context)
         finally:
             self._is_calling = False
-            call.cancel()
-        if not call.cancelled():
-            call.result()
+
+    async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
+        """Await the result in a separate task, so that a call that cancels its task only fails."""
+        result, error = outcome
+        if self.context is not None and is_awaitable(result):
+            stepper = Stepper(cast("Awaitable[object]", result), self.context, self._on_blocked)
+            task = asyncio.ensure_future(stepper)
+            try:
+                await asyncio.wait([task])
+            finally:
+                task.cancel()
+            error = asyncio.CancelledError() if task.cancelled() else task.result()[1]
+        await super()._finish_call((None, error), topic)
