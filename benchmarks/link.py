@@ -81,7 +81,7 @@ class LinkSide:
         )
         self.endpoint = Endpoint(
             lambda: credentials,
-            NetSettings(lane_window=WINDOW_BYTES, loopback=True, datagram_bytes_max=packet_bytes),
+            NetSettings(lane_window=WINDOW_BYTES, loopback=True, max_datagram_bytes=packet_bytes),
             endpoint_delegate(lambda: record, is_wanted=lambda peer: True),
             rng=random.Random(seed),
         )

@@ -76,7 +76,7 @@ def measure(key_type, rounds):
     public_key = credentials["origin"].key.public_key()
     prefix, sign = (
         signing_context(SignatureKind.BUNDLE, "bench", "default"),
-        signer.sign(SignatureKind.BUNDLE),
+        signer.signing_function(SignatureKind.BUNDLE),
     )
     payload = bytes(range(PAYLOAD_BYTES))
     signature = sign(b"", payload)

@@ -27,7 +27,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.signing import INSTANCE_VALID_MS
-from plumtree_quic.ids import MemberKey, NodeId, instance_of, member_key
+from plumtree_quic.ids import MemberKey, NodeId, instance_from_address, member_key
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Hello
 from plumtree_quic.messages.membership import Ack, Ping, Records, StateUpdates
@@ -107,7 +107,7 @@ def _update(
     signer: MemberKey | None = None,
 ) -> StateUpdate:
     return build_update(
-        subject=subject, epoch=epoch, incarnation=incarnation, state=state, signer=signer or subject
+        target=subject, epoch=epoch, incarnation=incarnation, state=state, signer=signer or subject
     )
 
 
@@ -178,7 +178,9 @@ class World:
     def start_job(self) -> None:
         """Start one more instance, and broadcast its messages."""
         rng, number = self._rng, self._rng.randrange(ADDRESSES)
-        node_id = IDENTITY.with_instance(instance_of(f"10.0.{number >> 8}.{number & 255}:7946"))
+        node_id = IDENTITY.with_instance(
+            instance_from_address(f"10.0.{number >> 8}.{number & 255}:7946")
+        )
         if node_id in self._alive:
             return
         signed_ms = START_MS + int(1000 * self.now)

@@ -126,7 +126,7 @@ class NodeId(str):
         return self.rpartition("/")[2]
 
 
-def instance_of(address: str) -> str:
+def instance_from_address(address: str) -> str:
     """Derive an instance name from an advertised address, hashing it if it is not a valid name."""
     name = address.lower().translate(_TO_INSTANCE).strip("-")
     if len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:

@@ -184,7 +184,7 @@ def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
     return ((socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + address + bytes(4)),)
 
 
-def loopback_payload_max(address: tuple[str, int], header_bytes: int) -> int | None:
+def max_loopback_payload(address: tuple[str, int], header_bytes: int) -> int | None:
     """Return the largest UDP payload that reaches this loopback address, or None if unknown."""
     if not _IS_LINUX:
         return _MAX_MACOS_DATAGRAM_BYTES

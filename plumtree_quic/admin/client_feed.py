@@ -18,7 +18,7 @@ from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import GapReached
 
 # Per subscription. Older messages can no longer be acknowledged, and will be redelivered.
-MAX_ACKS = 16_384
+MAX_UNACKED_MESSAGES = 16_384
 # The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
 # this, the oldest ones are echoed back to the client.
 _MAX_OWN_RANGES = 65_536
@@ -75,11 +75,11 @@ class Forwarder:
         self._credit_received.set()
 
     @property
-    def unacknowledged(self) -> int:
+    def unacked_count(self) -> int:
         """The number of messages that the client has not acknowledged yet."""
         return len(self._ack_callbacks)
 
-    def stop(self) -> None:
+    def stop_durable_delivery(self) -> None:
         """Stop sending messages that need an ack. They are redelivered after the node restarts."""
         self._is_draining = True
 
@@ -89,7 +89,8 @@ class Forwarder:
         if ack is None:
             raise LocalProtocolError(
                 f"no message with ack ID {ack_id!r:.40} is awaiting ack(): it was already "
-                f"acknowledged, or is older than the last {MAX_ACKS} and will be redelivered"
+                f"acknowledged, or is older than the last {MAX_UNACKED_MESSAGES} and will be "
+                "redelivered"
             )
         await ack()
 
@@ -176,7 +177,7 @@ class Forwarder:
         if item._acknowledge is not None:
             self._last_ack_id = fields["place"] = self._last_ack_id + 1  # "place" is the ack ID
             self._ack_callbacks[self._last_ack_id] = item._acknowledge
-            if len(self._ack_callbacks) > MAX_ACKS:
+            if len(self._ack_callbacks) > MAX_UNACKED_MESSAGES:
                 self._ack_callbacks.popitem(last=False)
         self._unread_bytes += len(item.payload) + MESSAGE_OVERHEAD_BYTES
         return pack({"number": self._call_number, "message": fields}, item.payload)

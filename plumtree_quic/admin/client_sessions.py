@@ -109,9 +109,9 @@ class ClientListener:
             forwarder for client in self._clients for forwarder in client.forwarders.values()
         ]
         for forwarder in forwarders:
-            forwarder.stop()
+            forwarder.stop_durable_delivery()
         is_storing_acks = any(client.acks_in_progress for client in self._clients)
-        return is_storing_acks or any(forwarder.unacknowledged for forwarder in forwarders)
+        return is_storing_acks or any(forwarder.unacked_count for forwarder in forwarders)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -228,7 +228,7 @@ class _ClientSession:
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
-            self._frames.body_bytes_max = max(max_size, MAX_BATCH_BYTES)
+            self._frames.max_body_bytes = max(max_size, MAX_BATCH_BYTES)
             while True:
                 while len(self._calls) >= MAX_CALLS or self._call_bytes > MAX_CALL_BYTES:
                     self._call_ended.clear()
@@ -343,7 +343,7 @@ class _ClientSession:
         """Return whether this node must serve the call even though it is leaving."""
         # A subscriber may need this call to finish processing a message. Deferring the call could
         # block the subscriber until it is too late to ack.
-        has_pending_acks = any(forwarder.unacknowledged for forwarder in self.forwarders.values())
+        has_pending_acks = any(forwarder.unacked_count for forwarder in self.forwarders.values())
         return op in _CONNECTION_BOUND_OPS or (has_pending_acks and op != "subscribe")
 
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
@@ -387,7 +387,7 @@ class _ClientSession:
                 headers=fields.get("headers"),
                 timeout=fields.get("timeout"),
                 trace=fields.get("trace"),
-                numbered=on_sequenced,
+                on_sequenced=on_sequenced,
             )
         except NodeClosed as error:
             if is_sequenced or not self._is_leaving():

@@ -29,15 +29,15 @@ _PAYLOAD_BYTES_PER_S = 65_536
 _EXIT_GRACE_S = 2.0
 
 
-class NodeFrozen(LinkError):
+class NodeUnresponsive(LinkError):
     """The node's process exists, but its event loop is not running.
 
     `is_suspended` is true if a signal or a debugger has paused the process, so waiting is futile.
     """
 
-    def __init__(self, text: str, *, is_stopped: bool = False) -> None:
+    def __init__(self, text: str, *, is_suspended: bool = False) -> None:
         super().__init__(text)
-        self.is_stopped = is_stopped
+        self.is_suspended = is_suspended
 
 
 def socket_path(state_dir: str | Path) -> Path:
@@ -161,20 +161,22 @@ def _ping(connection: socket.socket, path: Path) -> None:
         raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
 
 
-def _unresponsive_error(connection: socket.socket, path: Path) -> NodeFrozen:
+def _unresponsive_error(connection: socket.socket, path: Path) -> NodeUnresponsive:
     pid = get_peer_pid(connection)
     node_name = f"the node at {path}" + (f" (process {pid})" if pid else "")
     text = f"{node_name} has not responded for {connection.gettimeout():.3g} s: "
     if not pid:
-        return NodeFrozen(f"{text}it is suspended, blocked or starved of CPU")
+        return NodeUnresponsive(f"{text}it is suspended, blocked or starved of CPU")
     match system.process_state(pid):
         case "T" | "t":  # process states, as shown by `ps`
             hint = f"it was stopped by a signal or a debugger; resume it with `kill -CONT {pid}`"
-            return NodeFrozen(text + hint, is_stopped=True)
+            return NodeUnresponsive(text + hint, is_suspended=True)
         case "D":
-            return NodeFrozen(f"{text}it is blocked on disk I/O; check `dmesg` and its volumes")
+            return NodeUnresponsive(
+                f"{text}it is blocked on disk I/O; check `dmesg` and its volumes"
+            )
     cpu_command = system.SHOW_CPU.format(pid=pid)
-    return NodeFrozen(
+    return NodeUnresponsive(
         f"{text}its event loop is blocked or it is starved of CPU; check its CPU usage with "
         f"`{cpu_command}` and its stack with `py-spy dump --pid {pid}` (pip install py-spy)"
     )
@@ -195,7 +197,7 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
     if isinstance(error, PermissionError):
         return LinkError(explain_permission_error(path))
     if isinstance(error, TimeoutError | BlockingIOError):
-        return NodeFrozen(
+        return NodeUnresponsive(
             f"the node at {path} is not responding and its connection backlog is full: its event "
             "loop is blocked or the process is suspended"
         )

@@ -114,7 +114,7 @@ class Recorder:
             for index, name in enumerate(_RATES)
         }
 
-    def lost(self) -> int:
+    def recent_losses(self) -> int:
         """Return the number of messages lost since the oldest sample."""
         return self._samples[-1].lost - self._samples[0].lost if self._samples else 0
 
@@ -170,7 +170,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "messages_delivered": stats["messages_delivered"],
         "messages_broadcast": stats["messages_accepted"],
         "lost": _count_lost(stats),
-        "lost_lately": recorder.lost(),
+        "lost_lately": recorder.recent_losses(),
         "latency_ms": {
             "half": _percentile_ms(0.5, latencies),  # p50
             "most": _percentile_ms(0.99, latencies),  # p99

@@ -37,9 +37,9 @@ except ModuleNotFoundError as missing:
 
 logger = logging.getLogger("plumtree_quic")
 
-PROBES = ("/healthz", "/readyz", "/metrics")
+PROBE_PATHS = ("/healthz", "/readyz", "/metrics")
 """The only paths served when `probes_only` is set."""
-HTTP_PORT = 9464  # suggested in error messages
+EXAMPLE_HTTP_PORT = 9464  # suggested in error messages
 
 # Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
 REQUEST_TIMEOUT_S = 10.0
@@ -156,7 +156,7 @@ class HttpServer:
         await self._server.wait_closed()
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         """The number of open connections."""
         return len(self._connections)
 
@@ -227,7 +227,7 @@ class HttpServer:
             case "/view" if self._recorder is not None:
                 recorder = self._recorder
                 return self._cached(path, lambda: _json(200, view(node, recorder)))
-        paths = PROBES if self._recorder is None else ("/", *PROBES, "/status")
+        paths = PROBE_PATHS if self._recorder is None else ("/", *PROBE_PATHS, "/status")
         return _text(404, f"not found; this address serves {', '.join(paths)}")
 
     def _is_allowed_host(self, header: str, request: web.BaseRequest) -> bool:
@@ -252,7 +252,7 @@ class HttpServer:
 
 def listen_address(listen: str, *, probes_only: bool) -> Address:
     """Parse `listen` into (host, port), applying the default host. Raises ConfigError."""
-    host, port = parse_address(listen, HTTP_PORT)
+    host, port = parse_address(listen, EXAMPLE_HTTP_PORT)
     return (host or ("" if probes_only else "127.0.0.1"), port)
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from plumtree_quic.cli.flags import json_option, read_settings, seconds, settings_flags
+from plumtree_quic.cli.flags import duration_between, json_option, read_settings, settings_options
 from plumtree_quic.config import Setting
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def config() -> None:
 
 
 @config.command(short_help="Show each setting and its source.")
-@settings_flags
+@settings_options
 @json_option
 def show(as_json: bool, **flags: Any) -> None:
     """Print each setting and its source: flag, environment variable, file or preset.
@@ -108,11 +108,11 @@ def _wrap(text: str) -> str:
 
 
 @config.command(short_help="Run preflight checks on this host.")
-@settings_flags
+@settings_options
 @json_option
 @click.option(
     "--timeout",
-    type=seconds(0.1, 60.0),
+    type=duration_between(0.1, 60.0),
     default=5.0,
     show_default=True,
     metavar="SECONDS",

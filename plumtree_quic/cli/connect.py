@@ -19,7 +19,7 @@ from random import Random
 import attrs
 import click
 
-from plumtree_quic.cli.flags import file_path, seconds
+from plumtree_quic.cli.flags import duration_between, file_path
 from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError
@@ -93,7 +93,7 @@ class DialAttempt:
 
     address: Address
     link: Link
-    up: bool
+    is_established: bool
     error: str
     response: DialResponse
     elapsed_s: float
@@ -128,7 +128,7 @@ _file_option = partial(click.option, metavar="FILE", type=file_path, required=Tr
 )
 @click.option(
     "--timeout",
-    type=seconds(0.1, 60.0),
+    type=duration_between(0.1, 60.0),
     default=5.0,
     show_default=True,
     metavar="SECONDS",
@@ -181,7 +181,7 @@ def connect(
     if attempt.response is not DialResponse.ANSWERED:
         return 1
     _print_steps(attempt, credentials, ca_file)
-    return 0 if attempt.up else 1
+    return 0 if attempt.is_established else 1
 
 
 def resolve(host: str, port: int) -> list[tuple[Address, int]]:
@@ -215,7 +215,7 @@ def dial(
     features = 0 if is_signing else Feature.UNSIGNED
     handshake = partial(_dial, address, family, credentials, expected_id, timeout_s, features)
     attempt = handshake(allow_own_identity=True)
-    if attempt.up and attempt.link.peer == credentials.node_id and not is_instance:
+    if attempt.is_established and attempt.link.peer == credentials.node_id and not is_instance:
         # Without an instance name, the identity must be unique. Redial so that the handshake
         # reports the conflict at the right step.
         return handshake(allow_own_identity=False)
@@ -400,7 +400,7 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
             click.echo(f"          sent TLS alert {failure.alert}{alert_name}")
             click.echo(f"          {_explain_failure(attempt, failure, credentials, ca_name)}")
             click.echo(f"          fix: {_suggest_fix(check, failure)}")
-    if attempt.up:
+    if attempt.is_established:
         click.echo(f"pass  {HELLO_STEP.step}  {HELLO_STEP.name}")
         hello = link.hello
         assert hello is not None
@@ -459,7 +459,7 @@ def _explain_failure(
     if failure.reason == OWN_IDENTITY:
         return f"the peer has the same identity as this node, {credentials.node_id}"
     detail = ascii(failure.detail)[1:-1][:200]
-    expected_id = attempt.link.policy.expected
+    expected_id = attempt.link.policy.expected_peer
     if failure.step == _EXPECTED_PEER_STEP and expected_id is not None and detail:
         return f"expected {expected_id}, but the peer is {detail}"
     return detail or failure.reason

@@ -14,7 +14,7 @@ import click
 from plumtree_quic.admin.control_client import (
     CONDITIONS,
     RESPONSE_TIMEOUT_S,
-    NodeFrozen,
+    NodeUnresponsive,
     check_condition,
     send_request,
     socket_path,
@@ -292,8 +292,8 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
             # Do not let an unresponsive process hold us past the deadline.
             timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
             unmet = send_request(path, request, timeout_s=timeout_s)["lacks"]
-        except NodeFrozen as error:
-            unmet, is_suspended = [str(error)], error.is_stopped
+        except NodeUnresponsive as error:
+            unmet, is_suspended = [str(error)], error.is_suspended
             if not is_suspended and not has_warned:
                 click.echo(f"still waiting: {error}", err=True)
                 has_warned = True

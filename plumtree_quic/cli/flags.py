@@ -12,7 +12,7 @@ from plumtree_quic.config import (
     NodeSettings,
     Settings,
     Written,
-    flag_of,
+    flag_name,
     parse_duration,
     unknown_name_error,
 )
@@ -22,7 +22,7 @@ from plumtree_quic.errors import ConfigError, quote
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 # The flag for each node setting that has one, by setting name.
-_FLAGS = {field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_of(field))}
+_FLAGS = {field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_name(field))}
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
@@ -35,7 +35,7 @@ def file_path(text: str) -> str:
         raise click.BadParameter(str(error))
 
 
-def seconds(low: float, high: float) -> Callable[[object], float]:
+def duration_between(low: float, high: float) -> Callable[[object], float]:
     """Return a parameter type for durations such as 5, 500ms or 2m. The bounds are in seconds."""
 
     def duration(text: object) -> float:
@@ -57,7 +57,7 @@ def with_options(command: _Command, options: Sequence[Callable[[_Command], _Comm
     return command
 
 
-def settings_flags(command: _Command, without: Collection[str] = ()) -> _Command:
+def settings_options(command: _Command, without: Collection[str] = ()) -> _Command:
     """Add a flag for every setting not in `without`. `read_settings` parses their values."""
     options = [
         click.option(

@@ -15,7 +15,7 @@ import plumtree_quic
 from plumtree_quic.admin.exits import MISCONFIGURED, exit_status
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.cli.control import escape_payload
-from plumtree_quic.cli.flags import read_settings, settings_flags
+from plumtree_quic.cli.flags import read_settings, settings_options
 from plumtree_quic.cli.shutdown import SignalHandler
 from plumtree_quic.config import Settings
 from plumtree_quic.errors import (
@@ -53,7 +53,7 @@ class _StdioOptions(NamedTuple):
 
 
 @click.command()
-@settings_flags
+@settings_options
 @click.option("--print", "print_messages", is_flag=True, help="Print each delivered message.")
 @click.option("--stdin", "read_stdin", is_flag=True, help="Broadcast each line of standard input.")
 @click.option("--topic", default="", help="Topic for lines read from standard input.")

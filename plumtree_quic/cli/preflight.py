@@ -569,10 +569,12 @@ def _check_seed(
         if attempt.response is DialResponse.ANSWERED:
             break
     assert attempt is not None
-    if attempt.up:
+    if attempt.is_established:
         # An RTT sample includes the peer's processing time, so take the minimum of three.
         repeats = [handshake(attempt.address, family) for _ in range(2)]
-        rtt_s = min(sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.up)
+        rtt_s = min(
+            sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.is_established
+        )
         message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
         return _passed(check, message), rtt_s
     if attempt.response is not DialResponse.ANSWERED:

@@ -7,7 +7,7 @@ import click
 
 from plumtree_quic.admin.control_client import RESPONSE_TIMEOUT_S, send_request, socket_path
 from plumtree_quic.cli.control import escape_payload, header_option, read_message, state_dir_option
-from plumtree_quic.cli.flags import seconds
+from plumtree_quic.cli.flags import duration_between
 from plumtree_quic.cli.names import find_member
 from plumtree_quic.errors import LinkError, PlumtreeError
 from plumtree_quic.wire import MAX_CALL_SECONDS, check_handler_name
@@ -26,7 +26,7 @@ from plumtree_quic.wire import MAX_CALL_SECONDS, check_handler_name
 @click.option(
     "--timeout",
     "timeout_s",
-    type=seconds(0.001, MAX_CALL_SECONDS),
+    type=duration_between(0.001, MAX_CALL_SECONDS),
     default="10s",
     show_default=True,
     metavar="DURATION",

@@ -109,8 +109,8 @@ def sim(
         except OSError as error:
             raise ConfigError(f"--pictures {pictures} cannot be created: {error.strerror}")
     definition = SCENARIOS[scenario]
-    if nodes is not None and nodes < definition.nodes_min:
-        raise ConfigError(f"--nodes {nodes}: {scenario} needs at least {definition.nodes_min}")
+    if nodes is not None and nodes < definition.min_nodes:
+        raise ConfigError(f"--nodes {nodes}: {scenario} needs at least {definition.min_nodes}")
     console = Console(stderr=True, highlight=False)
     started_at = time.monotonic()
 
@@ -184,7 +184,7 @@ def _summary(
         "virtual_s": round(virtual_s, 3),
         "elapsed_s": round(elapsed_s, 3),
         "rss_mb": round(rss_mb, 1),
-        "trace": cluster.journal.trace() if cluster is not None else "",
+        "trace": cluster.journal.trace_hash() if cluster is not None else "",
     }
 
 
@@ -198,14 +198,14 @@ def _print_results(
     table.add_column("bound", justify="right")
     for metric in outcome.metrics:
         bound = "" if metric.bound is None else _format_bound(metric)
-        table.add_row(metric.name, f"{_format_number(metric.value)} {metric.unit}".rstrip(), bound)
+        table.add_row(metric.label, f"{_format_number(metric.value)} {metric.unit}".rstrip(), bound)
     console.print(table)
     cluster = run.cluster
     if cluster is not None:
         virtual_s = cluster.time.now - cluster.started_at
         console.print(
             f"{virtual_s:.0f} s of virtual time in {elapsed_s:.0f} s, {rss_mb:.0f} MiB, "
-            f"trace {cluster.journal.trace()}"
+            f"trace {cluster.journal.trace_hash()}"
         )
     if outcome.violation:
         console.print(f"invariant violated: {outcome.violation}", markup=False)

@@ -38,9 +38,9 @@ class SubscriberTask(SubscriberRunner):
         self._base_context = subscriber.context.copy()
         self._base_context.run(_current_subscriber.set, self)
         self._is_calling = False
-        self._feed = subscriber.new_feed()
+        self._queue = subscriber.new_queue()
         self._connection = connect()
-        self._connection.add_feed(self._feed)
+        self._connection.add_subscription(self._queue)
         self.task = asyncio.create_task(self._supervise(), context=self._base_context.copy())
 
     def stop(self) -> None:
@@ -68,25 +68,25 @@ class SubscriberTask(SubscriberRunner):
                     continue
                 except PlumtreeError as error:
                     self._subscriber.log_subscription_error(error)
-                    self._feed = self._subscriber.new_feed()
+                    self._queue = self._subscriber.new_queue()
                 except Exception:
                     text = "subscriber %s failed; restarting it"
                     logger.exception(text, self.label, extra={"event": "client.error"})
                 await asyncio.sleep(hosts.RETRY_DELAY_S)
         finally:
             self.is_stopped = True
-            self._connection.close_feed(self._feed)
+            self._connection.close_subscription(self._queue)
             if self.thread is not None:
                 self.thread.shutdown()
 
     async def _step(self) -> None:
-        queue, batch = self._feed, self.batch
+        queue, batch = self._queue, self.batch
         while not batch and not queue.pending:
             if queue.check_closed():
                 self.is_stopped = True
                 return
             self._connection = self._connect()
-            self._connection.add_feed(queue)
+            self._connection.add_subscription(queue)
             await self._connection.wait_readable(queue, math.inf)
         # Take durable (named) messages one by one, so the queue can drop them if the session ends.
         size = 1 if self.thread is None or queue.options.name else MAX_BATCH

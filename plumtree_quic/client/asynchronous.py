@@ -22,7 +22,7 @@ from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
 from plumtree_quic.client.async_subscribers import SubscriberTask
 from plumtree_quic.client.asyncio_driver import AsyncioDriver
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.feed import Feed, OnGap
+from plumtree_quic.client.feed import OnGap, SubscriptionQueue
 from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.client.receipts import ClientReceipt
 from plumtree_quic.client.subscribers import Subscriber
@@ -72,7 +72,7 @@ class AsyncClient:
         self._connection: Connection | None = None
         self._reconnect_task: asyncio.Task[None] | None = None
         self._subscribers: list[Subscriber] = []
-        self._tasks: dict[Subscriber, SubscriberTask] = {}
+        self._runners: dict[Subscriber, SubscriberTask] = {}
 
     async def __aenter__(self) -> Self:
         for subscriber in self._subscribers:
@@ -92,7 +92,7 @@ class AsyncClient:
     async def close(self) -> None:
         """Close all subscriptions and the connection. The next call reconnects."""
         connection, reconnect_task = self._connection, self._reconnect_task
-        runners, self._tasks = self._tasks, {}
+        runners, self._runners = self._runners, {}
         if connection is None or reconnect_task is None:
             return
         if not self._is_connection_current():
@@ -158,15 +158,15 @@ class AsyncClient:
         # `asyncio.run` cancels the task on exit.
         self._reconnect_task.add_done_callback(lambda _: connection.disconnect())
         if not is_current:
-            self._tasks = {}
-        if not is_current or self._tasks:
+            self._runners = {}
+        if not is_current or self._runners:
             self._start_subscribers()
         return connection
 
     def _start_subscribers(self) -> None:
         for subscriber in self._subscribers:
-            if subscriber not in self._tasks or self._tasks[subscriber].task.done():
-                self._tasks[subscriber] = SubscriberTask(subscriber, self._get_connection)
+            if subscriber not in self._runners or self._runners[subscriber].task.done():
+                self._runners[subscriber] = SubscriberTask(subscriber, self._get_connection)
 
     async def _run(self, operation: calls.Operation[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
         connection = self._get_connection()
@@ -236,7 +236,7 @@ class AsyncClient:
             ack=ack,
             name=name,
         )
-        queue = Feed(options, reports_gaps=on_gap is not None)
+        queue = SubscriptionQueue(options, reports_gaps=on_gap is not None)
         return AsyncSubscription(self._get_connection, queue, on_gap)
 
     @overload

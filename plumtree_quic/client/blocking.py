@@ -81,7 +81,7 @@ class Client:
     def _get_connection(self) -> "ThreadConnection":
         """Return this process's connection, creating it if necessary."""
         connection = self._connections.get(os.getpid()) or self._connect()
-        if hosts.unstarted:
+        if hosts.unstarted_workers:
             hosts.retry_unstarted()
         if not connection.driver.is_reentrant_call:
             return connection
@@ -126,7 +126,10 @@ class Client:
         hosts.child_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
-            stopping, connection.subscribers = tuple(connection.subscribers.values()), {}
+            stopping, connection.subscriber_workers = (
+                tuple(connection.subscriber_workers.values()),
+                {},
+            )
             for worker in stopping:
                 worker.stop()
             try:
@@ -303,7 +306,7 @@ class Client:
 
         def add(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
-            hosts.check_threads()
+            hosts.check_thread_support()
             # Gunicorn's master would lock its workers out of a durable subscription, and under
             # gevent it would never process the messages itself.
             if ack != "manual" or not hosts.is_gunicorn_preloading():
@@ -322,7 +325,7 @@ class Client:
         from plumtree_quic.client.thread_subscribers import SubscriberThread
 
         connection = self._get_connection()
-        if not hosts.is_uwsgi_loading() and subscriber not in connection.subscribers:
+        if not hosts.is_uwsgi_loading() and subscriber not in connection.subscriber_workers:
             SubscriberThread(connection, subscriber).start(can_raise=can_raise)
 
     # --- requests and queries -------------------------------------------------------------------

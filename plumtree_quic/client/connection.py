@@ -21,7 +21,7 @@ from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
-    from plumtree_quic.client.feed import Feed
+    from plumtree_quic.client.feed import SubscriptionQueue
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -67,9 +67,9 @@ class Connection:
         self._session: Session | None = None
         self._waiters: WaiterSet = set()
         # Each subscription's queue, and its `subscribe` call if it has one.
-        self._feeds: dict[Feed, ClientCall | None] = {}
+        self._queues: dict[SubscriptionQueue, ClientCall | None] = {}
         self._waiting_callers = 0
-        self._untried: list[Path] = []
+        self._untried_paths: list[Path] = []
         self._next_attempt_at, self._hello_deadline = -math.inf, math.inf
         self._backoff_s = _MIN_BACKOFF_S
         self._last_error = "no response"
@@ -89,8 +89,8 @@ class Connection:
 
     def abort(self) -> None:
         """Close all subscriptions and disconnect."""
-        for queue in tuple(self._feeds):
-            self.close_feed(queue)
+        for queue in tuple(self._queues):
+            self.close_subscription(queue)
         self.disconnect()
 
     def disconnect(self) -> None:
@@ -112,7 +112,7 @@ class Connection:
         """
         if (session := self._usable_session()) is not None:
             return session
-        if not self._waiting_callers and not self._feeds:
+        if not self._waiting_callers and not self._queues:
             self._next_attempt_at, self._backoff_s, self._denied = -math.inf, _MIN_BACKOFF_S, None
         self._waiting_callers += 1
         try:
@@ -157,19 +157,23 @@ class Connection:
             if now < self._hello_deadline:
                 return self._hello_deadline
             session.close("no response")
-        if not self._untried:
+        if not self._untried_paths:
             if now < self._next_attempt_at:
                 return self._next_attempt_at
             self._next_attempt_at = now + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, _MAX_BACKOFF_S)
             connected = {other.path for other in self.driver.sockets}
-            self._untried = [path for path in sockets_in(self._directory) if path not in connected]
+            self._untried_paths = [
+                path for path in sockets_in(self._directory) if path not in connected
+            ]
             # A random choice spreads clients across the nodes.
-            random.shuffle(self._untried)
+            random.shuffle(self._untried_paths)
         denied_at, self._denied = self._denied[0] if self._denied else now, None
         is_denied = True
-        while self._untried:
-            session = Session(self._untried.pop(), self.driver.flush_soon, self._on_session_change)
+        while self._untried_paths:
+            session = Session(
+                self._untried_paths.pop(), self.driver.flush_soon, self._on_session_change
+            )
             try:
                 self.driver.connect(session)
             except OSError as error:
@@ -184,18 +188,18 @@ class Connection:
 
     def _on_session_change(self, session: Session) -> None:
         if session.is_open:
-            self._has_connected, self._untried, self._backoff_s = True, [], _MIN_BACKOFF_S
-            for queue in tuple(self._feeds):
+            self._has_connected, self._untried_paths, self._backoff_s = True, [], _MIN_BACKOFF_S
+            for queue in tuple(self._queues):
                 self._subscribe(session, queue)
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
-            self._last_error = session.reason
+            self._last_error = session.close_reason
             lost = [
-                queue for queue, call in self._feeds.items() if call and call.session is session
+                queue for queue, call in self._queues.items() if call and call.session is session
             ]
             for queue in lost:
-                self._feeds[queue] = None
-            for queue in self._feeds:
+                self._queues[queue] = None
+            for queue in self._queues:
                 queue.discard(lambda message: _ack_session(message) is session)
             if lost and self.is_open:
                 text = "lost the connection to %s; %d subscriptions may miss messages until a node "
@@ -204,7 +208,7 @@ class Connection:
 
     def _wake_all(self) -> None:
         wake(self._waiters)
-        for queue in self._feeds:
+        for queue in self._queues:
             wake(queue.waiters)
 
     def _warn(self, event: str, text: str, *values: object) -> None:
@@ -214,12 +218,12 @@ class Connection:
         """Reconnect whenever there are subscriptions, until the connection is closed."""
         while self.is_open:
             try:
-                if self._feeds:
+                if self._queues:
                     await self.get_session(self.driver.now() + self.timeout_s)
             except LinkError as error:
-                if self.is_open and not all(queue.has_started for queue in self._feeds):
+                if self.is_open and not all(queue.has_started for queue in self._queues):
                     self._warn("client.waits", "a subscription is waiting for a node: %s", error)
-                while self.is_open and self._feeds and (due_at := self.try_connect()) < math.inf:
+                while self.is_open and self._queues and (due_at := self.try_connect()) < math.inf:
                     await self.driver.wait(self._waiters, due_at)
             else:
                 await self.driver.wait(self._waiters, math.inf)
@@ -266,61 +270,61 @@ class Connection:
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def add_feed(self, queue: "Feed") -> None:
+    def add_subscription(self, queue: "SubscriptionQueue") -> None:
         """Start the subscription that fills `queue`, now or as soon as a node is available."""
         if not self.is_open:
             queue.close()
-        elif queue.is_open and queue not in self._feeds:
-            self._feeds[queue], queue.log = None, self.driver.log
+        elif queue.is_open and queue not in self._queues:
+            self._queues[queue], queue.log = None, self.driver.log
             if (session := self._usable_session()) is not None:
                 self._subscribe(session, queue)
             wake(self._waiters)
 
-    async def open_feed(self, queue: "Feed") -> None:
+    async def open_subscription(self, queue: "SubscriptionQueue") -> None:
         """Start the subscription that fills `queue`, and wait until the node has accepted it."""
-        if queue in self._feeds or queue.check_closed():
+        if queue in self._queues or queue.check_closed():
             return
         deadline = self.driver.now() + self.timeout_s
         try:
             while queue.is_open:
                 await self.get_session(deadline)
-                self.add_feed(queue)
-                if (call := self._feeds.get(queue)) is not None:
+                self.add_subscription(queue)
+                if (call := self._queues.get(queue)) is not None:
                     with contextlib.suppress(CallNotStarted):
                         await self.wait_call(call, deadline)
                         return
             queue.check_closed()  # raises the error that closed the queue
         except BaseException:
-            if (call := self._feeds.pop(queue, None)) is not None:
+            if (call := self._queues.pop(queue, None)) is not None:
                 call.session.cancel(call)
             raise
 
-    def _subscribe(self, session: Session, queue: "Feed") -> None:
-        if (old_call := self._feeds[queue]) is not None:
+    def _subscribe(self, session: Session, queue: "SubscriptionQueue") -> None:
+        if (old_call := self._queues[queue]) is not None:
             # The old node is leaving. Ignore its messages, but don't cancel: acks must still work.
             old_call.on_change = lambda call: call.items.clear()
         if queue.has_started:
             queue.interrupt()
         try:
-            call = session.start({"op": "subscribe", **queue.fields()})
+            call = session.start({"op": "subscribe", **queue.subscribe_fields()})
         except PlumtreeError as error:
-            self.close_feed(queue, error)
+            self.close_subscription(queue, error)
             return
-        self._feeds[queue], call.on_change = call, partial(self._deliver, queue)
+        self._queues[queue], call.on_change = call, partial(self._deliver, queue)
         queue.unsubscribe = partial(session.cancel, call)
         queue.grant_credit = partial(session.grant_credit, call)
 
-    def _deliver(self, queue: "Feed", call: ClientCall) -> None:
+    def _deliver(self, queue: "SubscriptionQueue", call: ClientCall) -> None:
         if call.error is None:
             queue.put_frames(call.items, partial(_Ack, self, call))
         elif isinstance(call.error, CallNotStarted) or not call.session.is_open:
             self._wake_all()
         else:
-            self.close_feed(queue, call.error)
+            self.close_subscription(queue, call.error)
         if not queue.is_open:
-            self._feeds.pop(queue, None)
+            self._queues.pop(queue, None)
 
-    async def wait_readable(self, queue: "Feed", deadline: float) -> bool:
+    async def wait_readable(self, queue: "SubscriptionQueue", deadline: float) -> bool:
         """Wait until `queue` has an item or closes. Return False on timeout or disconnect."""
         is_expired = False
         while not queue.pending and queue.is_open:
@@ -331,15 +335,17 @@ class Connection:
             await self.driver.wait(queue.waiters, min(deadline, self.try_connect()))
         return True
 
-    def close_feed(self, queue: "Feed", error: PlumtreeError | None = None) -> None:
+    def close_subscription(
+        self, queue: "SubscriptionQueue", error: PlumtreeError | None = None
+    ) -> None:
         """Close a subscription."""
-        self._feeds.pop(queue, None)
+        self._queues.pop(queue, None)
         queue.close(error)
 
-    def close_feed_soon(self, queue: "Feed") -> None:
+    def close_subscription_soon(self, queue: "SubscriptionQueue") -> None:
         """Close a subscription from any thread, or from a finalizer."""
         if queue.is_open:
-            self.driver.call_soon(partial(self.close_feed, queue))
+            self.driver.call_soon(partial(self.close_subscription, queue))
 
 
 def _ack_session(message: "Message") -> Session | None:

@@ -30,7 +30,7 @@ MESSAGE_OVERHEAD_BYTES = 100
 """The bytes that each message uses of the window, besides its payload; see docs/clients.md."""
 
 
-class Feed:
+class SubscriptionQueue:
     """Messages that have arrived from the node, and that the application has yet to read.
 
     Args:
@@ -59,14 +59,14 @@ class Feed:
         self._since_ms = options.since_ms
         self._reports_gaps = reports_gaps
         # A None entry marks a gap.
-        self._queue: deque[Message | None] = deque()
+        self._items: deque[Message | None] = deque()
         self._bytes = 0
         self._pending_credit = 0
         self._error: PlumtreeError | None = None
         self._is_interrupted = starts_with_gap
         self._drops = DropLog(options.topic)
 
-    def fields(self) -> dict[str, Any]:
+    def subscribe_fields(self) -> dict[str, Any]:
         """Return the fields of the `subscribe` call."""
         options = self._options
         fields: dict[str, Any] = {"own": options.own, "topics": None}
@@ -94,7 +94,7 @@ class Feed:
     @property
     def pending(self) -> int:
         """The number of queued messages and gaps."""
-        return len(self._queue)
+        return len(self._items)
 
     def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
         """Drain `frames` into the queue. `make_ack` builds an `ack` from a cursor ("place")."""
@@ -122,7 +122,7 @@ class Feed:
                 continue
             size = len(message.payload)
             if self._has_capacity(size):
-                self._queue.append(message)
+                self._items.append(message)
                 self._bytes += size
             elif not self._overflow(message):
                 break
@@ -131,9 +131,9 @@ class Feed:
     def _has_capacity(self, size: int) -> bool:
         options = self._options
         return (
-            not self._queue
+            not self._items
             or options.is_stored
-            or (len(self._queue) < options.buffer and self._bytes + size <= options.buffer_bytes)
+            or (len(self._items) < options.buffer and self._bytes + size <= options.buffer_bytes)
         )
 
     def _overflow(self, message: "Message") -> bool:
@@ -146,15 +146,15 @@ class Feed:
         elif policy == "drop_oldest":
             while not self._has_capacity(size):
                 self._drop_oldest()
-            if self._reports_gaps and (not self._queue or self._queue[0] is not None):
-                self._queue.appendleft(None)
-            self._queue.append(message)
+            if self._reports_gaps and (not self._items or self._items[0] is not None):
+                self._items.appendleft(None)
+            self._items.append(message)
             self._bytes += size
             self._log_dropped()
         elif self._reports_gaps:
             # The application reloads its state in `on_gap`, so the queued messages are obsolete.
-            self.dropped += 1 + sum(item is not None for item in self._queue)
-            self._queue.clear()
+            self.dropped += 1 + sum(item is not None for item in self._items)
+            self._items.clear()
             self._bytes = 0
             self._add_gap()
         else:
@@ -171,15 +171,15 @@ class Feed:
         self.log(partial(self._drops.warn, self.pending, self.dropped))
 
     def _drop_oldest(self) -> None:
-        first = self._queue.popleft()
+        first = self._items.popleft()
         if first is not None:
             self._bytes -= len(first.payload)
             self.dropped += 1
 
     def discard(self, is_stale: "Callable[[Message], bool]") -> None:
         """Remove queued messages that the node will redeliver."""
-        self._queue = deque(item for item in self._queue if item is None or not is_stale(item))
-        self._bytes = sum(len(item.payload) for item in self._queue if item is not None)
+        self._items = deque(item for item in self._items if item is None or not is_stale(item))
+        self._bytes = sum(len(item.payload) for item in self._items if item is not None)
 
     def interrupt(self) -> None:
         """Record that the connection to the node was lost, so that the next `put` queues a gap."""
@@ -188,8 +188,8 @@ class Feed:
         self._is_interrupted = True
 
     def _add_gap(self) -> None:
-        if self._reports_gaps and not (self._queue and self._queue[-1] is None):
-            self._queue.append(None)
+        if self._reports_gaps and not (self._items and self._items[-1] is None):
+            self._items.append(None)
 
     def close(self, error: PlumtreeError | None = None) -> None:
         """Stop accepting messages. Those already queued can still be read."""
@@ -206,7 +206,7 @@ class Feed:
 
     def pop(self) -> "Message | None":
         """Remove and return the next message, or None for a gap."""
-        message = self._queue.popleft()
+        message = self._items.popleft()
         if message is None:
             return None
         size = len(message.payload)

@@ -78,8 +78,8 @@ class FrameParser:
     last_size = 0
 
     def __init__(self, max_body_bytes: int, max_header_bytes: int = MAX_HEADER_BYTES) -> None:
-        self.body_bytes_max = max_body_bytes
-        self._header_bytes_max = max_header_bytes
+        self.max_body_bytes = max_body_bytes
+        self._max_header_bytes = max_header_bytes
         self._buffer = bytearray()
         # Where the next frame starts in the buffer.
         self._position = 0
@@ -92,7 +92,7 @@ class FrameParser:
 
     def _peek_size(self) -> int:
         size = int.from_bytes(self._buffer[self._position : self._position + _SIZE_BYTES], "big")
-        if size > self._header_bytes_max + self.body_bytes_max:
+        if size > self._max_header_bytes + self.max_body_bytes:
             raise ValueError(f"a frame of {size} bytes is too long")
         return size
 
@@ -104,10 +104,10 @@ class FrameParser:
         size = self._peek_size()
         if len(buffer) < start + size:
             return None
-        end = buffer.find(b"\n", start, start + min(size, self._header_bytes_max))
+        end = buffer.find(b"\n", start, start + min(size, self._max_header_bytes))
         if end < 0:
             raise ValueError("a frame must start with one line of JSON")
-        if start + size - end - 1 > self.body_bytes_max:
+        if start + size - end - 1 > self.max_body_bytes:
             raise ValueError("the frame's body is too long")
         self._position, self.last_size = start + size, size
         try:

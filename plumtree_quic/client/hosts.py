@@ -34,7 +34,7 @@ RETRY_DELAY_S = 1.0
 
 child_hooks: set[Callable[[], object]] = set()
 """Callbacks that start each client's subscribers in a forked child."""
-unstarted: set["Worker"] = set()
+unstarted_workers: set["Worker"] = set()
 """Workers whose thread failed to start. Every client call retries them."""
 
 current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", default=None)
@@ -100,12 +100,12 @@ class Worker:
         try:
             self.start()
         except RuntimeError as error:
-            if self not in unstarted:
-                unstarted.add(self)
+            if self not in unstarted_workers:
+                unstarted_workers.add(self)
                 text = "cannot start the thread of %s: %s; retrying on the next client call"
                 logger.error(text, self.name, error, extra={"event": "client.error"})
         else:
-            unstarted.discard(self)
+            unstarted_workers.discard(self)
 
     def stop(self) -> None:
         """Stop the thread after its current step."""
@@ -130,7 +130,7 @@ class Worker:
 
 def retry_unstarted() -> None:
     """Retry starting the workers whose thread failed to start."""
-    for worker in tuple(unstarted):
+    for worker in tuple(unstarted_workers):
         worker.start_or_retry()
 
 
@@ -190,7 +190,7 @@ def reset_after_fork() -> None:
         _pid = os.getpid()
         _workers.clear()
         _pausing.clear()
-        unstarted.clear()
+        unstarted_workers.clear()
         _start_subscribers()
 
 
@@ -224,7 +224,7 @@ def is_uwsgi_loading() -> bool:
     return not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler())
 
 
-def check_threads() -> None:
+def check_thread_support() -> None:
     """Raise ConfigError if the server would never run a subscriber's thread."""
     uwsgi = _uwsgi()
     if uwsgi is not None and not getattr(uwsgi, "has_threads", False) and not has_greenlets():

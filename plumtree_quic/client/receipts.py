@@ -25,7 +25,7 @@ class ClientReceipt:
 
     id: MessageId
     _connection: "Connection" = attrs.field(eq=False, repr=False)
-    _numbers: "dict[Session, list[int]]" = attrs.field(eq=False, repr=False)
+    _call_ids: "dict[Session, list[int]]" = attrs.field(eq=False, repr=False)
 
     async def covered(
         self,
@@ -40,18 +40,18 @@ class ClientReceipt:
             LocalProtocolError: the client has since made 1,024 more publish calls. A large
                 `broadcast_many` counts as several.
         """
-        return await calls.covered(self._numbers, enough)(self._connection, parse_timeout(timeout))
+        return await calls.covered(self._call_ids, enough)(self._connection, parse_timeout(timeout))
 
 
 class BlockingClientReceipt:
     """Like `ClientReceipt`, but for a broadcast from a blocking `Client`."""
 
     def __init__(self, client: object, result: calls.PublishResult) -> None:
-        self.id, self._connection, self._numbers = result
+        self.id, self._connection, self._call_ids = result
         self._client = client  # keeps the client from being garbage collected and disconnecting
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> "Coverage":
         """Wait until enough members confirm the message. See `ClientReceipt.covered`."""
-        operation, driver = calls.covered(self._numbers, enough), self._connection.driver
+        operation, driver = calls.covered(self._call_ids, enough), self._connection.driver
         assert isinstance(driver, ThreadDriver)
         return driver.run(operation(self._connection, parse_timeout(timeout)))

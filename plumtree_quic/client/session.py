@@ -27,8 +27,8 @@ _MAX_BODY_BYTES = 256 << 20
 _MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
 # A node that reaches its limits stops reading the socket, even for `ack` and `cancel`. Each kind of
 # long-running call therefore gets only this fraction of the limits, and excess calls are queued.
-_SHARES = {"request": 0.75, "publish": 0.2}
-_KINDS = {"publish": "publish", "covered": "request"} | dict.fromkeys(
+_LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
+_KIND_BY_OP = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
 )
 # The node limits large calls separately: (calls, total bytes) of each kind.
@@ -71,7 +71,7 @@ class ClientCall:
         self.number = number
         self.op: str = fields["op"]
         is_large = len(frame) > LARGE_FRAME_BYTES
-        self.group = _KINDS.get(self.op, ""), is_large, str(fields.get("handler"))
+        self.group = _KIND_BY_OP.get(self.op, ""), is_large, str(fields.get("handler"))
         self.frame = frame
         self.size = len(frame)
         self.items: deque[ClientFrame] = deque()
@@ -113,22 +113,22 @@ class Session:
     ) -> None:
         self.path = path
         self.is_open, self.has_hello, self.is_leaving = True, False, False
-        self.reason = ""
+        self.close_reason = ""
         self.outgoing = bytearray(pack({"version": VERSION}))
         self.calls: dict[int, ClientCall] = {}
         self._on_output = on_output
         self._on_change = on_change
         self._parser = FrameParser(_MAX_BODY_BYTES)
-        self._last_number = self._bytes_sent = self._payload_bytes_max = 0
+        self._last_number = self._bytes_sent = self._max_payload_bytes = 0
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
 
     def check_size(self, size: int) -> None:
         """Raise MessageTooLarge if the node would reject a payload of this size."""
-        if size > self._payload_bytes_max:
+        if size > self._max_payload_bytes:
             raise MessageTooLarge(
                 f"payload of {size} bytes exceeds the node's max_message_size "
-                f"({self._payload_bytes_max}): split it or raise the limit"
+                f"({self._max_payload_bytes}): split it or raise the limit"
             )
 
     def start(self, fields: dict[str, Any], payload: bytes = b"") -> ClientCall:
@@ -225,11 +225,11 @@ class Session:
     def _on_hello(self, fields: dict[str, Any]) -> None:
         if (version := fields.get("version")) != VERSION:
             raise ValueError(f"the node uses protocol version {version}, not {VERSION}")
-        self._payload_bytes_max = fields["payload_bytes_max"]
+        self._max_payload_bytes = fields["payload_bytes_max"]
         max_calls = fields.get("calls_max", _MAX_CALLS)
         max_bytes = fields.get("call_bytes_max", _MAX_CALL_BYTES)
         self._limits = {
-            kind: (max_calls * share, max_bytes * share) for kind, share in _SHARES.items()
+            kind: (max_calls * share, max_bytes * share) for kind, share in _LIMIT_FRACTIONS.items()
         }
         self.has_hello = True
         self._on_change(self)
@@ -269,7 +269,7 @@ class Session:
         Pass `knows_bytes_sent=False` if `on_sent` may have missed a write. Every call then fails
         with ReplyLost, since the node may have executed it.
         """
-        self.is_open, self.reason = False, reason
+        self.is_open, self.close_reason = False, reason
         text = f"the node at {self.path} disconnected during this call, and may have executed it"
         for call in tuple(self.calls.values()):
             # A node ignores an incomplete frame.
@@ -281,5 +281,5 @@ class Session:
         self._on_change(self)
 
     def _unsent_error(self) -> CallNotStarted:
-        text = f"the connection to {self.path} was closed ({self.reason}); nothing was sent"
+        text = f"the connection to {self.path} was closed ({self.close_reason}); nothing was sent"
         return CallNotStarted(text)

@@ -9,7 +9,7 @@ from typing import Any
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.client.feed import Feed, OnGap
+from plumtree_quic.client.feed import OnGap, SubscriptionQueue
 from plumtree_quic.concurrency.user_code import check_subscriber, name_of
 from plumtree_quic.errors import PlumtreeError
 
@@ -32,14 +32,16 @@ class Subscriber:
         self.context = contextvars.copy_context()
         self.function: Callable[[Message], object] = function
         self.on_gap = on_gap
-        self._feed: Feed | None = None
+        self._queue: SubscriptionQueue | None = None
         self._logged_at = -math.inf
 
-    def new_feed(self) -> Feed:
+    def new_queue(self) -> SubscriptionQueue:
         """Return a queue for the next subscription. `since` applies only until one has started."""
-        options = self._options if self._feed is None else self._feed.options
-        self._feed = Feed(options, reports_gaps=self.on_gap is not None, starts_with_gap=True)
-        return self._feed
+        options = self._options if self._queue is None else self._queue.options
+        self._queue = SubscriptionQueue(
+            options, reports_gaps=self.on_gap is not None, starts_with_gap=True
+        )
+        return self._queue
 
     def log_subscription_error(self, error: PlumtreeError) -> None:
         """Log why the node closed or rejected the subscription."""

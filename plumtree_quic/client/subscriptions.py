@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, Self
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.feed import Feed, OnGap
+from plumtree_quic.client.feed import OnGap, SubscriptionQueue
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.errors import NodeClosed, TimedOut
 
@@ -28,11 +28,11 @@ class AsyncSubscription:
     """
 
     def __init__(
-        self, connect: Callable[[], Connection], queue: Feed, on_gap: OnGap | None
+        self, connect: Callable[[], Connection], queue: SubscriptionQueue, on_gap: OnGap | None
     ) -> None:
         self._connect = connect
         self._connection: Connection | None = None
-        self._feed = queue
+        self._queue = queue
         self._on_gap = on_gap
 
     async def __aenter__(self) -> Self:
@@ -43,8 +43,8 @@ class AsyncSubscription:
         """Subscribe, or resubscribe if the client has moved to another event loop."""
         if (connection := self._connect()) is not self._connection:
             self._connection = connection
-            weakref.finalize(self, connection.close_feed_soon, self._feed).atexit = False
-        await connection.open_feed(self._feed)
+            weakref.finalize(self, connection.close_subscription_soon, self._queue).atexit = False
+        await connection.open_subscription(self._queue)
         return connection
 
     async def __aexit__(
@@ -59,7 +59,7 @@ class AsyncSubscription:
         return self
 
     async def __anext__(self) -> "Message":
-        queue = self._feed
+        queue = self._queue
         while True:
             while not queue.pending:
                 if queue.check_closed():
@@ -74,18 +74,18 @@ class AsyncSubscription:
     @property
     def dropped(self) -> int:
         """The number of messages dropped because the buffer was full."""
-        return self._feed.dropped
+        return self._queue.dropped
 
     @property
     def pending(self) -> int:
         """The number of messages in the buffer."""
-        return self._feed.pending
+        return self._queue.pending
 
     def close(self) -> None:
         """Stop receiving messages. Those already buffered can still be read."""
         if self._connection is not None:
-            self._connection.close_feed(self._feed)
-        self._feed.close()
+            self._connection.close_subscription(self._queue)
+        self._queue.close()
 
 
 class _Client(Protocol):
@@ -109,27 +109,27 @@ class ClientSubscription:
         self._on_gap = on_gap
         # Differs from `client.close_count` once this subscription or its client has been closed.
         self._close_count: int | None = client.close_count
-        self._subscribe(Feed(options, reports_gaps=on_gap is not None))
+        self._subscribe(SubscriptionQueue(options, reports_gaps=on_gap is not None))
 
-    def _subscribe(self, queue: Feed) -> None:
+    def _subscribe(self, queue: SubscriptionQueue) -> None:
         connection = self._client._get_connection()
         if self._close_count == self._client.close_count:
-            connection.driver.run(connection.open_feed(queue))
-            weakref.finalize(self, connection.close_feed_soon, queue).atexit = False
+            connection.driver.run(connection.open_subscription(queue))
+            weakref.finalize(self, connection.close_subscription_soon, queue).atexit = False
             connection.start_reader()
         else:
             queue.close()
-        self._connection, self._feed, self._pid = connection, queue, os.getpid()
+        self._connection, self._queue, self._pid = connection, queue, os.getpid()
 
     @property
     def dropped(self) -> int:
         """The number of messages dropped because the buffer was full."""
-        return self._feed.dropped
+        return self._queue.dropped
 
     @property
     def pending(self) -> int:
         """The number of messages in the buffer."""
-        return self._feed.pending
+        return self._queue.pending
 
     def get(self, timeout: float | None = None) -> "Message":
         """Return the next message.
@@ -148,7 +148,7 @@ class ClientSubscription:
         """Stop receiving messages. Those already buffered can still be read."""
         self._close_count = None
         if self._pid == os.getpid():
-            self._connection.close_feed_soon(self._feed)
+            self._connection.close_subscription_soon(self._queue)
 
     def __enter__(self) -> Self:
         return self
@@ -174,13 +174,15 @@ class ClientSubscription:
         """Return the next message, or None once closed. `on_gap` runs in the calling thread."""
         if self._pid != os.getpid():
             # This is a forked child. Earlier messages belong to the parent.
-            options, reports_gaps = self._feed.options, self._on_gap is not None
-            self._subscribe(Feed(options, reports_gaps=reports_gaps, starts_with_gap=True))
+            options, reports_gaps = self._queue.options, self._on_gap is not None
+            self._subscribe(
+                SubscriptionQueue(options, reports_gaps=reports_gaps, starts_with_gap=True)
+            )
         deadline = time.monotonic() + timeout_s
         while True:
             connection = self._connection
-            has_item, message = connection.driver.run(connection.next(self._feed, deadline))
-            if not has_item and self._feed.is_open:
+            has_item, message = connection.driver.run(connection.next_item(self._queue, deadline))
+            if not has_item and self._queue.is_open:
                 raise TimedOut(f"no message arrived within {timeout_s:g} s")
             if not has_item or message is not None:
                 return message

@@ -9,7 +9,7 @@ from plumtree_quic.client.thread_driver import Interrupted, ThreadDriver
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
-    from plumtree_quic.client.feed import Feed
+    from plumtree_quic.client.feed import SubscriptionQueue
 
 
 class ThreadConnection(Connection):
@@ -19,7 +19,7 @@ class ThreadConnection(Connection):
 
     def __init__(self, directory: str, timeout_s: float, previous: Connection | None) -> None:
         super().__init__(directory, timeout_s, ThreadDriver(), previous)
-        self.subscribers: dict[object, Worker] = {}
+        self.subscriber_workers: dict[object, Worker] = {}
         self._reader: Worker | None = None
 
     def start_reader(self) -> None:
@@ -37,7 +37,9 @@ class ThreadConnection(Connection):
             self.driver.run(self.keep_connected(), worker.is_interrupted)
             worker.stop()
 
-    async def next(self, queue: "Feed", deadline: float) -> "tuple[bool, Message | None]":
+    async def next_item(
+        self, queue: "SubscriptionQueue", deadline: float
+    ) -> "tuple[bool, Message | None]":
         """Return (True, message or None for a gap), or (False, None) on timeout or close."""
         if not queue.pending:
             await self.wait_readable(queue, deadline)

@@ -25,7 +25,7 @@ class SubscriberThread:
         self._connection = connection
         self._subscriber = subscriber
         self._retry_at = -math.inf
-        self._feed = subscriber.new_feed()
+        self._queue = subscriber.new_queue()
         name = f"subscriber {subscriber.label}"
         self._worker = Worker(name, self._step, connection.driver.wake_all)
         self._context = subscriber.context.copy()
@@ -37,11 +37,11 @@ class SubscriberThread:
         At the thread limit, raise RuntimeError if `can_raise`, and otherwise retry later.
         """
         connection, worker = self._connection, self._worker
-        if connection.subscribers.setdefault(self._subscriber, worker) is not worker:
+        if connection.subscriber_workers.setdefault(self._subscriber, worker) is not worker:
             worker.stop()
             return
         # Subscribe now, so that the node sees the subscription before the client's next call.
-        connection.driver.call_soon(partial(connection.add_feed, self._feed))
+        connection.driver.call_soon(partial(connection.add_subscription, self._queue))
         try:
             if can_raise:
                 worker.start()
@@ -49,7 +49,7 @@ class SubscriberThread:
                 worker.start_or_retry()
         except RuntimeError:
             worker.stop()
-            connection.close_feed_soon(self._feed)
+            connection.close_subscription_soon(self._queue)
             raise
         connection.start_reader()
 
@@ -61,7 +61,7 @@ class SubscriberThread:
         except PlumtreeError as error:
             if not worker.is_interrupted():
                 self._subscriber.log_subscription_error(error)
-                self._feed = self._subscriber.new_feed()
+                self._queue = self._subscriber.new_queue()
                 self._retry_at = time.monotonic() + hosts.RETRY_DELAY_S
             return
         if has_item:
@@ -72,8 +72,8 @@ class SubscriberThread:
     async def _next(self) -> tuple[bool, Message | None]:
         while time.monotonic() < self._retry_at:
             await self._connection.driver.wait(set(), self._retry_at)
-        self._connection.add_feed(self._feed)
-        return await self._connection.next(self._feed, math.inf)
+        self._connection.add_subscription(self._queue)
+        return await self._connection.next_item(self._queue, math.inf)
 
     def _call(self, message: Message | None) -> None:
         """Call the function, or `on_gap` if `message` is None, and log any error."""

@@ -27,7 +27,7 @@ Setting names and presets follow the deployment guide of the Rust crate memberli
 Defaults marked "(guide)" come from there, and those marked "(estimate)" have not been measured.
 """
 
-from plumtree_quic.config.node import NodeSettings, flag_of, variable_of
+from plumtree_quic.config.node import NodeSettings, env_var_name, flag_name
 from plumtree_quic.config.protocol import (
     PROTOCOL_PATHS,
     CompressionConfig,
@@ -53,8 +53,8 @@ __all__ = [
     "StorageConfig",
     "SyncConfig",
     "Written",
-    "flag_of",
+    "env_var_name",
+    "flag_name",
     "parse_duration",
     "unknown_name_error",
-    "variable_of",
 ]

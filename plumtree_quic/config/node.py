@@ -148,12 +148,12 @@ class NodeSettings:
     )
 
 
-def flag_of(field: "attrs.Attribute[Any]") -> str | None:
+def flag_name(field: "attrs.Attribute[Any]") -> str | None:
     """Return the command-line flag of a NodeSettings field, or None if it has none."""
     flag = field.metadata["flag"]
     return "--" + field.name.replace("_", "-") if flag == "" else flag
 
 
-def variable_of(field: "attrs.Attribute[Any]") -> str:
+def env_var_name(field: "attrs.Attribute[Any]") -> str:
     """Return the environment variable of a NodeSettings field."""
     return field.metadata["env_var"] or ENV_PREFIX + field.name.upper()

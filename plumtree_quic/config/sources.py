@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 import attrs
 
 from plumtree_quic.config.fields import invalid_setting
-from plumtree_quic.config.node import NodeSettings, flag_of, variable_of
+from plumtree_quic.config.node import NodeSettings, env_var_name, flag_name
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.raw import ENV_PREFIX, Written, is_kubernetes_variable, unknown_name_error
 from plumtree_quic.config.textfiles import parse_toml, read_text
@@ -33,7 +33,7 @@ _NODE_FIELDS = {f"node.{field.name}": field for field in attrs.fields(NodeSettin
 _NODE_PATH_BY_ENV_VAR = {
     "PLUMTREE_CONFIG": "config",
     "PLUMTREE_PRESET": "preset",
-    **{variable_of(field): path for path, field in _NODE_FIELDS.items()},
+    **{env_var_name(field): path for path, field in _NODE_FIELDS.items()},
 }
 _TEST_SUITE_ENV_VARS = ("PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS")
 NODE_ENVIRONMENT = tuple(sorted((*_NODE_PATH_BY_ENV_VAR, *_TEST_SUITE_ENV_VARS)))
@@ -72,7 +72,7 @@ def _file_schema(cls: type[Any]) -> dict[str, dict[str, str]]:
     """Return what a configuration file may contain, as {table name: {key: setting path}}."""
     return {
         # The key password has no command-line flag, and is not allowed in a file either.
-        "node": {field.name: path for path, field in _NODE_FIELDS.items() if flag_of(field)},
+        "node": {field.name: path for path, field in _NODE_FIELDS.items() if flag_name(field)},
         "plumtree": {path: path for path in ("preset", *setting_paths(cls))},
     }
 

@@ -29,7 +29,7 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
 
     def is_compatible(key: MemberKey) -> bool:
         node_id = core.node_id_of(key)
-        return node_id is None or (node_id.is_plain and node_id not in core.legacy.incompatible)
+        return node_id is None or (node_id.is_plain and node_id not in core.legacy.incompatible_ids)
 
     match message:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
@@ -54,7 +54,7 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
             updates = tuple(
                 update
                 for update in message.updates
-                if is_compatible(update.subject)
+                if is_compatible(update.target)
                 and is_compatible(update.signer)
                 and _has_compatible_signature(update)
             )

@@ -55,7 +55,7 @@ class Dialer:
     _make_resolver: Callable[[Callable[[str, LinkError], None]], Resolver]
     _resolver: Resolver = attrs.field(init=False)
     _seeds: dict[str, None] = attrs.field(factory=dict)
-    own_seeds: set[str] = attrs.field(factory=set)
+    self_seeds: set[str] = attrs.field(factory=set)
     seed_addresses: dict[str, tuple[str, ...]] = attrs.field(factory=dict)
     last_seed_error: PlumtreeError | None = None
     seed_errors: dict[str, PlumtreeError] = attrs.field(factory=dict)
@@ -101,7 +101,7 @@ class Dialer:
         self._clear_dials(seed)
         self._driver.core.seeds.remove(seed)
 
-    def remember(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
+    def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Dial the members that this node knew before it restarted, until it reaches them."""
         self._remembered += peers
         now = self._remembered_at = self._driver.loop.time()
@@ -126,7 +126,7 @@ class Dialer:
         has_expired = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
         if self._driver.counters.links_up or has_expired:
             return []
-        return [node_id for node_id, _ in self._remembered if node_id != self._driver.core.me]
+        return [node_id for node_id, _ in self._remembered if node_id != self._driver.core.local_id]
 
     @property
     def has_rejoined(self) -> bool:
@@ -230,7 +230,7 @@ class Dialer:
         if not remote:
             if is_seed:
                 # All nodes may share one seed list, which then includes their own addresses.
-                self.own_seeds.add(address)
+                self.self_seeds.add(address)
                 if is_name:
                     # Retry: the name may later resolve to other nodes as well.
                     seeds.on_failed(address, now)
@@ -290,7 +290,7 @@ class Dialer:
     def poll(self, now: float) -> None:
         """Complete the seed dials that raised no LinkUp, because the peer was already connected."""
         for link, seed in tuple(self.dials.items()):
-            if link.was_established and link.peer == self._driver.core.me:
+            if link.was_established and link.peer == self._driver.core.local_id:
                 self.on_own_identity(link, now, is_self=self._was_self)
             elif link.was_established and link in self.dials:
                 self._clear_dials(seed)
@@ -308,7 +308,7 @@ class Dialer:
             return
         seed = self._end_dial(link)
         if is_self:
-            self.own_seeds.add(seed)
+            self.self_seeds.add(seed)
             self._driver.listener.on_join_progress()
         else:
             address = join_address(*link.address[:2])
@@ -335,7 +335,7 @@ class Dialer:
 
     def _clear_dials(self, seed: str) -> None:
         """Stop tracking all dials to `seed`. A response from one of its addresses is enough."""
-        self.own_seeds.discard(seed)
+        self.self_seeds.discard(seed)
         for link in self._dials_by_seed.pop(seed, ()):
             del self.dials[link]
 
@@ -358,7 +358,7 @@ class Dialer:
         dial = next((link for link in self.dials if link.ended and link.address == address), None)
         if dial is not None:
             seed = self._end_dial(dial)
-            self.own_seeds.discard(seed)
+            self.self_seeds.discard(seed)
             self._record_seed_error(seed, error)
             if event.incompatible:
                 self._driver.core.seeds.on_rejected(seed)

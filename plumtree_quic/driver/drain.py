@@ -123,7 +123,7 @@ class Drain:
     async def _wait_any_coverage(self, deadline: float) -> bool:
         """Wait until at least one member has each message that may have been dropped."""
         core = self._driver.core
-        while (seqs := core.tracker.unreplicated()) is not None:
+        while (seqs := core.tracker.unreplicated_range()) is not None:
             remaining = deadline - self._driver.loop.time()
             if remaining <= 0 or self._closed:
                 return False

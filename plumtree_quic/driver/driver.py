@@ -246,14 +246,14 @@ class Driver:
         settings = NetSettings(
             lane_window=self._config.lane_window,
             loopback=is_loopback,
-            datagram_bytes_max=loopback_bytes(self._socket.address) if is_loopback else None,
+            max_datagram_bytes=loopback_bytes(self._socket.address) if is_loopback else None,
             engine="aioquic" if self.engine.name == "aioquic" else self._config.engine,
         )
         features = Feature.PIECES | Feature.AUTHORIZATION | Feature.GOAWAY
         if self.keys.signer is None:
             features |= Feature.UNSIGNED
         self.endpoint = self._make_endpoint(
-            settings, self.admission, me=self.keys.node_id, rng=self.rng, features=features
+            settings, self.admission, local_id=self.keys.node_id, rng=self.rng, features=features
         )
         self.direct = DirectChannel(self)
         self.piece_sender = PieceSender(self)
@@ -421,11 +421,15 @@ class Driver:
     def _handle_timer(self, now: float) -> None:
         if not self._closing:
             self._timer.check_clocks(now)
-        if self._timer.mark_fired(now) or self.publisher.has_waiters or self.piece_sender.busy:
+        if (
+            self._timer.mark_fired(now)
+            or self.publisher.has_waiters
+            or self.piece_sender.active_queues
+        ):
             self._turn()
         else:
             # Nothing is due after all, for example because a packet was acknowledged in time.
-            self._timer.set()
+            self._timer.arm()
 
     def _turn(self) -> None:
         if self.closed:
@@ -448,7 +452,7 @@ class Driver:
             scheduled.cancel()
 
     def _set_timer(self, _now: float) -> None:
-        self._timer.set()
+        self._timer.arm()
 
     def _defer_turn(self) -> None:
         """Defer the turn by one more loop iteration, so that handler results are collected."""
@@ -498,7 +502,7 @@ class Driver:
             for peer, lane in self._backpressure.advance(now):
                 core.broadcasts.links.mark_congested(peer, lane)
         self.publisher.advance(now)
-        if self.piece_sender.busy or self.piece_sender.in_flight:
+        if self.piece_sender.active_queues or self.piece_sender.in_flight:
             self.piece_sender.advance(now)
         if self.piece_receiver.due <= now:
             self.piece_receiver.advance(now)
@@ -527,7 +531,7 @@ class Driver:
         deadline = min(
             self._backpressure.due, self.publisher.next_deadline(now), self.piece_receiver.due
         )
-        if self.piece_sender.busy:
+        if self.piece_sender.active_queues:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
         if self.member_sync.is_pending:
             deadline = min(deadline, self.member_sync.next_deadline())
@@ -720,8 +724,8 @@ class Driver:
             return False
         if self._has_connected:
             return True
-        # `yours` is the peer's record of this node, which may come from a previous run.
-        max_epoch, previous = self._epoch_corrector.max_valid(hello), hello.yours
+        # `receiver_record` is the peer's record of this node, which may come from a previous run.
+        max_epoch, previous = self._epoch_corrector.max_valid_epoch(hello), hello.receiver_record
         signer = self.signer
         if previous is None or previous.epoch > max_epoch or not signer.is_superseded_by(previous):
             # Delete other origins' messages only if this node has seen its own clock corrected.

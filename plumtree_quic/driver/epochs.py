@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from plumtree_quic.messages.link import Hello
-from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
+from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 
 # Smaller wall clock steps are within the clock skew that signatures tolerate.
 MIN_CLOCK_STEP_S = 60.0
@@ -29,17 +29,21 @@ class EpochCorrector:
     stepped_s: float = 0.0
     abandoned: int | None = None
 
-    def max_valid(self, hello: Hello) -> int:
+    def max_valid_epoch(self, hello: Hello) -> int:
         """Return the highest epoch that is valid by either this node's clock or the peer's."""
-        return max(self._wall_ms(), hello.record.signed_at) + EPOCH_SKEW_MAX_MS
+        return max(self._wall_ms(), hello.record.signed_at) + MAX_EPOCH_SKEW_MS
 
     def correct(self, epoch: int, hello: Hello, member_epochs: Iterable[int]) -> int | None:
         """Return a new epoch if `epoch` came from a wrong clock, or None to keep it.
 
         `member_epochs` holds the epochs of the other known members.
         """
-        # `yours` is the peer's record of this node.
-        max_epoch, record, wall_ms = self.max_valid(hello), hello.yours, self._wall_ms()
+        # `receiver_record` is the peer's record of this node.
+        max_epoch, record, wall_ms = (
+            self.max_valid_epoch(hello),
+            hello.receiver_record,
+            self._wall_ms(),
+        )
         if epoch > max_epoch:
             if any(other <= max_epoch for other in member_epochs):
                 # A member with a correct clock knows this epoch, and would ignore a lower one.

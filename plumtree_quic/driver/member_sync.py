@@ -10,7 +10,7 @@ from plumtree_quic.proto.core import Core
 SEED_GRACE_S = 0.25
 # Give up after this long without a new member. Longer than one timeout in record_fetch.py.
 STALL_TIMEOUT_S = 3.0
-SYNC_MAX_S = 10.0
+MAX_SYNC_S = 10.0
 
 
 @attrs.define(eq=False)
@@ -42,7 +42,7 @@ class MemberSync:
 
     @property
     def _deadline(self) -> float:
-        return min(self._last_progress_at + STALL_TIMEOUT_S, self._started_at + SYNC_MAX_S)
+        return min(self._last_progress_at + STALL_TIMEOUT_S, self._started_at + MAX_SYNC_S)
 
     def next_deadline(self) -> float:
         """Return when `advance` must next be called while the sync is pending."""

@@ -34,7 +34,7 @@ class Reachability:
     _driver: DriverContext
     _address: str
     undialable: dict[NodeId, str] = attrs.field(factory=dict)
-    checks: int = 0
+    completed_dials: int = 0
     dials: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
     _reported_by: set[NodeId] = attrs.field(factory=set)
 
@@ -53,7 +53,7 @@ class Reachability:
             del self.dials[dial]
             if self._driver.endpoint.link(peer) is None:
                 continue
-            self.checks += 1
+            self.completed_dials += 1
             if dial.was_established:
                 self.undialable.pop(peer, None)
                 continue

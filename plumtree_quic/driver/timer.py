@@ -54,7 +54,7 @@ class DriverTimer:
     _previous_heartbeat_at: float = 0.0
     _resume_at: float = 0.0
 
-    def set(self) -> None:
+    def arm(self) -> None:
         """Arm the timer for the next deadline."""
         now = self._driver.loop.time()
         is_busy = now - (self._previous_heartbeat_at - HEARTBEAT_S) <= BUSY_WINDOW_S

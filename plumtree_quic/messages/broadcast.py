@@ -76,15 +76,15 @@ class CoverageQuery:
     epoch: int
     seq: int
     round: int
-    wide: bool
+    all_links: bool
     timeout_s: float
     last: int
-    since: int = 0
+    start_seq: int = 0
 
     @property
     def first(self) -> int:
         """The first sequence number that the query covers."""
-        return self.since or self.seq
+        return self.start_seq or self.seq
 
 
 @attrs.frozen
@@ -103,7 +103,7 @@ class CoverageReply:
     seq: int
     round: int
     keys: bytes
-    last: bool
+    is_last: bool
 
 
 @attrs.frozen
@@ -201,8 +201,8 @@ class DigestHashes:
 
     hashes: bytes
     round: int = 0
-    answer: bool = False
-    joins: bool = False
+    wants_reply: bool = False
+    is_joining: bool = False
     oldest_ms: int = 0
 
 
@@ -229,6 +229,6 @@ class Digest:
     """
 
     entries: tuple[DigestEntry, ...]
-    last: bool = True
-    past: bool = False
+    is_last: bool = True
+    seen_only: bool = False
     round: int = 0

@@ -84,11 +84,11 @@ class Hello:
     features: int
     cluster: str
     record: Record
-    datagram_bytes_max: int
+    max_datagram_bytes: int
     link_id: bytes
     wanted: bool
     replaces: bytes = b""
-    yours: Record | None = None
+    receiver_record: Record | None = None
     minors: bytes = b""
 
     @property

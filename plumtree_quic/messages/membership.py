@@ -42,7 +42,7 @@ class MemberEntries:
 
     buckets: tuple[int, ...]
     entries: tuple[MemberEntry, ...]
-    answer: bool
+    wants_reply: bool
 
 
 @attrs.frozen

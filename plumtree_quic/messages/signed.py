@@ -106,7 +106,7 @@ class StateUpdate:
     `signer` is derived from the certificate's identity and `instance`, the signer's instance name.
     """
 
-    subject: MemberKey
+    target: MemberKey
     epoch: int
     incarnation: int
     state: MemberState
@@ -264,8 +264,8 @@ Decode = Callable[[bytes], Bundle]
 """The type of `wire.parse_bundle`, injected into layers that do not import the codec."""
 
 # Limits on partially received large messages, per link and per node.
-MAX_LINK_MESSAGES = 3
-MAX_NODE_MESSAGES = 4
+MAX_PARTIALS_PER_LINK = 3
+MAX_PARTIALS_PER_NODE = 4
 
 
 def chunk_span(index: int, count: int, total: int) -> tuple[int, int] | None:

@@ -53,16 +53,16 @@ class BlackHoleDetector:
         if stuck is None:
             return True
         if stuck.state is LinkState.UP and not stuck.engine.is_black_holed:
-            link.recheck_at = float("inf")
+            link.resume_hello_at = float("inf")
             link.close(CloseCode.GOING_AWAY, "not needed", now)
             return False
-        if stuck.state is LinkState.UP and link.recheck_at == float("inf"):
+        if stuck.state is LinkState.UP and link.resume_hello_at == float("inf"):
             stuck.engine.probe()
             self._dirty[stuck] = None
-            link.recheck_at = now + PROBE_TIMEOUT_S
+            link.resume_hello_at = now + PROBE_TIMEOUT_S
             return False
         del self._stuck_by_replacement[link]
-        link.recheck_at = float("inf")
+        link.resume_hello_at = float("inf")
         self._avoid_large_packets(link.peer, now)
         close_link(stuck, CloseCode.GOING_AWAY, "MTU black hole", now)
         return True

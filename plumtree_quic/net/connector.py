@@ -27,7 +27,7 @@ class Connector:
             # 1.5 times the application's window per stream: QUIC raises its limit in steps of half
             # a window, and must not block a sender that the application would let continue.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
-            link_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
+            connection_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             inspect_only=settings.inspect_only,
         )
         self._selector: EngineSelector | None = None

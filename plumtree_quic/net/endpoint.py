@@ -71,7 +71,7 @@ class Endpoint:
         settings: NetSettings,
         delegate: EndpointDelegate,
         *,
-        me: NodeId | None = None,
+        local_id: NodeId | None = None,
         rng: Random,
         features: int = 0,
         wall_clock: Callable[[], datetime.datetime] = utc_now,
@@ -90,23 +90,27 @@ class Endpoint:
         self._outgoing: list[tuple[bytes, Address]] = []
         self._closing = False
         self.counters = Counters()
-        me = me or credentials().node_id
+        local_id = local_id or credentials().node_id
         # Whether release 0.1.0 can parse this node's ID.
-        self._has_legacy_id = me.is_plain
+        self._has_legacy_id = local_id.is_plain
         self._delegate = delegate
         self._revalidator = Revalidator(
-            me, credentials, rng, wall_clock, delegate, allow_own_identity
+            local_id, credentials, rng, wall_clock, delegate, allow_own_identity
         )
         self._connector = Connector(settings, self._revalidator.policy, delegate)
         emit = self._events.append
-        self._rejections = Rejections(me, credentials, settings.handshake_s, self.counters, emit)
+        self._rejections = Rejections(
+            local_id, credentials, settings.handshake_s, self.counters, emit
+        )
         self._acceptor = Acceptor(settings, self.counters, self._rejections.log_limit)
-        self._reconnector = Reconnector(me, settings, rng, delegate.is_wanted)
+        self._reconnector = Reconnector(local_id, settings, rng, delegate.is_wanted)
         wants_link, on_link_up = self._reconnector.wants_link, self._revalidator.on_link_up
-        self._peer_links = PeerLinks(me, self.counters, wants_link, emit, self._dirty, on_link_up)
+        self._peer_links = PeerLinks(
+            local_id, self.counters, wants_link, emit, self._dirty, on_link_up
+        )
         # Cached here because every packet needs them.
         self._by_peer = self._peer_links.by_peer
-        self._max_receive_bytes = settings.receive_bytes_max
+        self._max_receive_bytes = settings.max_receive_bytes
         self._black_holes = BlackHoleDetector(self._dirty, self._connector.avoid_large_packets)
         self._hello = HelloExchange(credentials, settings, features, delegate, wants_link)
         # The bytes (sent, received) on each lane of the links that no longer exist.
@@ -244,7 +248,7 @@ class Endpoint:
             bool(link.replaces) and link.state in (LinkState.DIALING, LinkState.AWAITING_HELLO)
             for link in self._links
         )
-        to_replace, to_close = self._revalidator.due(self.links(), in_progress, now)
+        to_replace, to_close = self._revalidator.select_due(self.links(), in_progress, now)
         for link in to_close:
             self._emit_security_event("link.untrusted", peer=link.peer)
             group = self._by_peer[link.peer]
@@ -435,7 +439,7 @@ class Endpoint:
                 is_black_holed = link.engine.is_black_holed and not self._settings.loopback
                 if is_black_holed and self._is_active(link):
                     self._black_holes.dial_replacement(link, self.dial, now)
-                if link.recheck_at <= now:
+                if link.resume_hello_at <= now:
                     resume = self._on_handshake_completed if link.hello is None else self._on_hello
                     resume(link, now)
             except Exception:
@@ -578,7 +582,7 @@ class Endpoint:
         self._rejections.record(link, now)
         if not link.dialed or self._black_holes.is_replacement(link):
             return
-        if link.policy.expected not in self._by_peer:
+        if link.policy.expected_peer not in self._by_peer:
             self._events.append(self._rejections.dial_failed(link))
         self._reconnector.on_dial_failed(link, now)
 
@@ -586,7 +590,7 @@ class Endpoint:
         if link not in self._links:
             return
         del self._links[link]
-        link.timer = None
+        link.timer_at = None
         for lane, (sent, received, _) in link.traffic().items():
             before = self._traffic[lane]
             self._traffic[lane] = (before[0] + sent, before[1] + received)

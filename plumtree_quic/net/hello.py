@@ -29,18 +29,18 @@ class HelloExchange:
 
     def build(self, link: Link) -> Hello:
         """Return this node's Hello for `link`."""
-        versions, peer = self._settings.versions, link.policy.expected or link.peer
+        versions, peer = self._settings.versions, link.policy.expected_peer or link.peer
         return Hello(
             major=versions.lowest,
             minor=versions.minors[0],
             features=self._features,
             cluster=self._credentials().cluster,
             record=self._delegate.local_record(),
-            datagram_bytes_max=self._settings.packet_bytes,
+            max_datagram_bytes=self._settings.packet_bytes,
             link_id=os.urandom(16),
             wanted=self._is_wanted(peer),
             replaces=link.replaces,
-            yours=self._delegate.peer_record(peer),
+            receiver_record=self._delegate.peer_record(peer),
             minors=bytes(versions.minors[1:]),
         )
 
@@ -62,7 +62,7 @@ class HelloExchange:
         if hello.cluster != self._credentials().cluster:
             link.close(CloseCode.WRONG_CLUSTER, "cluster name mismatch", now)
             return False
-        peer, dialed_peer = hello.record.node_id, link.policy.expected
+        peer, dialed_peer = hello.record.node_id, link.policy.expected_peer
         if peer.identity != link.engine.peer_id:
             link.close(CloseCode.IDENTITY_MISMATCH, "record/certificate ID mismatch", now)
             return False

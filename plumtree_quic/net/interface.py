@@ -131,7 +131,7 @@ class EndpointFactory(Protocol):
         settings: NetSettings,
         delegate: EndpointDelegate,
         *,
-        me: NodeId,
+        local_id: NodeId,
         rng: Random,
         features: int,
     ) -> EndpointProtocol: ...

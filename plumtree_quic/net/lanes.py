@@ -242,7 +242,7 @@ class ReceivingLanes:
         self._pre_hello_bytes = 0
         self.hello_received = False
 
-    def read(self, stream_id: int, data: bytes) -> Iterator[tuple[Lane, Frame]]:
+    def decode(self, stream_id: int, data: bytes) -> Iterator[tuple[Lane, Frame]]:
         """Yield the frames that `data` completes.
 
         Raises:
@@ -270,7 +270,7 @@ class ReceivingLanes:
             if self.hello_received and self._pre_hello:
                 buffered, self._pre_hello = self._pre_hello, {}
                 for buffered_id, buffered_data in buffered.items():
-                    yield from self.read(buffered_id, bytes(buffered_data))
+                    yield from self.decode(buffered_id, bytes(buffered_data))
         elif entry.consumed + entry.reader.buffered - entry.granted > MAX_WINDOW_BYTES:
             raise WireError("flow control credit exceeded")
 
@@ -283,7 +283,7 @@ class ReceivingLanes:
             raise WireError("unknown lane")
         if any(other.lane is lane for other in self._lanes.values()):
             raise WireError("lane opened twice")
-        reader = FrameReader(framing.FRAME_BYTES_MAX_BY_LANE[lane])
+        reader = FrameReader(framing.MAX_FRAME_BYTES_BY_LANE[lane])
         entry = self._lanes[stream_id] = _ReceivingLane(lane, reader)
         return entry, data[1:]
 

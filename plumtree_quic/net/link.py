@@ -150,9 +150,9 @@ class Link:
     ended: bool = False
     held_events: list[Event] = attrs.field(factory=list)
     replaces: bytes = b""
-    recheck_at: float = float("inf")
+    resume_hello_at: float = float("inf")
     connection_ids: set[bytes] = attrs.field(factory=set)
-    timer: float | None = None
+    timer_at: float | None = None
     liveness_confirmed: bool = False
     liveness_timed_out: bool = False
     legacy_filter: Callable[[Frame], Frame | None] | None = None
@@ -276,7 +276,7 @@ class Link:
         self._update_expiry(now)
         self._last_seen_at = now
         assert self.hello is not None
-        max_size = min(self._settings.packet_bytes, self.hello.datagram_bytes_max)
+        max_size = min(self._settings.packet_bytes, self.hello.max_datagram_bytes)
         self._mtu.start(max_size, self.address[0], now)
 
     def send_wanted(self, wanted: bool) -> None:
@@ -460,7 +460,7 @@ class Link:
     def next_deadline(self) -> float:
         """Return the time at which `advance` must next be called."""
         deadline = self.engine.get_timer()
-        due = min(self._deadline, self.recheck_at)
+        due = min(self._deadline, self.resume_hello_at)
         if deadline is not None:
             due = min(due, deadline)
         if self.state in (LinkState.UP, LinkState.DRAINING):
@@ -525,7 +525,7 @@ class Link:
         if event.end_stream:
             raise WireError("unexpected end of stream")
         peer = self.peer
-        for lane, message in self._receiving.read(event.stream_id, event.data):
+        for lane, message in self._receiving.decode(event.stream_id, event.data):
             if lane is Lane.BULK:
                 # The sender waits for this ACK before it sends the next piece of a large payload.
                 self.engine.acknowledge_now()

@@ -117,7 +117,7 @@ class Reconnector:
 
     def on_dial_failed(self, link: Link, now: float) -> None:
         """Schedule the next attempt if `link` was a dial started by this class."""
-        peer = link.policy.expected
+        peer = link.policy.expected_peer
         desired = self._desired.get(peer) if peer is not None else None
         if peer is None or desired is None or desired.pending_dial is not link:
             return
@@ -129,7 +129,7 @@ class Reconnector:
 
     def _back_off(self, desired: DesiredLink) -> float:
         """Return the delay after a failure: exponential, with full jitter and a lower bound."""
-        initial_s, max_s = self._settings.redial_s
+        initial_s, max_s = self._settings.redial_backoff_s
         delay_s = self._rng.uniform(0.0, min(max_s, initial_s * 2 ** min(desired.failures, 16)))
         desired.failures += 1
         return max(delay_s, FIRST_REDIAL_S[0])

@@ -112,7 +112,10 @@ class Rejections:
             self._emit(SecurityEvent("identity.conflict", {"address": address}))
 
     def _log_rejection(self, link: Link, details: dict[str, object]) -> None:
-        address, certificate = join_address(*link.address), _describe(link.engine.peer_certificates)
+        address, certificate = (
+            join_address(*link.address),
+            _certificate_fields(link.engine.peer_certificates),
+        )
         fields = {**details, "address": address, "dialled": link.dialed, **certificate}
         self._emit(SecurityEvent("handshake.rejected", fields))
 
@@ -127,7 +130,7 @@ class Rejections:
 
     def dial_failed(self, link: Link) -> DialFailed:
         """Return the DialFailed event for `link`."""
-        peer, error = link.policy.expected, self._explain(link)
+        peer, error = link.policy.expected_peer, self._explain(link)
         return DialFailed(link.address, peer, error, is_cert_rejected(link), _is_incompatible(link))
 
     def _explain(self, link: Link) -> PlumtreeError:
@@ -215,7 +218,7 @@ def _is_incompatible(link: Link) -> bool:
     return link.alert is not None or link.close_code in _INCOMPATIBLE_CODES or too_many_instances
 
 
-def _describe(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:
+def _certificate_fields(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:
     """Return log fields that describe the subject of an unverified certificate."""
     if not certificates:
         return {}

@@ -142,7 +142,7 @@ class Revalidator:
             for plan in self._outdated.values()
         )
 
-    def due(
+    def select_due(
         self, links: Sequence[Link], in_progress: int, now: float
     ) -> tuple[list[Link], list[Link]]:
         """Return the links to replace now and the links to close now.

@@ -9,7 +9,7 @@ from plumtree_quic import wire
 from plumtree_quic.messages.link import Versions
 
 # Maximum UDP payload between nodes on loopback.
-LOOPBACK_BYTES = 16_000
+LOOPBACK_PACKET_BYTES = 16_000
 
 
 @attrs.frozen(kw_only=True)
@@ -50,12 +50,12 @@ class NetSettings:
     idle_s: float = 15.0
     ping_s: float = 5.0
     drain_s: float = 5.0
-    half_open_max: int = 64
-    links_per_address_max: int = 64
-    links_max: int = 256
-    datagram_bytes_max: int | None = None
+    max_half_open: int = 64
+    max_links_per_address: int = 64
+    max_links: int = 256
+    max_datagram_bytes: int | None = None
     engine: str = "aioquic"
-    redial_s: tuple[float, float] = (1.0, 60.0)
+    redial_backoff_s: tuple[float, float] = (1.0, 60.0)
     rejected_backoff_s: float = 30.0
     inspect_only: bool = False
     rate_limits: bool = True
@@ -64,15 +64,15 @@ class NetSettings:
     @property
     def packet_bytes(self) -> int:
         """The largest UDP payload to send."""
-        if self.datagram_bytes_max is not None:
-            return self.datagram_bytes_max
-        return LOOPBACK_BYTES if self.loopback else 1_452
+        if self.max_datagram_bytes is not None:
+            return self.max_datagram_bytes
+        return LOOPBACK_PACKET_BYTES if self.loopback else 1_452
 
     @property
-    def receive_bytes_max(self) -> int:
+    def max_receive_bytes(self) -> int:
         """The largest UDP payload to accept.
 
         The default is the loopback size, because a node on loopback sends large packets without
         probing, even to a node that listens on all addresses.
         """
-        return self.datagram_bytes_max or LOOPBACK_BYTES
+        return self.max_datagram_bytes or LOOPBACK_PACKET_BYTES

@@ -20,9 +20,9 @@ class Timers:
     def arm(self, link: Link) -> None:
         """Ensure that the timer of `link` fires no later than its deadline."""
         due = link.next_deadline()
-        if link.timer is not None and link.timer <= due:
+        if link.timer_at is not None and link.timer_at <= due:
             return
-        link.timer = due
+        link.timer_at = due
         self._sequence += 1
         heapq.heappush(self._heap, (due, self._sequence, link))
 
@@ -31,7 +31,7 @@ class Timers:
         heap = self._heap
         while heap:
             due, _, link = heap[0]
-            if link.timer == due:
+            if link.timer_at == due:
                 return due
             # Stale entry: the link has ended or has an earlier timer.
             heapq.heappop(heap)
@@ -42,7 +42,7 @@ class Timers:
         heap = self._heap
         while heap:
             due, _, link = heap[0]
-            if link.timer != due:
+            if link.timer_at != due:
                 heapq.heappop(heap)
                 continue
             try:
@@ -52,7 +52,7 @@ class Timers:
                 return
             if deadline <= due:
                 return
-            link.timer = deadline
+            link.timer_at = deadline
             self._sequence += 1
             heapq.heapreplace(heap, (deadline, self._sequence, link))
 
@@ -61,7 +61,7 @@ class Timers:
         heap = self._heap
         while heap and heap[0][0] <= now:
             due, _, link = heapq.heappop(heap)
-            if link.timer == due:
-                link.timer = None
+            if link.timer_at == due:
+                link.timer_at = None
                 return link
         return None

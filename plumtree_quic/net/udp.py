@@ -24,12 +24,12 @@ from plumtree_quic.errors import LinkError
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.pmtud import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
-from plumtree_quic.net.settings import LOOPBACK_BYTES
+from plumtree_quic.net.settings import LOOPBACK_PACKET_BYTES
 from plumtree_quic.system import Ancillary
 
 DATAGRAMS_PER_WAKEUP = 64
 BUFFER_BYTES = 4 << 20
-MAX_UNSENT = 1_024
+MAX_UNSENT_DATAGRAMS = 1_024
 IPV4_MAPPED_PREFIX = "::ffff:"
 _DATAGRAM_BYTES = 65_535
 _ANCILLARY_BYTES = 128
@@ -188,7 +188,7 @@ class UdpSocket:
             self._socket.close()
 
     def _enqueue(self, datagrams: _Datagrams, source: tuple[Ancillary, ...]) -> None:
-        capacity = MAX_UNSENT - len(self._unsent)
+        capacity = MAX_UNSENT_DATAGRAMS - len(self._unsent)
         self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
         self.dropped += max(0, len(datagrams) - capacity)
 
@@ -334,5 +334,7 @@ def loopback_bytes(address: Address) -> int:
     Some hosts configure the loopback interface with an Ethernet-sized MTU.
     """
     header_bytes = IPV6_HEADER_BYTES if ":" in address[0] else IPV4_HEADER_BYTES
-    max_payload = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
-    return max(HANDSHAKE_PACKET_BYTES, min(max_payload or LOOPBACK_BYTES, LOOPBACK_BYTES))
+    max_payload = system.max_loopback_payload(address, header_bytes + UDP_HEADER_BYTES)
+    return max(
+        HANDSHAKE_PACKET_BYTES, min(max_payload or LOOPBACK_PACKET_BYTES, LOOPBACK_PACKET_BYTES)
+    )

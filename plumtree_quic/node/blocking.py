@@ -45,7 +45,7 @@ from plumtree_quic.node.pubsub.subscription import GapReached, raise_on_gap
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
-    from plumtree_quic.net.engine.selection import Choice
+    from plumtree_quic.net.engine.selection import EngineChoice
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -506,7 +506,7 @@ class BlockingNode(NotPicklable):
         return self._node.address
 
     @property
-    def engine(self) -> "Choice":
+    def engine(self) -> "EngineChoice":
         """The packet engine in use and why it was selected. See the `engine` setting."""
         return self._node.engine
 

@@ -1,6 +1,6 @@
 """Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`.
 
-A node may be in its own seed list. The dialer collects such addresses in `own_seeds`.
+A node may be in its own seed list. The dialer collects such addresses in `self_seeds`.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ class Joiner:
             async with asyncio.timeout(timeout_s):
                 while not self._has_response(other_seeds):
                     # Dialing may reveal that a seed's name resolves to this node.
-                    may_be_first = not self._state.driver().dialer.own_seeds.isdisjoint(seeds)
+                    may_be_first = not self._state.driver().dialer.self_seeds.isdisjoint(seeds)
                     if may_be_first and time.monotonic() >= give_up_at:
                         return 0
                     await self._state.peer_waiters.wait(FIRST_NODE_WAIT_S / 5)
@@ -102,7 +102,7 @@ class Joiner:
         """Start dialing these seeds, and return them without the node's own address."""
         driver = self._state.driver()
         other_seeds = [seed for seed in dict.fromkeys(seeds) if seed != driver.signer.address]
-        driver.dialer.own_seeds.update(set(seeds).difference(other_seeds))
+        driver.dialer.self_seeds.update(set(seeds).difference(other_seeds))
         if other_seeds:
             driver.dialer.dial_seeds(other_seeds)
         # An application may keep calling `join` with new addresses, so evict the oldest.
@@ -118,7 +118,7 @@ class Joiner:
         dialer = driver.dialer
         return (
             driver.core.seeds.count_reached(other_seeds) > 0
-            or dialer.own_seeds.issuperset(other_seeds)
+            or dialer.self_seeds.issuperset(other_seeds)
             or dialer.has_rejoined
         )
 
@@ -168,7 +168,7 @@ class Joiner:
 
     def _without_own(self, seeds: Iterable[str]) -> list[str]:
         driver = self._state.driver()
-        own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
+        own_addresses = {driver.signer.address, *driver.dialer.self_seeds}
         return [seed for seed in dict.fromkeys(seeds) if seed not in own_addresses]
 
     def _can_send(self, other_seeds: Sequence[str]) -> bool:
@@ -178,7 +178,7 @@ class Joiner:
         link closes immediately.
         """
         driver = self._state.driver()
-        return bool(driver.core.peers()) or driver.dialer.own_seeds.issuperset(other_seeds)
+        return bool(driver.core.peers()) or driver.dialer.self_seeds.issuperset(other_seeds)
 
     def tick(self) -> None:
         """Log unresponsive seeds, SILENT_WARNING_S after startup. Called once a second."""

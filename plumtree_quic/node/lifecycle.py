@@ -26,7 +26,7 @@ from plumtree_quic.config.addresses import Address
 from plumtree_quic.driver.auth.keys import CertificateKeys
 from plumtree_quic.driver.driver import Driver, Machine, make_driver
 from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
-from plumtree_quic.ids import NodeId, instance_of, member_key
+from plumtree_quic.ids import NodeId, instance_from_address, member_key
 from plumtree_quic.messages.direct import Direct
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.net.endpoint import Endpoint
@@ -60,7 +60,7 @@ from plumtree_quic.proto.effects import (
     OriginExpired,
     Superseded,
 )
-from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
+from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
 from plumtree_quic.store.factory import close_store, make_store, max_message_age_s, open_store
@@ -260,10 +260,12 @@ class Lifecycle:
         """Finalize the node ID, and pick a start epoch above any previously used with it."""
         if self.instance is not None:
             name = self.instance
-            driver.keys.set_instance(name if name != AUTO else instance_of(driver.signer.address))
+            driver.keys.set_instance(
+                name if name != AUTO else instance_from_address(driver.signer.address)
+            )
         node_id = self.state.node_id = driver.keys.node_id
         if self._spans is not None:
-            self._spans.me = node_id
+            self._spans.node_id = node_id
         driver.signer.epoch = self._new_epoch(recovered)
         driver.signer.app_data = self.metadata.current
         driver.signer.policy_digest = self._reloader.digest
@@ -299,7 +301,7 @@ class Lifecycle:
         parts = self.parts = Parts(driver, delivery, status, joiner, shutdown)
         state.started_driver, state.phase = driver, "running"
         if (state_dir := state.slot.state_dir) is not None:
-            driver.dialer.remember(state_dir.read_peers())
+            driver.dialer.dial_remembered(state_dir.read_peers())
             save_peers = partial(
                 state_dir.save_peers_periodically, status.members, node_id, state.links_closed
             )
@@ -341,7 +343,7 @@ class Lifecycle:
     def _new_epoch(self, recovered: Recovered) -> int:
         own_key, epoch = member_key(self.state.node_id), time.time_ns() // 1_000_000
         # Peers reject epochs beyond this, so ignore any that were stored under a wrong clock.
-        max_epoch = epoch + EPOCH_SKEW_MAX_MS
+        max_epoch = epoch + MAX_EPOCH_SKEW_MS
         for key, previous in [stream.key for stream in recovered.streams]:
             if key == own_key and epoch <= previous <= max_epoch:
                 epoch = previous + 1

@@ -78,7 +78,7 @@ if TYPE_CHECKING:
 
     from plumtree_quic.api.subscribe import SubscriberFunction as Listener
     from plumtree_quic.driver.driver import Driver
-    from plumtree_quic.net.engine.selection import Choice
+    from plumtree_quic.net.engine.selection import EngineChoice
     from plumtree_quic.node.blocking import BlockingNode
     from plumtree_quic.node.lifecycle import Lifecycle
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
@@ -999,7 +999,7 @@ class Node(NotPicklable):
         return self._lifecycle.state.driver().signer.address
 
     @property
-    def engine(self) -> "Choice":
+    def engine(self) -> "EngineChoice":
         """The packet engine's `name` and the `reason` it was selected. See the `engine` setting."""
         return self._lifecycle.state.driver().engine
 
@@ -1141,7 +1141,7 @@ def has_buffered_broadcasts(node: Node) -> bool:
 
 def busy_subscribers(node: Node) -> list[str]:
     """Return the names of the subscribers that have not finished processing their messages."""
-    return node._lifecycle.subscribers.busy()
+    return node._lifecycle.subscribers.busy_labels()
 
 
 def set_test_hooks(
@@ -1179,12 +1179,12 @@ def broadcast_with_callback(
     headers: object,
     timeout: object,
     trace: str | None,
-    numbered: "OnSequenced",
+    on_sequenced: "OnSequenced",
 ) -> Awaitable[Receipt]:
     """Like `Node.broadcast_many`, but report the assigned sequence numbers to `on_sequenced`."""
     node._lifecycle.state.check_loop()
     return node._lifecycle.broadcaster.broadcast(
-        check_payloads(payloads), topic, timeout, trace, headers, numbered
+        check_payloads(payloads), topic, timeout, trace, headers, on_sequenced
     )
 
 

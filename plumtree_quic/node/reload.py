@@ -65,11 +65,11 @@ class Reloader:
         self.generation = 0
         self.revocation_reason = ""
         self._expiry_reported: set[int] = set()
-        self._stale: tuple[str, ...] = ()
+        self._stale_crls: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
         # The file state seen at the last poll, and the state that was last rejected.
-        self._seen: object = None
-        self._rejected: object = None
+        self._file_state: object = None
+        self._rejected_file_state: object = None
         self._last_policy_read = ("", "")
         self._files_error = self._policy_error = ""
 
@@ -116,18 +116,18 @@ class Reloader:
         yield from self._check_expiry()
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
-        before = self._seen
-        self._seen, problem = self._quic.poll(before, partial(_check_record_size, driver))
+        before = self._file_state
+        self._file_state, problem = self._quic.poll(before, partial(_check_record_size, driver))
         yield from self._apply_credentials(driver)
         if not problem:
-            self._files_error, self._rejected = "", None
-        elif self._seen == before:
+            self._files_error, self._rejected_file_state = "", None
+        elif self._file_state == before:
             # Wait for a second poll: at the first, only one of two files may have been written.
             self._files_error = problem
             is_reported = problem in self._quic.credentials.revocation.problems
-            if self._rejected != self._seen and not is_reported:
+            if self._rejected_file_state != self._file_state and not is_reported:
                 yield "credentials.refused", {"reason": problem}
-            self._rejected = self._seen
+            self._rejected_file_state = self._file_state
 
     def reload_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Reload the certificate, key, CA and CRLs now. See `QuicConfig.reload` for errors."""
@@ -188,8 +188,8 @@ class Reloader:
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
         unknown_reasons = tuple(driver.keys.unknown_reasons)
-        if stale != self._stale:
-            self._stale = stale
+        if stale != self._stale_crls:
+            self._stale_crls = stale
             driver.revalidate()
             yield from self._check_own_revocation(driver)
         for reason in (*revocation.problems, *stale, *unknown_reasons):

@@ -224,7 +224,8 @@ class Shutdown:
     async def _finish_subscribers(self) -> None:
         """Step 2, second half."""
         self._resume_offset = max(
-            map(self._delivery.position, self._subscribers.non_durable()), default=None
+            map(self._delivery.next_offset_of, self._subscribers.non_durable_subscriptions()),
+            default=None,
         )
         self._subscribers.close()
         deadline = self._deadline(BACKLOG_DEADLINE)
@@ -359,7 +360,7 @@ class Shutdown:
                 + (f" and {len(lagging) - 5} more" if len(lagging) > 5 else ""),
                 extra={"event": "node.unacknowledged", "peers": len(lagging)},
             )
-        elif driver.core.tracker.unreplicated() is not None and not driver.closed:
+        elif driver.core.tracker.unreplicated_range() is not None and not driver.closed:
             logger.warning(
                 "after %.3g s, no other member has confirmed this node's last messages",
                 timeout_s,

@@ -30,7 +30,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
-from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
+from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -143,7 +143,7 @@ class StateDir:
         self._create()
         warn_if_writable(self.path)
         last = read_epoch(self.path)
-        if last is not None and last <= epoch + EPOCH_SKEW_MAX_MS:
+        if last is not None and last <= epoch + MAX_EPOCH_SKEW_MS:
             epoch = max(epoch, last + 1)
         try:
             _write_atomically(self._epoch_path, str(epoch).encode())

@@ -170,7 +170,7 @@ class NodeStatus:
         core, now = self._driver.core, time.monotonic()
         return [
             Branch(origin, tree.parent, tree.children, tree.hops, max(0.0, now - tree.received_at))
-            for tree in core.broadcasts.trees.all()
+            for tree in core.broadcasts.trees.snapshots()
             if (origin := core.node_id_of(tree.origin)) is not None
         ]
 
@@ -184,7 +184,7 @@ class NodeStatus:
             for record, _ in driver.core.table.members()
             if not addresses.isdisjoint(record.addresses)
         }
-        return seed_ids | {driver.keys.node_id} if driver.dialer.own_seeds else seed_ids
+        return seed_ids | {driver.keys.node_id} if driver.dialer.self_seeds else seed_ids
 
     def unsettled(self, crashed: Collection[str] = ()) -> list[str]:
         """See `Node.unsettled`. The nodes named in `crashed` are expected to have failed."""
@@ -197,7 +197,7 @@ class NodeStatus:
         suspected = self._in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
-        missing = driver.core.overlay.missing()
+        missing = driver.core.overlay.missing_neighbors()
         if missing:
             suffix = _last_error_suffix(driver.dialer.dial_error())
             reasons.append(f"{len(missing)} links are not up: {', '.join(missing[:5])}{suffix}")
@@ -210,7 +210,7 @@ class NodeStatus:
     def _isolation_reasons(self, crashed: Collection[str]) -> list[str]:
         driver, partition = self._driver, self._current_partition()
         reasons: list[str] = []
-        seeds = set(driver.dialer.seeds) - driver.dialer.own_seeds
+        seeds = set(driver.dialer.seeds) - driver.dialer.self_seeds
         if seeds and not driver.core.seeds.count_reached(seeds):
             suffix = _last_error_suffix(driver.dialer.last_seed_error)
             reasons.append(
@@ -224,7 +224,7 @@ class NodeStatus:
         failed = [node for node in self._in_state(MemberState.DEAD) if node.name not in crashed]
         if failed:
             utc_now = datetime.datetime.now(datetime.UTC)
-            since = f" {partition.since(utc_now)}" if partition is not None else ""
+            since = f" {partition.format_since(utc_now)}" if partition is not None else ""
             reasons.append(
                 f"all other members have failed{since}, or UDP to and from them is blocked: "
                 f"{', '.join(failed[:5])}"
@@ -269,7 +269,7 @@ class NodeStatus:
         broadcasts, table = driver.core.broadcasts, driver.core.table
         partition, timestamps = self._current_partition(), self._delivery.timestamps
         deltas, window_s = self._window.growth(self._recent_counters(), now)
-        cached, new_messages = broadcasts.cache_messages(), deltas["messages"]
+        cached, new_messages = broadcasts.cached_message_count(), deltas["messages"]
         cached_s = cached * window_s / new_messages if new_messages else float("inf")
         if broadcasts.cache_usage() < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
@@ -282,15 +282,15 @@ class NodeStatus:
             dial_error=str(driver.dialer.dial_error() or ""),
             alive=self.peer_count(),
             dead=table.known_count() - table.alive_count(),
-            lost=partition.describe(utc_now) if partition is not None else "",
+            partition_summary=partition.describe(utc_now) if partition is not None else "",
             lagging=self._members_behind(),
             lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=stall.seconds(now),
             bottleneck=stall.cause,
             slowest=tuple(flow.receivers.node_ids(flow.slowest)),
-            incompatible=tuple(driver.core.legacy.unaware.values()),
-            seeds=len(set(driver.dialer.seeds) - driver.dialer.own_seeds),
-            is_seed=bool(driver.dialer.own_seeds),
+            incompatible=tuple(driver.core.legacy.unaware_peers.values()),
+            seeds=len(set(driver.dialer.seeds) - driver.dialer.self_seeds),
+            is_seed=bool(driver.dialer.self_seeds),
             seed_rejection=str(driver.dialer.seed_rejection() or ""),
             is_joining=self.is_joining and not self.has_joined,
             has_joined=self.has_joined,
@@ -298,19 +298,19 @@ class NodeStatus:
             isolated_s=self._isolation.update(links, now),
             was_linked=self._isolation.was_linked,
             known_members=table.known_count() - 1 + len(driver.dialer.missing_members()),
-            undialable=driver.signer.address if driver.reachability.is_undialable else "",
+            undialable_address=driver.signer.address if driver.reachability.is_undialable else "",
             bundles=deltas["bundles"],
             repaired=deltas["repaired"],
             grafts_failed=deltas["grafts_failed"],
-            missing=broadcasts.missing_count(),
+            overdue_ranges=broadcasts.grafted_range_count(),
             cached=cached,
             cached_bytes_share=broadcasts.cache_usage(),
-            cache_max=self._config.message_cache_max_size,
+            max_cached=self._config.message_cache_max_size,
             cached_s=cached_s,
             cache_ttl_s=self._config.message_cache_ttl,
             has_store=self._store is not None,
             unread=self._delivery.subscriptions.lagging(now - UNREAD_S),
-            store_failing=self._store.failing if self._store is not None else "",
+            store_error=self._store.failing if self._store is not None else "",
             store_write_errors=deltas["store_write_errors"],
             store_read_errors=deltas["store_read_errors"],
             store_corrupt=deltas["store_corrupt"],
@@ -322,7 +322,7 @@ class NodeStatus:
             local_health=driver.core.swim.health.score,
             not_before=leaf.not_valid_before_utc,
             not_after=leaf.not_valid_after_utc,
-            wall=utc_now,
+            utc_now=utc_now,
             clocks_ahead=ahead,
             clocks_behind=behind,
             non_members=frozenset(node for node in (*ahead, *behind) if not self._is_live(node)),

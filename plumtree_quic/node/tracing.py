@@ -66,7 +66,7 @@ class Spans:
     """Creates a node's spans. `clock` returns monotonic time in seconds."""
 
     _tracer: Tracer
-    me: NodeId
+    node_id: NodeId
     _clock: Callable[[], float] = time.monotonic
     _current: Span = trace.INVALID_SPAN
     _current_packed: bytes = b""
@@ -112,7 +112,7 @@ class Spans:
     def should_trace(self, stored: Kept) -> bool:
         """Return whether the bundle has a sampled message, and is neither replayed nor local."""
         bundle = stored.bundle
-        if not bundle.traces or stored.history or stored.origin == self.me:
+        if not bundle.traces or stored.history or stored.origin == self.node_id:
             return False
         return wire.is_sampled(bundle)
 
@@ -172,8 +172,8 @@ class Spans:
             "messaging.system": "plumtree",
             "messaging.operation.name": name,
             "messaging.operation.type": kind,
-            "messaging.client.id": self.me,
-            "plumtree.node": self.me,
+            "messaging.client.id": self.node_id,
+            "plumtree.node": self.node_id,
         }
         if topic:
             attributes["messaging.destination.name"] = topic

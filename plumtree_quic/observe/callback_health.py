@@ -27,11 +27,11 @@ class CallbackIssue:
     """
 
     label: str
-    raised: str = ""
+    error_type: str = ""
     blocked_s: float = 0.0
     is_stuck: bool = False
     concurrency: int = 0
-    waiting: int = 0
+    queued_requests: int = 0
 
 
 @attrs.define(eq=False)

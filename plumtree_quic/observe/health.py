@@ -114,7 +114,7 @@ class NodeSnapshot:
     dial_error: str = ""
     alive: int = 0
     dead: int = 0
-    lost: str = ""
+    partition_summary: str = ""
     lagging: tuple[NodeId, ...] = ()
     lagging_behind: tuple[NodeId, ...] = ()
     incompatible: tuple[NodeId, ...] = ()
@@ -130,18 +130,18 @@ class NodeSnapshot:
     isolated_s: float = 0.0
     was_linked: bool = False
     known_members: int = 0
-    undialable: str = ""
+    undialable_address: str = ""
     bundles: int = 0
     repaired: int = 0
     grafts_failed: int = 0
-    missing: int = 0
+    overdue_ranges: int = 0
     cached: int = 0
     cached_bytes_share: float = 0.0
-    cache_max: int = 1
+    max_cached: int = 1
     cached_s: float = float("inf")
     cache_ttl_s: float = 0.0
     has_store: bool = False
-    store_failing: str = ""
+    store_error: str = ""
     store_write_errors: int = 0
     store_read_errors: int = 0
     store_corrupt: int = 0
@@ -154,7 +154,7 @@ class NodeSnapshot:
     local_health: int = 0
     not_before: datetime.datetime
     not_after: datetime.datetime
-    wall: datetime.datetime
+    utc_now: datetime.datetime
     clocks_ahead: tuple[NodeId, ...] = ()
     clocks_behind: tuple[NodeId, ...] = ()
     non_members: frozenset[NodeId] = frozenset()
@@ -202,11 +202,11 @@ def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Fin
 
 
 def _reachability(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    if snapshot.undialable:
+    if snapshot.undialable_address:
         yield _degraded(
             "no other member can dial this node at its advertised address "
-            f"{snapshot.undialable}, so it can connect only to members that it can dial itself: "
-            "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)"
+            f"{snapshot.undialable_address}, so it can connect only to members that it can dial "
+            "itself: advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)"
         )
 
 
@@ -221,10 +221,10 @@ def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_F
 
 def _partition(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """A node that has lost all other members is reported by `_connectivity` instead."""
-    if snapshot.lost and snapshot.alive:
+    if snapshot.partition_summary and snapshot.alive:
         yield _degraded(
-            f"{snapshot.lost}, so the cluster may be partitioned: check UDP connectivity to those "
-            "members, and restart any that have stopped"
+            f"{snapshot.partition_summary}, so the cluster may be partitioned: check UDP "
+            "connectivity to those members, and restart any that have stopped"
         )
 
 
@@ -241,7 +241,7 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
         )
     if snapshot.ca_error:
         yield _unhealthy("this node's certificate no longer chains to a trusted CA: replace the CA")
-    remaining_s = (snapshot.not_after - snapshot.wall).total_seconds()
+    remaining_s = (snapshot.not_after - snapshot.utc_now).total_seconds()
     lifetime_s = (snapshot.not_after - snapshot.not_before).total_seconds()
     hint = "replace the file, and the node will reload it without a restart"
     date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
@@ -264,8 +264,8 @@ def _files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
 
 
 def _store(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    if snapshot.store_failing:
-        yield _unhealthy(snapshot.store_failing)
+    if snapshot.store_error:
+        yield _unhealthy(snapshot.store_error)
     elif errors := snapshot.store_write_errors + snapshot.store_read_errors:
         counts = {
             "`store.failing`": snapshot.store_write_errors,
@@ -323,10 +323,10 @@ def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
             "early (raise message_cache_ttl or message_cache_max_size, or use a store), or links "
             "are lossy",
         )
-    if snapshot.missing > limits.pending_grafts_degraded:
+    if snapshot.overdue_ranges > limits.pending_grafts_degraded:
         yield _degraded(
-            f"{snapshot.missing} announced ranges have not arrived: this node or its neighbors are "
-            "short of CPU, or links are lossy"
+            f"{snapshot.overdue_ranges} announced ranges have not arrived: this node or its "
+            "neighbors are short of CPU, or links are lossy"
         )
 
 
@@ -341,7 +341,7 @@ def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
 
 def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     """A full cache is harmless with a store, which retains the messages anyway."""
-    by_count, by_bytes = snapshot.cached / snapshot.cache_max, snapshot.cached_bytes_share
+    by_count, by_bytes = snapshot.cached / snapshot.max_cached, snapshot.cached_bytes_share
     share = max(by_count, by_bytes)
     hint = "raise message_cache_max_size, or use a store" if by_count >= by_bytes else "use a store"
     if share > limits.cache_utilization_degraded and not snapshot.has_store:
@@ -375,9 +375,9 @@ def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_F
 
 def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     for issue in snapshot.callback_issues:
-        if issue.raised:
+        if issue.error_type:
             yield _degraded(
-                f"{issue.label} keeps raising exceptions (last: {issue.raised}): see the log "
+                f"{issue.label} keeps raising exceptions (last: {issue.error_type}): see the log "
                 "for the traceback"
             )
         if issue.blocked_s:
@@ -387,10 +387,10 @@ def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Findi
             )
         if issue.is_stuck:
             yield _degraded(f"{issue.label} is stuck: add a timeout to whatever it is waiting for")
-        if issue.waiting:
+        if issue.queued_requests:
             yield _degraded(
                 f"{issue.label} is saturated, with {issue.concurrency} requests running and "
-                f"{issue.waiting} queued: add members, or raise its `concurrency`"
+                f"{issue.queued_requests} queued: add members, or raise its `concurrency`"
             )
 
 

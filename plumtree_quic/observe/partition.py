@@ -32,18 +32,18 @@ class Partition:
     """
 
     members: tuple[NodeId, ...]
-    known: int
+    total_members: int
     age_s: float
 
-    def since(self, utc_now: datetime.datetime) -> str:
+    def format_since(self, utc_now: datetime.datetime) -> str:
         """Format the time of the first failure, given the current UTC time `utc_now`."""
         return f"since {utc_now - datetime.timedelta(seconds=self.age_s):%Y-%m-%d %H:%M} UTC"
 
     def describe(self, utc_now: datetime.datetime) -> str:
         """Describe which members are lost, and since when."""
         return (
-            f"this node has lost {len(self.members)} of {self.known} members {self.since(utc_now)} "
-            f"({format_members(self.members)})"
+            f"this node has lost {len(self.members)} of {self.total_members} members "
+            f"{self.format_since(utc_now)} ({format_members(self.members)})"
         )
 
 

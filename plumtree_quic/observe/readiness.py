@@ -26,9 +26,9 @@ def evaluate_readiness(snapshot: NodeSnapshot) -> tuple[str, ...]:
 
 
 def _certificate(snapshot: NodeSnapshot) -> Iterator[str]:
-    if snapshot.wall < snapshot.not_before:
+    if snapshot.utc_now < snapshot.not_before:
         yield f"this node's certificate is not valid before {snapshot.not_before}"
-    if snapshot.wall > snapshot.not_after:
+    if snapshot.utc_now > snapshot.not_after:
         yield f"this node's certificate expired at {snapshot.not_after}"
     if snapshot.revocation_reason:
         yield "this node's certificate is revoked, or denied by its own policy"
@@ -37,8 +37,8 @@ def _certificate(snapshot: NodeSnapshot) -> Iterator[str]:
 
 
 def _store(snapshot: NodeSnapshot) -> Iterator[str]:
-    if snapshot.store_failing:
-        yield f"publishing is disabled, because the store is not writable: {snapshot.store_failing}"
+    if snapshot.store_error:
+        yield f"publishing is disabled, because the store is not writable: {snapshot.store_error}"
 
 
 def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:

@@ -295,7 +295,7 @@ class Equivocated:
     """
 
     bundle: Bundle
-    held: Bundle | None
+    original: Bundle | None
 
 
 Effect = (

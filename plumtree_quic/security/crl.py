@@ -97,14 +97,14 @@ class Crl:
         self.signer = self.signer or ca
         return True
 
-    def names_issuer(self, ca: x509.Certificate) -> bool:
+    def matches_issuer(self, ca: x509.Certificate) -> bool:
         """Whether the CRL's issuer name and key identifier match `ca`."""
         name, key_id = _name_and_key_id(ca)
         return name == self.name and (key_id == self.key_id or None in (key_id, self.key_id))
 
     def unusable_reason(self, ca: x509.Certificate) -> str:
         """Return why this CRL from `ca` cannot prove that a certificate is unrevoked, or ""."""
-        if not self.names_issuer(ca):
+        if not self.matches_issuer(ca):
             return (
                 f"its issuer {format_name(self.issuer)} or key identifier differs from that of its "
                 f"CA {format_name(ca.subject)}; issue it with the CA's exact name"

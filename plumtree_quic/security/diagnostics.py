@@ -21,7 +21,7 @@ from plumtree_quic.security.identity import (
     Alert,
     CheckFailed,
     is_issued_by,
-    is_strong,
+    is_strong_key,
     may_issue_nodes,
 )
 
@@ -314,7 +314,7 @@ def _ca_problem(cert: x509.Certificate) -> str | None:
             "has an extendedKeyUsage that excludes TLS clients; use a CA without that "
             "extension, or with clientAuth and serverAuth in it"
         )
-    if not is_strong(public_key_of(cert)):
+    if not is_strong_key(public_key_of(cert)):
         return (
             f"has an unsupported key type, {describe_key(public_key_of(cert))}; a CA needs EC up "
             "to P-521, Ed25519 or RSA of at least 2048 bits"

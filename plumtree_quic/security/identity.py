@@ -38,7 +38,7 @@ UNSUPPORTED_KEY = "it cannot check our kind of key"
 
 CLOCK_IS_WRONG = "our own clock is wrong"
 """The failure reason if the local clock is earlier than EARLIEST_VALID_TIME."""
-MIN_CLOCK = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+EARLIEST_VALID_TIME = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 """This release did not exist before this date, so an earlier clock must be wrong."""
 
 _ALLOWED_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
@@ -162,7 +162,7 @@ def _is_supported_key(key: object) -> bool:
     if isinstance(key, rsa.RSAPublicKey):
         is_size_ok = MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS
         return is_size_ok and key.public_numbers().e <= MAX_RSA_EXPONENT
-    return is_strong(key)
+    return is_strong_key(key)
 
 
 def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
@@ -179,7 +179,7 @@ def check_clock(now: datetime.datetime) -> None:
     Raises:
         CheckFailed: `now` is before EARLIEST_VALID_TIME. The reason is CLOCK_IS_WRONG.
     """
-    if now < MIN_CLOCK:
+    if now < EARLIEST_VALID_TIME:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, CLOCK_IS_WRONG)
 
 
@@ -227,12 +227,12 @@ def _path_problem(path: Sequence[x509.Certificate]) -> str:
         # Ed25519 has a built-in hash.
         if not isinstance(cert.signature_hash_algorithm, (*_ALLOWED_HASHES, NoneType)):
             return f"signed with {cert.signature_hash_algorithm.name}"
-    if not is_strong(public_key_of(anchor)):
+    if not is_strong_key(public_key_of(anchor)):
         return f"the CA's key is {_describe_key(public_key_of(anchor))}"
     return "" if all(map(may_issue_nodes, path[1:])) else "a CA on the path is not for TLS clients"
 
 
-def is_strong(ca_key: object) -> bool:
+def is_strong_key(ca_key: object) -> bool:
     """Whether a CA key is strong enough to sign node certificates."""
     match ca_key:
         case ec.EllipticCurvePublicKey():

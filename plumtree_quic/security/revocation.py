@@ -200,7 +200,7 @@ class Revocation:
 
 def _is_usable(crl: Crl, ca: x509.Certificate) -> bool:
     """Whether `crl` can establish that a certificate issued by `ca` is not revoked."""
-    return crl.names_issuer(ca) and crl.is_signed_by(ca) and not crl.unusable_reason(ca)
+    return crl.matches_issuer(ca) and crl.is_signed_by(ca) and not crl.unusable_reason(ca)
 
 
 def _missing_crl_message(ca: x509.Certificate) -> str:
@@ -215,7 +215,7 @@ def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     if file.is_damaged or (had_crls and not file.crls):
         return "is not a valid CRL (PEM or DER); copy it again"
     for crl in file.crls:
-        if crl.signer is None and any(map(crl.names_issuer, issuers.candidates(crl))):
+        if crl.signer is None and any(map(crl.matches_issuer, issuers.candidates(crl))):
             return f"is not signed by the trusted CA {format_name(crl.issuer)}; copy it again"
     return ""
 

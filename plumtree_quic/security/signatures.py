@@ -85,7 +85,7 @@ class Signer:
             for kind in SignatureKind
         }
 
-    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
+    def signing_function(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return a function that signs a header and a body, for the `wire.build_*` functions."""
         prefix = self._context[kind]
         key = self._key

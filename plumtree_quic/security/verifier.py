@@ -214,16 +214,16 @@ class MessageVerifier:
     ) -> tuple[Hello, SignatureVerdict]:
         """Check the record in a Hello. The endpoint has already matched it to the TLS identity.
 
-        The peer may include an older record of this node (`yours`). That record is removed from the
+        The peer may include an older record of this node (`receiver_record`). That record is removed from the
         returned Hello unless it has a valid signature from this node.
         """
         verdict = self._check(self._checker.check_record, hello.record, now)
-        yours = hello.yours
-        if yours is not None and (
-            yours.node_id != local_id
-            or self._checker.check_record(yours, now) is not SignatureVerdict.GOOD
+        our_record = hello.receiver_record
+        if our_record is not None and (
+            our_record.node_id != local_id
+            or self._checker.check_record(our_record, now) is not SignatureVerdict.GOOD
         ):
-            hello = attrs.evolve(hello, yours=None)
+            hello = attrs.evolve(hello, receiver_record=None)
         return hello, verdict
 
     def admit(self, peer: NodeId, frame: Frame, now: float) -> AdmitResult:

@@ -171,7 +171,7 @@ class Cluster(World[Host]):
         self._remove_stopped()
         live = frozenset(self.hosts)
         return all(
-            host.core.table.alive_count() == len(live) and host.view() == live
+            host.core.table.alive_count() == len(live) and host.alive_names() == live
             for host in self.hosts.values()
         )
 
@@ -280,7 +280,7 @@ class Cluster(World[Host]):
                 rest = [name for name in self.identities if name not in fault.names]
                 self.partition(fault.names, rest)
                 self.time.after(fault.seconds, self.partition)
-            case "weather":
+            case "conditions":
                 assert fault.conditions is not None
                 self.network.conditions = fault.conditions
             case _:

@@ -101,7 +101,7 @@ class _SimEngine:
 class _DialPolicy:
     """The peer that a dial expects, or None to accept any."""
 
-    expected: NodeId | None
+    expected_peer: NodeId | None
 
 
 @attrs.define(eq=False, repr=False, weakref_slot=False)
@@ -418,7 +418,7 @@ class SimEndpoint:
         if link.ended:
             return
         link.ended = True
-        expected = link.policy.expected
+        expected = link.policy.expected_peer
         if expected is None or expected not in self._links:
             self.emit(DialFailed(link.address, expected, error, incompatible=is_rejected))
         self._reconnector.on_dial_failed(link, self.now())
@@ -430,7 +430,7 @@ class SimEndpoint:
         local_id, peer = self.process.id, other.process.id
         if link.ended:
             return
-        if link.policy.expected not in (None, peer):
+        if link.policy.expected_peer not in (None, peer):
             self.fail(link, IdentityError(f"unexpected peer {peer}"))
             return
         our_key_id, their_key_id = self.process.key.key_id, other.process.key.key_id
@@ -471,10 +471,10 @@ class SimEndpoint:
             features=self._features,
             cluster="sim",
             record=self._delegate.local_record(),
-            datagram_bytes_max=MAX_DATAGRAM_BYTES,
+            max_datagram_bytes=MAX_DATAGRAM_BYTES,
             link_id=self._rng.randbytes(16),
             wanted=self._reconnector.wants_link(peer),
-            yours=self._delegate.peer_record(peer),
+            receiver_record=self._delegate.peer_record(peer),
         )
         decoded = wire.decode(Lane.CONTROL, wire.encode(hello))
         assert isinstance(decoded, Hello)

@@ -41,7 +41,7 @@ NodeFaultKind = Literal[
     "break", "silent_break", "crash", "pause", "suspend", "slow", "clock", "cut"
 ]
 """Faults that affect one or two nodes."""
-NetworkFaultKind = Literal["partition", "weather"]
+NetworkFaultKind = Literal["partition", "conditions"]
 """Faults that affect the whole network."""
 ChaosFaultKind = Literal["full_disk", "busy_disk", "flood", "debt"]
 """Faults that only the chaos scenario injects, where nodes have stores."""
@@ -58,7 +58,7 @@ class Fault:
         flood: the first node sends the second more frames than its quota allows.
         debt: the second node has exhausted its signature quota at the first, which drops its signed
             frames.
-        weather: the network changes to `conditions`.
+        conditions: the network changes to the fault's `conditions`.
 
     Attributes:
         at: seconds from the start of the schedule.
@@ -124,7 +124,7 @@ def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...
         case "partition":
             side = tuple(rng.sample(names, rng.randrange(1, len(names))))
             return Fault(at, kind, side, _random_duration(rng))
-    assert kind == "weather", kind
+    assert kind == "conditions", kind
     return Fault(at, kind, conditions=random_conditions(rng))
 
 

@@ -51,7 +51,7 @@ class FifoChecker:
         subscriber = self._subscribers.get(run)
         if subscriber is None:
             queue: HoldBackQueue[_Item] = HoldBackQueue(
-                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=MAX_ITEMS
+                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, max_items=MAX_ITEMS
             )
             subscriber = self._subscribers[run] = _OrderedSubscriber(queue)
         bundle = effect.bundle
@@ -105,7 +105,7 @@ class FifoChecker:
                 f"{subscriber.released}, holds {queue.held} and dropped {queue.late} as late"
             )
 
-    def held(self) -> int:
+    def held_count(self) -> int:
         """Return the number of messages held back at live nodes."""
         return sum(
             subscriber.queue.held

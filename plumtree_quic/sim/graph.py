@@ -30,7 +30,7 @@ class Graph:
     links: Mapping[str, Mapping[str, float]]
 
     @classmethod
-    def of(cls, cluster: Cluster) -> "Graph":
+    def from_cluster(cls, cluster: Cluster) -> "Graph":
         """Build the graph of the links that are currently up at both ends."""
         links = {
             name: {

@@ -161,10 +161,10 @@ class Host:
         self.run = ProcessRun(name, epoch)
         self.strikes: list[Strike] = []
         self.rejections: list[tuple[NodeId, Rejection]] = []
-        self.superseded: int | None = None
+        self.superseded_by_epoch: int | None = None
         self.peak_overlay_links = self.peak_join_links = 0
         self.consumer: Callable[[Kept], None] | None = None
-        self.direct: Callable[[NodeId, Direct], None] = lambda *_: None
+        self.direct_handler: Callable[[NodeId, Direct], None] = lambda *_: None
         self.slept_s = 0.0
         self._clock_ahead_s = 0.0
         self._paused_until = 0.0
@@ -226,9 +226,9 @@ class Host:
         return _SimCore(self, *args, directory=self._directory, **settings)
 
     def _make_endpoint(
-        self, address: Address, *args: Any, me: NodeId, **kwargs: Any
+        self, address: Address, *args: Any, local_id: NodeId, **kwargs: Any
     ) -> SimEndpoint:
-        assert me == self.id
+        assert local_id == self.id
         self.endpoint = SimEndpoint(self, address, self.loop.time, *args, **kwargs)
         return self.endpoint
 
@@ -260,13 +260,13 @@ class Host:
 
     def publish(self, *payloads: bytes, topic: str = "") -> Bundle:
         """Broadcast these messages now, ignoring backpressure. Return the last bundle."""
-        self.queue(*(payloads or (b"x" * 64,)), topic=topic)
+        self.enqueue(*(payloads or (b"x" * 64,)), topic=topic)
         self.driver.publisher.flush()
         self.loop.run_ready()
         assert self._last_bundle is not None
         return self._last_bundle
 
-    def queue(self, *payloads: bytes, topic: str = "") -> None:
+    def enqueue(self, *payloads: bytes, topic: str = "") -> None:
         """Queue these messages for broadcast, subject to normal batching."""
         publisher, remaining = self.driver.publisher, payloads
         while remaining:
@@ -283,7 +283,7 @@ class Host:
         """Return the state of another node, as this node sees it."""
         return self.core.table.state_of(member_key(sim_id(name)))
 
-    def view(self) -> frozenset[str]:
+    def alive_names(self) -> frozenset[str]:
         """Return the names of the nodes that this node considers alive, including itself."""
         members = self.core.table.members()
         return frozenset(rec.node_id.name for rec, state in members if state is MemberState.ALIVE)
@@ -314,7 +314,7 @@ class Host:
         self.driver.start()
         peers = [(record.node_id, record.addresses) for record in remembered]
         if peers:
-            self.driver.dialer.remember(peers)
+            self.driver.dialer.dial_remembered(peers)
         self.driver.dialer.dial_seeds([self.world.seed_address(seed) for seed in seeds])
         self.loop.run_ready()
 
@@ -337,8 +337,8 @@ class Host:
 
     def on_superseded(self, other: Superseded) -> None:
         """Stop this process, because a newer one has its ID."""
-        if self.superseded is None:
-            self.superseded = other.epoch
+        if self.superseded_by_epoch is None:
+            self.superseded_by_epoch = other.epoch
             self.on_core_event(other)
             self._time.after(0.0, self.world.on_superseded, self)
 
@@ -491,7 +491,7 @@ class Host:
 
     def on_direct(self, peer: NodeId, message: Direct) -> None:
         """Pass a direct message to `direct_handler`."""
-        self.direct(peer, message)
+        self.direct_handler(peer, message)
 
     def _ignore(self, *_: object) -> None:
         pass
@@ -533,7 +533,7 @@ class Host:
         known, existing = self.core.table.known_count(), len(self.world.identities)
         if known > existing:
             raise Violation(f"{self.name} knows {known} members, but only {existing} exist")
-        ranges = self.core.broadcasts.pending_range_count()
+        ranges = self.core.broadcasts.missing_range_count()
         max_ranges = (MAX_ANNOUNCED_IDS + self.config.sync.max_batch_size) * (len(self.links) + 1)
         if ranges > max_ranges:
             raise Violation(f"{self.name} is waiting for too many ranges: {ranges}")

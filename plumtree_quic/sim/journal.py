@@ -267,7 +267,7 @@ class Journal:
         """Record an event that a core reported."""
         self.counts[type(effect).__name__] += 1
         if self.log is not None:
-            self.log(f"{now:.6f} {run.name} {describe(effect)}")
+            self.log(f"{now:.6f} {run.name} {format_event(effect)}")
         if isinstance(effect, MemberLagging | CaughtUp | FellBehind):
             self.lag_events.append((run, effect))
         if isinstance(effect, _MEMBER_EVENTS):
@@ -304,7 +304,7 @@ class Journal:
 
     # --- results ----------------------------------------------------------------------------------
 
-    def published(self) -> int:
+    def published_count(self) -> int:
         """Return the number of bundles broadcast so far, for use as a later `since` argument."""
         return len(self._published)
 
@@ -370,14 +370,14 @@ class Journal:
             frames=self.frames,
             virtual_s=virtual_s,
             detections=tuple(self._detection(at, run) for at, run in self.crashes),
-            trace=self.trace(),
+            trace=self.trace_hash(),
         )
 
     def _flush_hash(self) -> None:
         self._hash.update(b"".join(self._unhashed))
         self._unhashed.clear()
 
-    def trace(self) -> str:
+    def trace_hash(self) -> str:
         """Return a hash of everything that happened, in order. Equal seeds give equal hashes."""
         self._flush_hash()
         return self._hash.hexdigest()
@@ -435,7 +435,7 @@ def _is_in_digests(digests: Iterable[Digest], bundle: Bundle) -> bool:
     )
 
 
-def describe(effect: Effect) -> str:
+def format_event(effect: Effect) -> str:
     """Return an event's type and the name of the node that it concerns."""
     source = getattr(effect, "record", effect)
     node_id = getattr(source, "node_id", None) or getattr(effect, "peer", None)

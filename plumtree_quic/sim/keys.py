@@ -30,7 +30,7 @@ class SimKey:
     key_id: bytes
     algorithm: SignatureAlgorithm = SignatureAlgorithm.ED25519
 
-    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
+    def signing_function(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return the `sign` callback for `wire.build_*`."""
         return lambda header, body: _mac(self.secret, kind, header, body)
 

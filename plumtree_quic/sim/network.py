@@ -27,13 +27,13 @@ IDLE_S = 15.0
 MAX_DATAGRAM_BYTES = 1_100
 FRAME_OVERHEAD_BYTES = 4
 # Maximum backoff for retransmissions to an unreachable receiver.
-RETRY_MAX_S = 3.0
+MAX_RETRY_S = 3.0
 MAX_LOSSES = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
 REPLAY_DELAY_S = (0.05, 5.0)
 # A small frame that reaches many nodes is decoded only once. These limit the size of that cache.
-MAX_DECODE_CACHE = 20_000
+MAX_CACHED_FRAMES = 20_000
 MAX_CACHED_FRAME_BYTES = 2_048
 SLOTS_PER_S = 1_000
 
@@ -350,7 +350,7 @@ class LinkEnd:
         if conditions.loss:
             pto, losses = self.pto_s, 0
             while losses < MAX_LOSSES and network.random() < conditions.loss:
-                delay += min(pto * (1 << losses), RETRY_MAX_S)
+                delay += min(pto * (1 << losses), MAX_RETRY_S)
                 losses += 1
             self.packets += losses
             self.lost += losses
@@ -366,7 +366,7 @@ class LinkEnd:
             return
         time, owner = network.time, other.owner
         if self.peer in network.stalled and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
-            time.after(RETRY_MAX_S, self._arrive, lane)
+            time.after(MAX_RETRY_S, self._arrive, lane)
             return
         reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
         if not reachable or not owner.is_running():
@@ -374,7 +374,7 @@ class LinkEnd:
                 # The frame waits in the socket buffer.
                 time.after(paused_s, self._arrive, lane)
                 return
-            wait = min(self.pto_s * (1 << min(lane.attempts, 16)), RETRY_MAX_S)
+            wait = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRY_S)
             lane.attempts += 1
             time.after(wait, self._arrive, lane)
             return
@@ -410,7 +410,7 @@ class LinkEnd:
         reachable = network.is_intact or network.can_reach(self.peer, owner.id)
         if lost or not reachable or not owner.is_running():
             # The packet would be retransmitted, and acknowledged again.
-            time.after(min(self.pto_s, RETRY_MAX_S), self._on_ack, arrived)
+            time.after(min(self.pto_s, MAX_RETRY_S), self._on_ack, arrived)
             return
         self._acked = arrived
         newest = tuple(self._arrived)
@@ -508,7 +508,7 @@ class LinkEnd:
         """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
         if not self._is_probing:
             self._is_probing = True
-            wait_s = min(self.pto_s * (1 << min(attempts, 16)), RETRY_MAX_S)
+            wait_s = min(self.pto_s * (1 << min(attempts, 16)), MAX_RETRY_S)
             self.network.time.after(wait_s, self._probe, self.acknowledged_at, attempts)
 
     def _probe(self, acknowledged_at: float, attempts: int) -> None:
@@ -543,7 +543,7 @@ class LinkEnd:
     def _closed_by_peer(self, reason: str) -> None:
         if not self.owner.is_running():
             # The process finds out when it resumes.
-            self.network.time.after(RETRY_MAX_S, self._closed_by_peer, reason)
+            self.network.time.after(MAX_RETRY_S, self._closed_by_peer, reason)
         elif self.up:
             self._mark_down(reason)
 
@@ -564,7 +564,7 @@ class LinkEnd:
             self.link.closed_by, self.link.close_code = None, 0
             self._mark_down("idle")
         else:
-            self.network.time.after(RETRY_MAX_S, self.check_idle)
+            self.network.time.after(MAX_RETRY_S, self.check_idle)
 
 
 class Connection:
@@ -699,7 +699,7 @@ class Network:
         if message is None:
             message = decoder.decode(lane, body)
             if len(body) <= MAX_CACHED_FRAME_BYTES and not isinstance(message, Digest):
-                if len(self._decoded) >= MAX_DECODE_CACHE:
+                if len(self._decoded) >= MAX_CACHED_FRAMES:
                     self._decoded.clear()
                 self._decoded[body] = message
         return message

@@ -67,7 +67,7 @@ class MemoryStore:
         self._chain_refs: Counter[bytes] = Counter()
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._messages = self._bytes = self._evicted = self._unacked = 0
-        self._tickets = 0
+        self._last_ticket = 0
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
 
@@ -216,8 +216,8 @@ class MemoryStore:
         }
 
     def _next_ticket(self) -> int:
-        self._tickets += 1
-        return self._tickets
+        self._last_ticket += 1
+        return self._last_ticket
 
     def _shrink(self, now_ms: int) -> None:
         oldest_ms = now_ms - int(self.retention_s * 1000)
@@ -253,7 +253,7 @@ class MemoryStore:
             del self._offsets[: self._evicted_prefix]
             self._evicted_prefix = 0
         if evicted and self._on_commit is not None:
-            self._on_commit(Committed(self._tickets, tuple(evicted)))
+            self._on_commit(Committed(self._last_ticket, tuple(evicted)))
 
     def _release(self, stored: Kept) -> None:
         bundle = stored.bundle

@@ -18,7 +18,7 @@ MAX_GUEST_USERS = 64
 _SEPARATOR = "\0"
 
 
-def key_of(store: MessageStore, name: str, uid: int | None) -> str:
+def subscription_key(store: MessageStore, name: str, uid: int | None) -> str:
     """Return the store key for a name. `uid` identifies a guest, or is None for the owner.
 
     Raises:

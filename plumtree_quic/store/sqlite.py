@@ -96,7 +96,7 @@ class _Batch:
     operations: list[Operation] = attrs.field(factory=list)
     ticket: int = 0
     puts: int = 0
-    bytes: int = 0
+    size_bytes: int = 0
 
 
 @attrs.frozen
@@ -105,8 +105,8 @@ class _ReadRequest:
 
     statement: str
     arguments: dict[str, object]
-    bytes_max: int
-    done: Callable[[Page], None]
+    max_bytes: int
+    callback: Callable[[Page], None]
 
 
 class _LogThrottle:
@@ -165,7 +165,7 @@ class SqliteStore:
         self._limits = Limits(self.retention_s, self.messages_max, self.bytes_max)
         self._synchronous = synchronous
         self._connect = connect
-        self._lock: int | None = None
+        self._lock_fd: int | None = None
         # The file's (device, inode), to detect that it was deleted or replaced.
         self._inode = (0, 0)
         # A permanent error, which stays in `failing` even after a successful write.
@@ -179,7 +179,7 @@ class SqliteStore:
         self._changed = threading.Condition()
         self._batch = _Batch()
         self._last_ticket = 0
-        self._waiting = 0
+        self._queued_operations = 0
         self._close_deadline: float | None = None
         # Each of these is written by one thread and read by `stats`.
         self._sizes = Sizes()
@@ -205,7 +205,7 @@ class SqliteStore:
         Raises:
             StoreError: the store is unusable. The message gives the file and a suggested fix.
         """
-        if self._lock is not None:
+        if self._lock_fd is not None:
             hint = "give each node its own store"
             raise store_error(self._path, "the store is already open", hint)
         if was_open(self._path):
@@ -221,7 +221,7 @@ class SqliteStore:
             prepare(db, self._path)
             writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
-            self._unowned, self._inode = writer.unowned(), _inode(self._path)
+            self._unowned, self._inode = writer.unowned_readers(), _inode(self._path)
             opened.append(connect_reader(self._path))
         except BaseException as error:
             for connection in reversed(opened):
@@ -230,7 +230,7 @@ class SqliteStore:
             if isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
                 raise open_error(self._path, error) from None
             raise
-        self._lock = lock
+        self._lock_fd = lock
         self._reset()
         self.head = writer.head
         self._readers = {
@@ -238,20 +238,20 @@ class SqliteStore:
             for name, (start, acked) in writer.readers.items()
         }
         self._update_stats(result)
-        self._writer = self._make_thread("store-writer", self._write_loop, writer, db)
-        self._reader = self._make_thread("store-reader", self._read_loop, opened[1], decode)
+        self._writer_thread = self._make_thread("store-writer", self._write_loop, writer, db)
+        self._reader_thread = self._make_thread("store-reader", self._read_loop, opened[1], decode)
         try:
-            self._reader.start()
-            self._writer.start()
+            self._reader_thread.start()
+            self._writer_thread.start()
         except RuntimeError as error:
             # The process cannot start another thread. Nothing is queued yet.
             self._reads.put(None)
-            if self._reader.ident is None:
+            if self._reader_thread.ident is None:
                 opened[1].close()
             else:
-                self._reader.join()
+                self._reader_thread.join()
             db.close()
-            self._lock = None
+            self._lock_fd = None
             os.close(lock)
             problem = f"cannot start its two threads: {error}"
             raise store_error(self._path, problem, "raise the thread limit")
@@ -260,7 +260,7 @@ class SqliteStore:
     def _reset(self) -> None:
         """Reset the state left by a previous `close`. Both threads must have exited."""
         self._batch, self._reads = _Batch(), queue.SimpleQueue()
-        self._waiting = self.waiting_bytes = 0
+        self._queued_operations = self.waiting_bytes = 0
         self._close_deadline = self._callbacks = None
         self._corrupt_offsets.clear()
         self.failing = self._fatal_error = ""
@@ -271,16 +271,16 @@ class SqliteStore:
 
     def close(self) -> None:
         """Flush pending writes, retrying for up to CLOSE_TIMEOUT_S, and release the file."""
-        if self._lock is None:
+        if self._lock_fd is None:
             return
-        lock, self._lock = self._lock, None
+        lock, self._lock_fd = self._lock_fd, None
         with self._changed:
             self._close_deadline = time.monotonic() + CLOSE_TIMEOUT_S
             self._changed.notify_all()
         self._reads.put(None)
-        self._reader.join(JOIN_TIMEOUT_S)
-        self._writer.join(CLOSE_TIMEOUT_S + JOIN_TIMEOUT_S)
-        if self._reader.is_alive() or self._writer.is_alive():
+        self._reader_thread.join(JOIN_TIMEOUT_S)
+        self._writer_thread.join(CLOSE_TIMEOUT_S + JOIN_TIMEOUT_S)
+        if self._reader_thread.is_alive() or self._writer_thread.is_alive():
             # The threads may still be writing, so keep the lock.
             logger.error(
                 "store %s: the disk is not responding; the file stays locked until process exit",
@@ -394,7 +394,7 @@ class SqliteStore:
             "store_commit_errors": self._commit_errors,
             "store_read_errors": self._read_errors,
             "store_corrupt": self._corrupt,
-            "store_waiting": self._waiting,
+            "store_waiting": self._queued_operations,
         }
 
     # --- thread coordination --------------------------------------------------------------------
@@ -407,8 +407,8 @@ class SqliteStore:
             batch.operations.append(operation)
             batch.ticket = self._last_ticket
             batch.puts += raw_bytes > 0
-            batch.bytes += raw_bytes
-            self._waiting += 1
+            batch.size_bytes += raw_bytes
+            self._queued_operations += 1
             self.waiting_bytes += raw_bytes
             self._changed.notify()
             return self._last_ticket
@@ -448,7 +448,7 @@ class SqliteStore:
             if not self._commit(writer, batch):
                 break
         # SQLite can truncate the write-ahead log only when there are no readers.
-        self._reader.join(JOIN_TIMEOUT_S)
+        self._reader_thread.join(JOIN_TIMEOUT_S)
         try:
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         except sqlite3.Error:
@@ -487,8 +487,8 @@ class SqliteStore:
         self._update_stats(result)
         self._commits += 1
         with self._changed:
-            self._waiting -= len(batch.operations)
-            self.waiting_bytes -= batch.bytes
+            self._queued_operations -= len(batch.operations)
+            self.waiting_bytes -= batch.size_bytes
         if self.failing != self._fatal_error:
             self.failing = self._fatal_error
             self._failing_log.reset()
@@ -528,7 +528,7 @@ class SqliteStore:
 
     def _on_commit_error(self, error: Exception) -> None:
         self._commit_errors += 1
-        waiting, reason = self._waiting, safe_message(error)
+        waiting, reason = self._queued_operations, safe_message(error)
         self.failing = (
             f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and "
             "retried every second; check whether the disk is full or failing"
@@ -591,7 +591,7 @@ class SqliteStore:
                         exc_info=error if not isinstance(error, sqlite3.Error) else None,
                         extra={"event": "store.unreadable", "reason": reason},
                     )
-            self._post(partial(request.done, page))
+            self._post(partial(request.callback, page))
         db.close()
 
     def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _ReadRequest) -> Page:
@@ -604,7 +604,7 @@ class SqliteStore:
                 if stored is None:
                     self._discard_corrupt(columns[0])
                     continue
-                if bundles and size + len(stored.bundle.raw) > request.bytes_max:
+                if bundles and size + len(stored.bundle.raw) > request.max_bytes:
                     return Page(tuple(bundles), more=True)
                 size += len(stored.bundle.raw)
                 bundles.append(stored)

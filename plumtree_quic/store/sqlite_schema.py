@@ -47,7 +47,7 @@ _SUFFIXES = ("", "-wal", "-shm", "-journal")
 # --- schema -------------------------------------------------------------------------------------
 
 
-def _create(db: sqlite3.Connection) -> None:
+def _create_schema(db: sqlite3.Connection) -> None:
     """Create schema version 1 in an empty database."""
     for statement in (
         "CREATE TABLE bundles (at INTEGER PRIMARY KEY, origin BLOB NOT NULL, epoch INTEGER NOT NULL"
@@ -71,7 +71,7 @@ def _create(db: sqlite3.Connection) -> None:
     db.execute("INSERT INTO meta VALUES (1, 1, 0, 0, ?)", (checksum(1, 0, 0),))
 
 
-MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create]
+MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create_schema]
 """Entry n migrates version n to n + 1 in a transaction. The length is the current version."""
 
 
@@ -253,7 +253,7 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
         StoreError: the file is damaged, or belongs to another program or a newer version.
         sqlite3.Error: the file cannot be read or written.
     """
-    version = _check(db, path)
+    version = _check_integrity(db, path)
     if version < len(MIGRATIONS):
         with transaction(db):
             for step in range(version, len(MIGRATIONS)):
@@ -276,14 +276,14 @@ def verify_file(path: Path, max_bytes: int = 0) -> None:
         _check_files(path, max_bytes)
         uri = f"{path.absolute().as_uri()}?{mode}"
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S)) as db:
-            _check(db, path)
+            _check_integrity(db, path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         raise open_error(path, error) from None
 
 
-def _check(db: sqlite3.Connection, path: Path) -> int:
+def _check_integrity(db: sqlite3.Connection, path: Path) -> int:
     """Check the file's integrity, and return its schema version."""
-    version = _version(db, path)
+    version = _check_version(db, path)
     # Unlike quick_check, this verifies the index, which reads rely on.
     result = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if result != "ok":
@@ -291,7 +291,7 @@ def _check(db: sqlite3.Connection, path: Path) -> int:
     return version
 
 
-def _version(db: sqlite3.Connection, path: Path) -> int:
+def _check_version(db: sqlite3.Connection, path: Path) -> int:
     version: int = db.execute("PRAGMA user_version").fetchone()[0]
     application_id = db.execute("PRAGMA application_id").fetchone()[0]
     if application_id != APPLICATION_ID:
@@ -325,7 +325,7 @@ def transaction(db: sqlite3.Connection) -> Iterator[None]:
 
 # --- rows ---------------------------------------------------------------------------------------
 
-_BUNDLE_HEAD = struct.Struct(">QQQQHHQHH")
+_BUNDLE_HEADER = struct.Struct(">QQQQHHQHH")
 
 
 def checksum(*fields: int | bytes) -> int:
@@ -367,7 +367,7 @@ class BundleRow:
         Raises:
             TypeError, ValueError, struct.error: a column has the wrong type.
         """
-        head = _BUNDLE_HEAD.pack(
+        head = _BUNDLE_HEADER.pack(
             self.offset,
             self.epoch,
             self.first,

@@ -43,8 +43,8 @@ class Limits:
     """The store's retention limits."""
 
     retention_s: float
-    messages_max: int
-    bytes_max: int
+    max_messages: int
+    max_bytes: int
 
 
 @attrs.frozen
@@ -147,13 +147,13 @@ class SqliteWriter:
         self._limits = limits
         self._clear()
         # Whether the in-memory state must be reloaded from the file.
-        self._stale = True
+        self._is_stale = True
         # Ticket and result of a batch whose COMMIT may or may not have succeeded.
         self._in_doubt: tuple[int, BatchResult] | None = None
 
     def _clear(self) -> None:
         self.head = 1
-        self._applied = self._joined = 0
+        self._applied_ticket = self._joined = 0
         self._bundles = self._messages = self._bytes = 0
         self._streams: defaultdict[StreamKey, _Stream] = defaultdict(_Stream)
         self.readers: dict[str, tuple[int, Intervals]] = {}
@@ -179,7 +179,7 @@ class SqliteWriter:
         damaged = self._damaged_rows()
         with transaction(self._db):
             # Always write, so that a read-only file is detected at startup.
-            head, _, joined = self._meta()
+            head, _, joined = self._read_meta()
             self._db.execute("UPDATE meta SET applied = 0, crc = ?", (checksum(head, 0, joined),))
             self._db.executemany("DELETE FROM bundles WHERE at = ?", damaged)
             self._db.execute(
@@ -188,7 +188,7 @@ class SqliteWriter:
             self._db.execute(
                 "DELETE FROM chains WHERE key_id NOT IN (SELECT DISTINCT key_id FROM bundles)"
             )
-        self._stale = True
+        self._is_stale = True
         result = self.apply([lambda writer: writer.expire(now_ms)], 0)
         held = self._held_ranges()
         for key, intervals in held.items():
@@ -204,15 +204,15 @@ class SqliteWriter:
             )
             for key, stream in self._streams.items()
         )
-        recovered = Recovered(streams, bool(self._joined), self._chains())
+        recovered = Recovered(streams, bool(self._joined), self._read_chains())
         return recovered, attrs.evolve(result, corrupt=len(damaged))
 
-    def unowned(self) -> set[str]:
+    def unowned_readers(self) -> set[str]:
         """Return the readers stored by an older release that no user has claimed yet."""
         marked = {name for (name,) in self._db.execute("SELECT name FROM unowned_readers")}
         return {name for name in self.readers if name.encode() in marked}
 
-    def _meta(self) -> tuple[int, int, int]:
+    def _read_meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
         if row is None or row[3] != _safe_checksum(*row[:3]) or not row[0]:
             raise damaged_error(self._path, "invalid head offset")
@@ -221,7 +221,7 @@ class SqliteWriter:
 
     def _damaged_rows(self) -> list[tuple[int]]:
         """Return the offsets of rows that fail their checksum or have no valid origin."""
-        head, _, _ = self._meta()
+        head, _, _ = self._read_meta()
         rows = self._db.execute("SELECT key, node_id FROM origins")
         origins = {key for key, node_id in rows if decode_origin(key, node_id) is not None}
         damaged: list[tuple[int]] = []
@@ -243,7 +243,7 @@ class SqliteWriter:
             held.setdefault((MemberKey(origin), epoch), Intervals()).add(first, last)
         return held
 
-    def _chains(self) -> dict[bytes, tuple[bytes, ...]]:
+    def _read_chains(self) -> dict[bytes, tuple[bytes, ...]]:
         chains = {}
         for key_id, chain, crc in self._db.execute("SELECT key_id, chain, crc FROM chains"):
             # Skip corrupt chains; the node requests them again when needed.
@@ -255,7 +255,7 @@ class SqliteWriter:
         """Reload the in-memory state from the file."""
         self._clear()
         db = self._db
-        self.head, self._applied, self._joined = self._meta()
+        self.head, self._applied_ticket, self._joined = self._read_meta()
         rows = db.execute("SELECT origin, epoch, seen, floor, crc FROM streams ORDER BY rowid")
         for origin, epoch, seen, floor, crc in rows:
             if crc != _safe_checksum(origin, epoch, seen, floor):
@@ -269,7 +269,7 @@ class SqliteWriter:
         self._stored_chains = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
         self._chain_refs.update(key_id for (key_id,) in db.execute("SELECT key_id FROM bundles"))
         self._recount()
-        self._stale = False
+        self._is_stale = False
 
     def _recount(self) -> None:
         """Count the rows and bytes in the file."""
@@ -290,9 +290,12 @@ class SqliteWriter:
             sqlite3.Error: nothing was written, unless the final COMMIT failed after taking effect.
         """
         try:
-            if self._stale:
+            if self._is_stale:
                 self._load()
-                if self._in_doubt is not None and self._in_doubt[0] == ticket == self._applied:
+                if (
+                    self._in_doubt is not None
+                    and self._in_doubt[0] == ticket == self._applied_ticket
+                ):
                     return self._in_doubt[1]
             self._changes = _Changes(initial_cutoff=self._cutoff)
             self._in_doubt = None
@@ -305,7 +308,7 @@ class SqliteWriter:
                     # The sizes in corrupt rows cannot be trusted.
                     self._recount()
                 if self._db.total_changes != changes_before or self._changes.is_changed:
-                    self._applied = ticket
+                    self._applied_ticket = ticket
                     meta = (self.head, ticket, self._joined)
                     self._db.execute(
                         "UPDATE meta SET head = ?, applied = ?, joined = ?, crc = ?",
@@ -315,11 +318,11 @@ class SqliteWriter:
                 self._in_doubt = (ticket, result)
             self._in_doubt = None
         except BaseException:
-            self._stale = True
+            self._is_stale = True
             raise
         if self._changes.corrupt:
             # Other cached values may be wrong as well.
-            self._stale = True
+            self._is_stale = True
         return result
 
     def _finish(self) -> None:
@@ -504,8 +507,8 @@ class SqliteWriter:
         oldest_ms = now_ms - int(limits.retention_s * 1000)
         while (oldest := self._find_oldest()) is not None:
             if (
-                self._messages <= limits.messages_max
-                and self._bytes <= limits.bytes_max
+                self._messages <= limits.max_messages
+                and self._bytes <= limits.max_bytes
                 and oldest.signed_at >= oldest_ms
             ):
                 return

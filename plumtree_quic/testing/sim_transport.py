@@ -299,10 +299,10 @@ class World:
             sockets.append(self._bind((host, port), on_datagrams))
             return sockets[0]
 
-        def make_endpoint(*args: Any, me: NodeId, **kwargs: Any) -> SimEndpoint:
+        def make_endpoint(*args: Any, local_id: NodeId, **kwargs: Any) -> SimEndpoint:
             socket = sockets[0]
             is_disconnected = socket.address in self._disconnected
-            process = _Process(self, me, key, socket, config.lane_window, is_disconnected)
+            process = _Process(self, local_id, key, socket, config.lane_window, is_disconnected)
             socket.process = process
             address, now = socket.address, self.clock.time
             process.endpoint = SimEndpoint(process, address, now, *args, **kwargs)

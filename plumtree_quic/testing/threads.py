@@ -28,7 +28,7 @@ class Job:
     """
 
     label: str
-    awaited: set[asyncio.Task[Any]] = attrs.field(factory=set)
+    blocked_on: set[asyncio.Task[Any]] = attrs.field(factory=set)
     is_done: bool = False
     is_slow: bool = False
 
@@ -59,7 +59,7 @@ class JobTracker:
     is_collecting: bool = False
     # In order of submission.
     _jobs: dict[Job, None] = attrs.field(factory=dict)
-    _calls: "SimpleQueue[_ThreadCallback]" = attrs.field(factory=SimpleQueue)
+    _callbacks: "SimpleQueue[_ThreadCallback]" = attrs.field(factory=SimpleQueue)
     # Keeps a job from starting before the loop has its future.
     _start_lock: threading.RLock = attrs.field(factory=threading.RLock)
 
@@ -87,11 +87,11 @@ class JobTracker:
     def put_callback(self, handle: asyncio.Handle) -> None:
         """Queue a callback from a thread."""
         job = thread_state.job
-        self._calls.put(_ThreadCallback(handle, job, is_result=job is not None and job.is_done))
+        self._callbacks.put(_ThreadCallback(handle, job, is_result=job is not None and job.is_done))
 
-    def busy(self) -> list[Job]:
+    def busy_jobs(self) -> list[Job]:
         """Return the running jobs, except those that are blocked on the loop."""
-        return [job for job in self._jobs if not job.awaited]
+        return [job for job in self._jobs if not job.blocked_on]
 
     def collect(self, *, is_idle: bool) -> list[asyncio.Handle]:
         """Wait for a callback from each running job, and return the callbacks in job order.
@@ -99,7 +99,7 @@ class JobTracker:
         If `is_idle`, the loop has nothing else to do, so wait for slow jobs too.
         """
         order = {job: number for number, job in enumerate(self._jobs)}
-        pending_jobs: set[Job | None] = {job for job in self.busy() if not job.is_slow}
+        pending_jobs: set[Job | None] = {job for job in self.busy_jobs() if not job.is_slow}
         callbacks: list[_ThreadCallback] = []
         self.is_collecting = True
         try:
@@ -111,7 +111,7 @@ class JobTracker:
             if (
                 is_idle
                 and not callbacks
-                and self.busy()
+                and self.busy_jobs()
                 and (callback := self._next(STUCK_AFTER_S))
             ):
                 callbacks.append(callback)
@@ -127,6 +127,10 @@ class JobTracker:
 
     def _next(self, timeout_s: float) -> "_ThreadCallback | None":
         try:
-            return self._calls.get(timeout=timeout_s) if timeout_s else self._calls.get_nowait()
+            return (
+                self._callbacks.get(timeout=timeout_s)
+                if timeout_s
+                else self._callbacks.get_nowait()
+            )
         except Empty:
             return None

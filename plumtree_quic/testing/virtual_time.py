@@ -62,7 +62,7 @@ class _Selector(selectors.DefaultSelector):
         is_idle = timeout != 0 and not ready
         if loop.collect_thread_callbacks(is_idle=is_idle) or ready:
             return ready
-        if is_idle and (busy := loop.jobs.busy()):
+        if is_idle and (busy := loop.jobs.busy_jobs()):
             labels = ", ".join(job.label for job in busy)
             reason = f"{labels} has been running in a thread for {STUCK_AFTER_S:g} s of real time"
             loop.abort_test(reason)
@@ -89,7 +89,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, timeout_s: float) -> None:
         self.now = 1_000.0
-        self.reason = ""
+        self.abort_reason = ""
         self._timeout_s = timeout_s
         self._deadline = self.now + timeout_s
         self._busy_iterations = 0
@@ -125,9 +125,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def abort_test(self, reason: str) -> None:
         """Cancel the test, so that its traceback shows where it is stuck."""
-        if self.reason or self.main is None:
+        if self.abort_reason or self.main is None:
             raise TimedOut(f"the test is stuck: {reason}")
-        self.reason = f"the test is stuck: {reason}"
+        self.abort_reason = f"the test is stuck: {reason}"
         self._deadline, self._busy_iterations = self.now + CLEANUP_TIMEOUT_S, 0
         self.main.cancel()
 
@@ -177,8 +177,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Create a task, and record the job that is blocked on it, if any."""
         task = super().create_task(*args, **kwargs)
         if self._calling_job is not None:
-            self._calling_job.awaited.add(task)
-            task.add_done_callback(self._calling_job.awaited.discard)
+            self._calling_job.blocked_on.add(task)
+            task.add_done_callback(self._calling_job.blocked_on.discard)
         return task
 
 
@@ -262,11 +262,11 @@ def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T
     try:
         result = runner.run(test())
     except (Exception, asyncio.CancelledError) as error:
-        if loop.reason:
-            raise TimedOut(loop.reason) from error
+        if loop.abort_reason:
+            raise TimedOut(loop.abort_reason) from error
         raise
-    if loop.reason:
-        raise TimedOut(loop.reason)
+    if loop.abort_reason:
+        raise TimedOut(loop.abort_reason)
     return result
 
 

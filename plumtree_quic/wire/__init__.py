@@ -27,7 +27,7 @@ from plumtree_quic.wire.bundles import (
 )
 from plumtree_quic.wire.calls import (
     MAX_CALL_SECONDS,
-    MAX_HANDLERS_BYTES,
+    MAX_HANDLER_LIST_BYTES,
     PIECE_BYTES,
     CallPayload,
     check_handler_name,
@@ -75,7 +75,7 @@ __all__ = [
     "MAX_BUNDLE_MESSAGES",
     "MAX_CALL_SECONDS",
     "MAX_FRAME_BYTES",
-    "MAX_HANDLERS_BYTES",
+    "MAX_HANDLER_LIST_BYTES",
     "MAX_HELLO_BYTES",
     "MAX_MESSAGE_BYTES",
     "MAX_PAYLOAD_BYTES",

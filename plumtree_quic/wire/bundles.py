@@ -73,7 +73,7 @@ def build_bundle(
     first: int,
     messages: Sequence[tuple[str, bytes]],
     zstd_level: int | None = None,
-    zstd_bytes_min: int = 0,
+    min_zstd_bytes: int = 0,
     algorithm: SignatureAlgorithm = SignatureAlgorithm.NONE,
     key_id: bytes = b"",
     signed_at: int = 0,
@@ -104,7 +104,7 @@ def build_bundle(
     body = b"".join(parts)
     body_bytes = len(body)
     compression = Compression.NONE
-    if zstd_level is not None and body_bytes >= zstd_bytes_min:
+    if zstd_level is not None and body_bytes >= min_zstd_bytes:
         body, compression = _compress(body, zstd_level)
     topic_names = tuple(topics)
     packed_traces = b"".join(index.to_bytes(2, "big") + context for index, context in traces)

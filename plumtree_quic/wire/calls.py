@@ -20,9 +20,9 @@ from plumtree_quic.messages.direct import DirectKind, RejectReason
 from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
 from plumtree_quic.wire.values import MAX_MESSAGE_BYTES, MAX_PAYLOAD_BYTES, pull_varint, varint
 
-MAX_HANDLER_BYTES = 63
+MAX_HANDLER_NAME_BYTES = 63
 """The maximum length of a handler name."""
-MAX_HANDLERS_BYTES = 512
+MAX_HANDLER_LIST_BYTES = 512
 """The maximum length of all of a member's handler names, joined by spaces."""
 MAX_CALL_SECONDS = 3_600
 """The maximum timeout of a call."""
@@ -48,8 +48,8 @@ def check_handler_name(name: object) -> str:
     text = check_string("handler", name)
     if not _NAME.match(text):
         raise ConfigError(
-            f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_BYTES} characters from "
-            "A-Z, a-z, 0-9, '.', '_' and '-'"
+            f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_NAME_BYTES} characters "
+            "from A-Z, a-z, 0-9, '.', '_' and '-'"
         )
     return text
 

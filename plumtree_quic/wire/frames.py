@@ -186,8 +186,8 @@ def encode(frame: Frame) -> bytes:
             return bytes((_UNDIALABLE,)) + pack((address,))
         case Hello():
             hello = [frame.major, frame.minor, frame.features, frame.cluster, frame.record.raw]
-            hello += (frame.datagram_bytes_max, frame.link_id, frame.wanted, frame.replaces)
-            hello.append(frame.yours.raw if frame.yours else b"")
+            hello += (frame.max_datagram_bytes, frame.link_id, frame.wanted, frame.replaces)
+            hello.append(frame.receiver_record.raw if frame.receiver_record else b"")
             # `minors` was added in version 1.1, and is omitted if there is only one major version.
             return bytes((_HELLO,)) + pack([*hello, frame.minors] if frame.minors else hello)
         case _:
@@ -431,11 +431,11 @@ def _decode_hello(body: bytes) -> Hello:
         features=read_integer(fields[2], 0, (1 << 62) - 1),
         cluster=read_text(fields[3], 64),
         record=parse_record(read_bytes(fields[4], 1, MAX_RECORD_BYTES)),
-        datagram_bytes_max=read_integer(fields[5], 1_200, 65_527),
+        max_datagram_bytes=read_integer(fields[5], 1_200, 65_527),
         link_id=read_bytes(fields[6], 16, 16),
         wanted=read_flag(fields[7]),
         replaces=read_id(fields[8]),
-        yours=parse_record(receiver_record) if receiver_record else None,
+        receiver_record=parse_record(receiver_record) if receiver_record else None,
         minors=read_bytes(fields[10], 0, 255 - fields[0]) if len(fields) > 10 else b"",
     )
 

@@ -68,7 +68,7 @@ class LinkEncoder:
             case Repair(hop, bundle):
                 return (bytes((REPAIR_TYPE, min(hop, MAX_HOP))), bundle.raw)
             case Digest(entries):
-                flags = frame.last | frame.past << 2
+                flags = frame.is_last | frame.seen_only << 2
                 out = bytearray((DIGEST_TYPE, flags | frame.round << 3))
                 for item in entries:
                     _push_origin(out, self._digest_origins, item.origin, item.epoch)

@@ -17,7 +17,7 @@ from plumtree_quic.ids import (
     check_instance_name,
 )
 from plumtree_quic.messages.signed import MemberState, Record, SignatureAlgorithm, StateUpdate
-from plumtree_quic.wire.calls import MAX_HANDLERS_BYTES
+from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES
 from plumtree_quic.wire.values import (
     MAX_INCARNATION,
     MAX_MILLISECONDS,
@@ -184,7 +184,7 @@ def parse_record(raw: bytes) -> Record:
     addresses = tuple(
         read_text(item, MAX_ADDRESS_BYTES) for item in read_array(fields[3], MAX_ADDRESSES)
     )
-    handlers = read_text(fields[12], MAX_HANDLERS_BYTES) if len(fields) > 12 else ""
+    handlers = read_text(fields[12], MAX_HANDLER_LIST_BYTES) if len(fields) > 12 else ""
     digest = fields[13] if len(fields) > 13 else b""
     if type(digest) is not bytes or len(digest) != POLICY_DIGEST_BYTES:
         # Older nodes relay any value in this field, so a malformed one must not close the link.
@@ -212,7 +212,7 @@ def parse_record(raw: bytes) -> Record:
 
 def build_update(
     *,
-    subject: MemberKey,
+    target: MemberKey,
     epoch: int,
     incarnation: int,
     state: MemberState,
@@ -224,7 +224,7 @@ def build_update(
     sign: Sign = no_signature,
 ) -> StateUpdate:
     """Build and sign a state update. `instance` is the signer's instance name."""
-    fields = (subject, epoch, incarnation, int(state), signer, int(algorithm), key_id, signed_at)
+    fields = (target, epoch, incarnation, int(state), signer, int(algorithm), key_id, signed_at)
     signed = pack((*fields, instance) if instance else fields)
     return _parse_update(pack((signed, sign(signed, b""))))
 
@@ -240,7 +240,7 @@ def _parse_update_bytes(blob: bytes) -> StateUpdate:
     if state is MemberState.DEAD:
         raise WireError("DEAD is not allowed in a state update")
     return StateUpdate(
-        subject=read_key(fields[0]),
+        target=read_key(fields[0]),
         epoch=read_epoch(fields[1]),
         incarnation=read_integer(fields[2], 0, MAX_INCARNATION),
         state=state,

@@ -11,7 +11,7 @@ import pytest
 
 from plumtree_quic.admin import control_client
 from plumtree_quic.admin.control_client import (
-    NodeFrozen,
+    NodeUnresponsive,
     check_condition,
     leave,
     send_request,
@@ -55,19 +55,19 @@ def silent(tmp_path, monkeypatch):
 def test_unresponsive_process_is_named_with_a_diagnostic_hint(silent, call):
     path, pid = silent
     with pytest.raises(
-        NodeFrozen, match=rf"\(process {pid}\) has not responded.*--pid {pid}"
+        NodeUnresponsive, match=rf"\(process {pid}\) has not responded.*--pid {pid}"
     ) as raised:
         call(path)
-    assert not raised.value.is_stopped
+    assert not raised.value.is_suspended
 
 
 def test_stopped_process_is_recognized(silent):
     path, pid = silent
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
-    with pytest.raises(NodeFrozen, match=f"it was stopped.*kill -CONT {pid}") as raised:
+    with pytest.raises(NodeUnresponsive, match=f"it was stopped.*kill -CONT {pid}") as raised:
         send_request(path, {"op": "status"})
-    assert raised.value.is_stopped
+    assert raised.value.is_suspended
 
 
 def test_stale_socket_is_distinguished_from_a_missing_one(tmp_path):

@@ -27,7 +27,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import PeerUser
 from plumtree_quic.client.frames import LARGE_FRAME_BYTES, FrameReader, control_socket_path, pack
 from plumtree_quic.store.contract import READERS_MAX
-from plumtree_quic.store.names import MAX_GUEST_USERS, key_of
+from plumtree_quic.store.names import MAX_GUEST_USERS, subscription_key
 from plumtree_quic.system import NO_ID
 from tests.rigs import nodes, other_user
 from tests.rigs.clients import read
@@ -158,7 +158,12 @@ async def test_crafted_name_cannot_reach_another_namespace(host, uid):
     async with host.node(store := MemoryStore()), host.client(ALICE) as alice:
         await create(alice)
         async with host.client(uid) as other:
-            for name in (key_of(store, "billing", ALICE), "\0billing", "billing\0", "x" * 256):
+            for name in (
+                subscription_key(store, "billing", ALICE),
+                "\0billing",
+                "billing\0",
+                "x" * 256,
+            ):
                 with pytest.raises(StoreError, match="1 to 255 bytes"):
                     await create(other, name)
             await create(other, "x" * 255)
@@ -201,7 +206,7 @@ async def test_guests_cannot_use_up_the_names_of_others(host):
             with pytest.raises(StoreError, match=r"limit is 64 durable subscription names"):
                 await create(bob)
         for uid in range(BOB + 1, BOB + MAX_GUEST_USERS - 1):
-            store.reader(key_of(store, "x", uid))
+            store.reader(subscription_key(store, "x", uid))
         async with host.client(BOB + 1_000) as late:
             with pytest.raises(StoreError, match="limit is 64 users"):
                 await create(late)

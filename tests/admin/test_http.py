@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import ConfigError, LinkError, PlumtreeConfig
 from plumtree_quic.admin import http
-from plumtree_quic.admin.http import PROBES, HttpServer
+from plumtree_quic.admin.http import PROBE_PATHS, HttpServer
 from tests.rigs import nodes
 from tests.rigs.http import http_request, parse, send
 from tests.rigs.nodes import joined
@@ -17,7 +17,7 @@ from tests.rigs.pki import utc
 from tests.rigs.terminals import silent_address
 from tests.rigs.waiting import WAIT_S, until
 
-ALL_PATHS = ("/", "/page.css", "/page.js", "/icon.svg", "/view", "/status", *PROBES)
+ALL_PATHS = ("/", "/page.css", "/page.js", "/icon.svg", "/view", "/status", *PROBE_PATHS)
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ async def test_not_found_response_lists_the_valid_paths(node, serve):
 async def test_probe_address_serves_only_health_and_metrics(node, serve):
     address = await serve(node, probes_only=True)
     statuses = {path: (await http_request(address, path)).status for path in ALL_PATHS}
-    assert {path for path, status in statuses.items() if status == 200} == set(PROBES)
+    assert {path for path, status in statuses.items() if status == 200} == set(PROBE_PATHS)
     assert set(statuses.values()) == {200, 404}
 
 
@@ -257,10 +257,10 @@ async def test_connections_are_accepted_in_small_batches(node):
     sockets = dial_at_once(server.address, 50)
     before = 0
     async with asyncio.timeout(WAIT_S):
-        while server.connections < len(sockets):
+        while server.connection_count < len(sockets):
             await asyncio.sleep(0)
-            assert server.connections - before <= http.ACCEPT_BATCH
-            before = server.connections
+            assert server.connection_count - before <= http.ACCEPT_BATCH
+            before = server.connection_count
     for each in sockets:
         each.close()
     await server.close()
@@ -272,7 +272,7 @@ async def test_connection_limit_holds_during_a_burst(node, monkeypatch):
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
     sockets = dial_at_once(server.address, 60)
-    await until(lambda: sum(map(is_open, sockets)) == server.connections == 10)
+    await until(lambda: sum(map(is_open, sockets)) == server.connection_count == 10)
     for each in sockets:
         each.close()
     await server.close()
@@ -295,7 +295,7 @@ async def test_client_that_never_reads_is_disconnected(node, monkeypatch):
     reader, writer = await asyncio.open_connection(*server.address.split(":"), limit=1024)
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await reader.readexactly(1)
-    await until(lambda: not server.connections)
+    await until(lambda: not server.connection_count)
     writer.close()
     await server.close()
 

@@ -36,7 +36,7 @@ def test_rings_option_sets_the_number_of_links(capsys):
         assert run(["sim", "bootstrap", "--nodes", "40", "--rings", str(rings)]) == 0
         out = capsys.readouterr().out
         assert f"--rings {rings}" in out
-        (line,) = [each for each in out.splitlines() if "links per node, most" in each]
+        (line,) = [each for each in out.splitlines() if "links per node, max" in each]
         most[rings] = int(line.split("│")[2])
     assert most == {5: 12, 7: 16}
 
@@ -79,7 +79,7 @@ def test_plots_without_matplotlib_name_the_extra(capsys, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("scenario", rest_slow(name for name in SCENARIOS if name != "borders"))
 def test_scenario_runs_with_its_minimum_node_count(capsys, scenario):
-    nodes = str(SCENARIOS[scenario].nodes_min)
+    nodes = str(SCENARIOS[scenario].min_nodes)
     assert run(["sim", scenario, "--nodes", nodes, "--share", "0.95", "--seconds", "1"]) in (0, 1)
     assert f"replay: plumtree-quic sim {scenario}" in capsys.readouterr().out
 

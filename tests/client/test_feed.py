@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.client.feed import Feed
+from plumtree_quic.client.feed import SubscriptionQueue
 
 
 def messages(count):
@@ -14,7 +14,7 @@ def test_gap_does_not_count_as_a_dropped_message():
     options = SubscribeOptions.parse(
         topic=None, own=False, order="unordered", since=None, ack="auto", name="n", buffer=2
     )
-    feed = Feed(options, reports_gaps=True)
+    feed = SubscriptionQueue(options, reports_gaps=True)
     feed.put(messages(3))  # overflow: all three are replaced by a gap
     feed.put(messages(2))  # the gap and one message fill the buffer
     assert feed.dropped == 5

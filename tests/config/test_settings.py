@@ -14,8 +14,8 @@ from plumtree_quic.config import (
     PlumtreeConfig,
     Settings,
     Written,
-    flag_of,
-    variable_of,
+    env_var_name,
+    flag_name,
 )
 from plumtree_quic.errors import ConfigError
 
@@ -200,7 +200,7 @@ def test_documented_example_is_valid_and_has_every_node_key(file):
     settings = read(config=file(example()))
     written = tomllib.loads(example())
     assert set(written["node"]) == {
-        field.name for field in attrs.fields(NodeSettings) if flag_of(field) is not None
+        field.name for field in attrs.fields(NodeSettings) if flag_name(field) is not None
     }
     for name, value in written["node"].items():
         assert getattr(settings.node, name) == (tuple(value) if type(value) is list else value)
@@ -211,8 +211,8 @@ def test_documented_example_is_valid_and_has_every_node_key(file):
 def test_docs_list_flag_variable_and_key_of_every_node_setting():
     rows = [line for line in PAGE.read_text().splitlines() if "`PLUMTREE_" in line and "|" in line]
     for field in attrs.fields(NodeSettings):
-        (row,) = [each for each in rows if f"`{variable_of(field)}`" in each]
-        flag = flag_of(field)
+        (row,) = [each for each in rows if f"`{env_var_name(field)}`" in each]
+        flag = flag_name(field)
         if flag is not None:
             assert f"`{flag}`" in row
             assert f"`{field.name}`" in row

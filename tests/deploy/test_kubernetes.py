@@ -16,7 +16,7 @@ import kubernetes_validate
 import pytest
 
 from plumtree_quic import QuicConfig
-from plumtree_quic.admin.http import PROBES
+from plumtree_quic.admin.http import PROBE_PATHS
 from plumtree_quic.cli.main import COMMANDS, group
 from plumtree_quic.config import Settings
 from plumtree_quic.ids import NodeId
@@ -124,7 +124,7 @@ def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
     assert settings.http is None
     for kind in ("readinessProbe", "livenessProbe"):
         probe = container[kind]["httpGet"]
-        assert probe["path"] in PROBES
+        assert probe["path"] in PROBE_PATHS
         # No host means all of the pod's addresses.
         assert settings.http_probes == f":{ports[probe['port']]}"
 

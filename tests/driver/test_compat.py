@@ -33,7 +33,7 @@ from tests.rigs import wire_examples as examples
 from tests.rigs.wire_examples import EPOCH, INSTANCE, INSTANCE_BUNDLE, KEY_A, KEY_B, KEY_I
 
 NAMES = {member_key(each): each for each in (examples.ALPHA, examples.BETA, INSTANCE)}
-ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, subject=KEY_I, signer=KEY_I)
+ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, target=KEY_I, signer=KEY_I)
 
 
 def filtered(message):
@@ -84,7 +84,7 @@ def test_reply_is_sent_even_if_no_entries_remain(make_frame):
 
 
 def test_coverage_query_for_an_instance_is_omitted():
-    query = CoverageQuery(KEY_I, EPOCH, 1, 1, wide=False, timeout_s=1.0, last=1)
+    query = CoverageQuery(KEY_I, EPOCH, 1, 1, all_links=False, timeout_s=1.0, last=1)
     assert filtered(query) is None
     compatible = attrs.evolve(query, origin=KEY_A)
     assert filtered(compatible) is compatible

@@ -49,7 +49,7 @@ async def test_advertised_address_may_differ_from_the_source_address(pki):
         ):
             await b.join([real[0]])
             await linked([a, b])
-            await until(lambda: inside.reachability(a).checks)
+            await until(lambda: inside.reachability(a).completed_dials)
             assert not inside.reachability(a).undialable
             assert not inside.reachability(b).is_undialable
 

@@ -12,7 +12,7 @@ import pytest
 from plumtree_quic import JoinError
 from plumtree_quic.driver.resolver import MAX_THREADS, Resolver
 from plumtree_quic.errors import LinkError
-from plumtree_quic.proto.membership.seeds import SEED_BACKOFF_MIN_S
+from plumtree_quic.proto.membership.seeds import MIN_SEED_BACKOFF_S
 from tests.rigs import inside
 from tests.rigs.nodes import node
 from tests.rigs.waiting import WAIT_S, until
@@ -68,8 +68,8 @@ async def test_seed_that_resolves_only_to_this_node_is_soon_retried(pki, dns):
     async with node(pki, "a") as a:
         own = f"a.quick:{port_of(a)}"
         await a.join([own])
-        assert inside.dialer(a).own_seeds == {own}
-        soon = asyncio.get_running_loop().time() + SEED_BACKOFF_MIN_S + 1.0
+        assert inside.dialer(a).self_seeds == {own}
+        soon = asyncio.get_running_loop().time() + MIN_SEED_BACKOFF_S + 1.0
         assert inside.core(a).seeds.wake_at < soon
 
 

@@ -15,7 +15,7 @@ from plumtree_quic.messages.broadcast import Digest, DigestHashes, Graft, GraftR
 from plumtree_quic.messages.link import Hello, Lane
 from plumtree_quic.messages.signed import chunk_span
 from plumtree_quic.net.engine import EngineFailed
-from plumtree_quic.net.framing import FRAME_BYTES_MAX_BY_LANE, FrameReader
+from plumtree_quic.net.framing import MAX_FRAME_BYTES_BY_LANE, FrameReader
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.identity import (
@@ -72,13 +72,13 @@ def frame(data: bytes) -> None:
     if not data:
         return
     lane = Lane(data[0] % len(Lane))
-    reader, decoder = FrameReader(FRAME_BYTES_MAX_BY_LANE[lane]), wire.LinkDecoder()
+    reader, decoder = FrameReader(MAX_FRAME_BYTES_BY_LANE[lane]), wire.LinkDecoder()
     cut = data[0] * len(data) // 256
     try:
         for part in (data[1:cut], data[cut:]):
             for body, _ in reader.feed(part):
                 _check_round_trip(lane, decoder.decode(lane, body))
-        assert reader.buffered <= FRAME_BYTES_MAX_BY_LANE[lane] + 8
+        assert reader.buffered <= MAX_FRAME_BYTES_BY_LANE[lane] + 8
     except WireError:
         pass
     try:

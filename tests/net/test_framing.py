@@ -7,8 +7,8 @@ import pytest
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.framing import (
-    FRAME_BYTES_MAX_BY_LANE,
     MAX_CONTROL_FRAME_BYTES,
+    MAX_FRAME_BYTES_BY_LANE,
     FrameReader,
     add_length_prefix,
 )
@@ -124,10 +124,10 @@ def test_large_frame_in_small_chunks_is_reassembled():
 
 
 def test_every_lane_has_a_frame_limit_and_a_hello_fits():
-    assert set(FRAME_BYTES_MAX_BY_LANE) == set(Lane)
-    assert MAX_HELLO_BYTES <= MAX_CONTROL_FRAME_BYTES == FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL]
+    assert set(MAX_FRAME_BYTES_BY_LANE) == set(Lane)
+    assert MAX_HELLO_BYTES <= MAX_CONTROL_FRAME_BYTES == MAX_FRAME_BYTES_BY_LANE[Lane.CONTROL]
 
 
 def test_smallest_window_fits_the_largest_frame_plus_a_credit_step():
-    largest = max(FRAME_BYTES_MAX_BY_LANE.values()) + 4
+    largest = max(MAX_FRAME_BYTES_BY_LANE.values()) + 4
     assert SMALL_LANE_WINDOW - largest >= CREDIT_STEP_BYTES

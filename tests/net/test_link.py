@@ -22,7 +22,7 @@ from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable
 from plumtree_quic.net.link import MAX_QUEUED_DATAGRAMS, CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.identity import CLOCK_IS_WRONG, MIN_CLOCK
+from plumtree_quic.security.identity import CLOCK_IS_WRONG, EARLIEST_VALID_TIME
 from plumtree_quic.wire import LinkEncoder, encode
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
@@ -496,7 +496,7 @@ def test_clock_before_the_release_date_rejects_every_certificate():
     a, b = net.pair()
     lifelong = {"not_before": utc(days=-3_650), "not_after": utc(days=3_650)}
     b.creds = credentials_of(PKI.node("b", **lifelong))
-    a.wall_offset_s = (MIN_CLOCK - net.wall_start).total_seconds() - 60.0
+    a.wall_offset_s = (EARLIEST_VALID_TIME - net.wall_start).total_seconds() - 60.0
     a.dial(b)
     net.run(7.0)
     assert a.ups == b.ups == []
@@ -990,7 +990,7 @@ def sizes(net, node):
 def test_packets_grow_to_the_common_maximum_after_two_probes():
     net = Net()
     a = net.node("a", settings=attrs.evolve(UNLIMITED, loopback=True))
-    b = net.node("b", settings=attrs.evolve(UNLIMITED, datagram_bytes_max=9_000))
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, max_datagram_bytes=9_000))
     found = sizes(net, a)
     a.dial(b)
     net.run(0.5)

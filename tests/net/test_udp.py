@@ -143,13 +143,13 @@ async def test_full_kernel_buffer_queues_a_bounded_number_in_order(bind_socket):
     datagrams = [(number.to_bytes(4, "big"), b.address) for number in range(1500)]
     a.send(datagrams[:10])
     a.send(datagrams[10:])
-    assert len(a._unsent) == udp.MAX_UNSENT
-    assert a.dropped == 1500 - udp.MAX_UNSENT
+    assert len(a._unsent) == udp.MAX_UNSENT_DATAGRAMS
+    assert a.dropped == 1500 - udp.MAX_UNSENT_DATAGRAMS
     full.open = True
-    got = await inbox.wait(udp.MAX_UNSENT)
-    assert [int.from_bytes(data, "big") for data, _ in got] == list(range(udp.MAX_UNSENT))
+    got = await inbox.wait(udp.MAX_UNSENT_DATAGRAMS)
+    assert [int.from_bytes(data, "big") for data, _ in got] == list(range(udp.MAX_UNSENT_DATAGRAMS))
     a.send([(b"next", b.address)])
-    assert (await inbox.wait(udp.MAX_UNSENT + 1))[-1][0] == b"next"
+    assert (await inbox.wait(udp.MAX_UNSENT_DATAGRAMS + 1))[-1][0] == b"next"
 
 
 async def test_close_frees_the_address_and_is_idempotent(bind_socket):
@@ -369,7 +369,7 @@ async def test_failed_gso_falls_back_to_single_datagrams(bind_socket, monkeypatc
 async def test_loopback_packets_fit_the_interface_mtu(bind_socket, monkeypatch, host, fits):
     bound, _ = bind_socket(host)
     mtu = int(Path("/sys/class/net/lo/mtu").read_text())
-    monkeypatch.setattr(udp, "LOOPBACK_BYTES", 60_000)
+    monkeypatch.setattr(udp, "LOOPBACK_PACKET_BYTES", 60_000)
     assert udp.loopback_bytes(bound.address) == min(60_000, mtu - 1_500 + fits)
     monkeypatch.setattr(socket.socket, "getsockopt", lambda *_: 1_500)
     assert udp.loopback_bytes(bound.address) == fits

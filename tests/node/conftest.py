@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.driver import driver
-from plumtree_quic.net.engine.selection import Choice
+from plumtree_quic.net.engine.selection import EngineChoice
 from tests.rigs import engines
 from tests.rigs.nodes import silent_address
 
@@ -33,7 +33,9 @@ def pytest_generate_tests(metafunc):
 def packet_engine(request, monkeypatch):
     """Force aioquic if the test is parametrized with it."""
     if getattr(request, "param", None) == "aioquic":
-        monkeypatch.setattr(driver, "choose_engine", lambda _requested: Choice("aioquic", "a test"))
+        monkeypatch.setattr(
+            driver, "choose_engine", lambda _requested: EngineChoice("aioquic", "a test")
+        )
 
 
 @pytest.fixture

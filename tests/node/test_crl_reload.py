@@ -86,7 +86,7 @@ async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
     tmp_path, monkeypatch, on_stale, damage
 ):
     # A rejected node backs off for 30 s, so a busy machine could miss its only dial before that.
-    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
     nodes = [site.node(name, crl_on_stale=on_stale) for name in "abc"]

@@ -282,7 +282,7 @@ async def test_lost_messages_are_also_logged_after_a_failed_manual_join(pki, sil
 async def test_node_recognizes_itself_under_an_unadvertised_address(pki, caplog):
     seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
     async with node(pki, "a", listen=seed, advertise="localhost", seeds=[seed]) as a:
-        await until(lambda: inside.dialer(a).own_seeds == {seed})
+        await until(lambda: inside.dialer(a).self_seeds == {seed})
         assert await a.join([seed], timeout=WAIT_S) == 0
         await a.ready()
     assert not lines(caplog, "seeds.silent")

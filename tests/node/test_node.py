@@ -441,7 +441,7 @@ async def test_seed_counts_even_if_already_known_or_advertising_a_name(pki):
 async def test_addresses_learned_from_peers_are_never_kept_as_seeds(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         # Neighbors from a previous run are dialed like seeds, and so are dead members.
-        inside.dialer(b).remember([(a.id, [a.address])])
+        inside.dialer(b).dial_remembered([(a.id, [a.address])])
         await linked([a, b])
         assert b.seeds() == set()
         assert inside.dialer(b).seed_addresses == {}

@@ -244,7 +244,7 @@ async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_
 
 @pytest.mark.parametrize("how", rest_slow(["crl", "certificate", "identity"], quick=2))
 async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, monkeypatch, how):
-    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
@@ -288,6 +288,6 @@ async def test_message_signed_with_a_revoked_key_is_rejected_from_any_relay(tmp_
         inside.send(b, a.id, Gossip(2, later))
         await until(lambda: site.watches["a"].of("signature.refused"))
         event = site.watches["a"].of("signature.refused")[-1]
-        assert event["reason"] == "signed under a revoked certificate"
+        assert event["reason"] == "signing certificate revoked"
         assert a.stats()["messages_delivered"] == 1
         assert a.stats()["strikes"] == 0

@@ -66,7 +66,7 @@ async def test_security_log_has_the_address_of_a_node_from_another_cluster(pki):
             await b.join([a.address], timeout=0.1)
         await until(lambda: watch.of("handshake.rejected"))
         event = watch.of("handshake.rejected")[0]
-        assert (event["reason"], event["address"]) == ("another cluster", b.address)
+        assert (event["reason"], event["address"]) == ("cluster name mismatch", b.address)
         await until(lambda: b.stats()["net_refused_by_peer"])
         assert a.stats()["net_refused_wrong_cluster"]
         assert not a.stats()["net_refused_by_peer"]

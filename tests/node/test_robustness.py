@@ -106,7 +106,7 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
 
 async def test_disconnected_peer_is_banned_until_the_cooldown_ends(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
-    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch = RecordingDelegate()
     async with cluster(pki, "ab", delegates={"a": watch}) as (a, b):

@@ -146,7 +146,7 @@ async def test_instance_stops_if_another_process_signs_its_leave(pki, caplog):
         await victim.start()
         await victim.join([b.address])
         leave_update = wire.build_update(
-            subject=member_key(victim.id),
+            target=member_key(victim.id),
             epoch=inside.signer(victim).epoch,
             incarnation=0,
             state=MemberState.LEFT,

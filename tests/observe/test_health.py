@@ -24,11 +24,11 @@ BASELINE = NodeSnapshot(
     links=5,
     alive=5,
     bundles=1_000,
-    cache_max=10_000,
+    max_cached=10_000,
     cache_ttl_s=60.0,
     not_before=NOW - days(30),
     not_after=NOW + days(60),
-    wall=NOW,
+    utc_now=NOW,
 )
 
 
@@ -71,11 +71,19 @@ def test_lone_first_node_is_healthy():
             f"{OLD} cannot receive from this node, because release 0.1.0 cannot parse its name",
         ),
         ({"links": 0, "alive": 1, "incompatible": (OLD,)}, DEGRADED, "upgrade them"),
-        ({"lost": "2 of 4 members"}, DEGRADED, "2 of 4 members, so the cluster may be partitioned"),
-        ({"lost": "1 of 2", "links": 0, "alive": 0, "dead": 1}, UNHEALTHY, "had peers earlier"),
+        (
+            {"partition_summary": "2 of 4 members"},
+            DEGRADED,
+            "2 of 4 members, so the cluster may be partitioned",
+        ),
+        (
+            {"partition_summary": "1 of 2", "links": 0, "alive": 0, "dead": 1},
+            UNHEALTHY,
+            "had peers earlier",
+        ),
         ({"lagging": ("b", "c")}, DEGRADED, "no longer waits for b, c, which cannot keep up"),
         (
-            {"undialable": "10.0.0.9:7946"},
+            {"undialable_address": "10.0.0.9:7946"},
             DEGRADED,
             "no other member can dial this node at its advertised address 10.0.0.9",
         ),
@@ -91,7 +99,7 @@ def test_lone_first_node_is_healthy():
         ({"not_after": NOW + days(1 / 48)}, UNHEALTHY, "in 30 minutes"),
         ({"not_after": NOW}, UNHEALTHY, "expired on 2026-03-01 12:00 UTC"),
         ({"files_error": "a.key is empty"}, DEGRADED, "cannot reload a file: a.key"),
-        ({"store_failing": "the disk is full"}, UNHEALTHY, "the disk is full"),
+        ({"store_error": "the disk is full"}, UNHEALTHY, "the disk is full"),
         ({"store_write_errors": 2}, DEGRADED, "failed 2 times in the last minute"),
         ({"store_read_errors": 1}, DEGRADED, "see `store.unreadable` in the log"),
         ({"stalled_s": 2.9}, HEALTHY, ""),
@@ -102,7 +110,7 @@ def test_lone_first_node_is_healthy():
         ({"grafts_failed": 10}, UNHEALTHY, "100% of repair requests failed"),
         ({"grafts_failed": 50, "repaired": 50}, DEGRADED, "50% of repair requests failed"),
         ({"grafts_failed": 20, "repaired": 80}, HEALTHY, ""),
-        ({"missing": 51}, DEGRADED, "51 announced ranges"),
+        ({"overdue_ranges": 51}, DEGRADED, "51 announced ranges"),
         ({"repaired": 600}, DEGRADED, "60% of bundles"),
         ({"repaired": 40, "bundles": 49}, HEALTHY, ""),
         (
@@ -135,7 +143,7 @@ def test_lone_first_node_is_healthy():
         ),
         ({"callback_issues": (CallbackIssue("f", is_stuck=True),)}, DEGRADED, "f is stuck"),
         (
-            {"callback_issues": (CallbackIssue("f", concurrency=9, waiting=3),)},
+            {"callback_issues": (CallbackIssue("f", concurrency=9, queued_requests=3),)},
             DEGRADED,
             "f is saturated, with 9 requests running and 3 queued",
         ),
@@ -168,7 +176,7 @@ HALF_FAILED = {"grafts_failed": 50, "repaired": 50}
 THRESHOLDS = [
     ("graft_failure_rate_degraded", 0.6, HALF_FAILED, HEALTHY),
     ("graft_failure_rate_unhealthy", 0.4, HALF_FAILED, UNHEALTHY),
-    ("pending_grafts_degraded", 51, {"missing": 51}, HEALTHY),
+    ("pending_grafts_degraded", 51, {"overdue_ranges": 51}, HEALTHY),
     ("cache_utilization_degraded", 0.97, {"cached": 9_600}, HEALTHY),
     ("min_peers_degraded", 2, {"links": 2}, HEALTHY),
     ("repair_rate_degraded", 0.7, {"repaired": 600}, HEALTHY),
@@ -197,6 +205,6 @@ def test_short_lived_certificate_is_healthy_until_renewal_is_overdue():
 
 
 def test_all_reasons_are_listed_with_the_most_severe_first():
-    health = health_with(missing=100, links=0, pause_s=9.0, store_failing="the disk is full")
+    health = health_with(overdue_ranges=100, links=0, pause_s=9.0, store_error="the disk is full")
     assert health.status is UNHEALTHY
     assert [reason.split()[0] for reason in health.reasons] == ["no", "the", "100", "the"]

@@ -28,7 +28,7 @@ class Cluster:
     def at(self, now):
         self.lost.prune(self.left.__contains__, now)
         lost = self.lost.current(self.alive, now)
-        return None if lost is None else (lost.members, lost.known)
+        return None if lost is None else (lost.members, lost.total_members)
 
 
 def test_two_of_four_members_that_fail_together_are_lost():

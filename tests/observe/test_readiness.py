@@ -16,7 +16,7 @@ from plumtree_quic.observe.readiness import (
 NOW = datetime.datetime(2026, 3, 1, 12, tzinfo=datetime.UTC)
 DAY = datetime.timedelta(days=1)
 CONNECTED = NodeSnapshot(
-    links=2, known_members=2, not_before=NOW - DAY, not_after=NOW + DAY, wall=NOW
+    links=2, known_members=2, not_before=NOW - DAY, not_after=NOW + DAY, utc_now=NOW
 )
 ALONE = attrs.evolve(CONNECTED, links=0, known_members=0, isolated_s=10.0)
 
@@ -33,10 +33,10 @@ def test_node_with_links_is_ready():
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"store_failing": "the disk is full"}, "the store is not writable: the disk is full"),
+        ({"store_error": "the disk is full"}, "the store is not writable: the disk is full"),
         ({"revocation_reason": "crl names it"}, "revoked"),
-        ({"wall": NOW + 2 * DAY}, "expired at"),
-        ({"wall": NOW - 2 * DAY}, "not valid before"),
+        ({"utc_now": NOW + 2 * DAY}, "expired at"),
+        ({"utc_now": NOW - 2 * DAY}, "not valid before"),
     ],
 )
 def test_failing_store_or_invalid_certificate_makes_a_node_unready(changes, expected):

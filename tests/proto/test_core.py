@@ -216,19 +216,19 @@ def test_inbound_links_are_capped_but_neighbors_always_fit():
     neighbors = [name for name in names if me.overlay.wants(node_id(name))]
     for name in non_neighbors[:60]:
         connect(me, name, 1.0, wanted=True)
-        assert me.link_counts()[0] <= me.overlay.links_max
-    assert me.link_counts()[0] == me.overlay.links_max
-    assert me.links_shed == 60 + 1 - me.overlay.links_max
+        assert me.link_counts()[0] <= me.overlay.max_links
+    assert me.link_counts()[0] == me.overlay.max_links
+    assert me.links_shed == 60 + 1 - me.overlay.max_links
     for name in neighbors:
         connect(me, name, 2.0, wanted=True)
         assert node_id(name) in {view.node_id for view in me.peers()}
-        assert me.link_counts()[0] <= me.overlay.links_max
+        assert me.link_counts()[0] <= me.overlay.max_links
     # Upgrading a join link does not bypass the limit.
     upgrader = non_neighbors[70]
     connect(me, upgrader, 3.0, wanted=False)
     assert node_id(upgrader) in {view.node_id for view in me.peers()}
     effects = me.receive(node_id(upgrader), LinkWanted(True), 3.1)
-    assert me.link_counts()[0] <= me.overlay.links_max
+    assert me.link_counts()[0] <= me.overlay.max_links
     assert [each.peer.name for each in sent(effects, Records)] == [upgrader]
 
 
@@ -242,7 +242,7 @@ def test_identity_with_the_most_links_is_shed_at_the_limit():
     for number in range(60):
         connect(me, f"shop#{number}", 1.0, wanted=True)
     full = me.link_counts()[0]
-    assert full == me.overlay.links_max
+    assert full == me.overlay.max_links
     assert len(linked(me, "shop")) > 20
     for name in non_neighbors[:10]:
         before = len(linked(me, "shop"))
@@ -330,20 +330,20 @@ def pushes(effects):
 def test_unpushed_own_messages_are_unreplicated_until_confirmed():
     me = core()
     me.broadcast(bundle(1, origin="m"), 0.0)
-    assert me.tracker.unreplicated() is None, "the node was alone"
+    assert me.tracker.unreplicated_range() is None, "the node was alone"
     for name in "ab":
         connect(me, name, 1.0)
     assert pushes(me.broadcast(bundle(2, origin="m"), 2.0))
     me.broadcasts.links.mark_congested(node_id("a"))
     assert pushes(me.broadcast(bundle(3, origin="m"), 2.0))
-    assert me.tracker.unreplicated() is None
+    assert me.tracker.unreplicated_range() is None
     me.broadcasts.links.mark_congested(node_id("b"))
     assert not pushes(me.broadcast(bundle(4, origin="m"), 2.0))
-    assert me.tracker.unreplicated() == (1, 4)
+    assert me.tracker.unreplicated_range() == (1, 4)
     me.tracker.mark_replicated(4)
-    assert me.tracker.unreplicated() is None
+    assert me.tracker.unreplicated_range() is None
     assert not pushes(me.broadcast(bundle(5, origin="m"), 2.0))
-    assert me.tracker.unreplicated() == (5, 5)
+    assert me.tracker.unreplicated_range() == (5, 5)
 
 
 def test_link_lost_with_data_in_flight_marks_messages_unreplicated():
@@ -352,11 +352,11 @@ def test_link_lost_with_data_in_flight_marks_messages_unreplicated():
         connect(me, name, 0.0)
     me.broadcast(bundle(1, origin="m"), 1.0)
     me.link_down(node_id("a"), 2.0, had_in_flight=False)
-    assert me.tracker.unreplicated() is None
+    assert me.tracker.unreplicated_range() is None
     me.link_down(node_id("b"), 3.0, had_in_flight=True)
-    assert me.tracker.unreplicated() == (1, 1)
+    assert me.tracker.unreplicated_range() == (1, 1)
     me.advance(1.0 + PlumtreeConfig.lan().message_cache_ttl)
-    assert me.tracker.unreplicated() is None, "they have left the cache"
+    assert me.tracker.unreplicated_range() is None, "they have left the cache"
 
 
 def test_messages_sent_to_a_shedding_seed_are_unreplicated():
@@ -365,7 +365,7 @@ def test_messages_sent_to_a_shedding_seed_are_unreplicated():
     connect(me, "s", 0.1, wanted=False, dialed=address("s"))
     assert pushes(me.broadcast(bundle(1, origin="m"), 0.15))
     me.receive(node_id("s"), Records((), (), (address("t"),)), 0.2)
-    assert me.tracker.unreplicated() == (1, 1)
+    assert me.tracker.unreplicated_range() == (1, 1)
 
 
 def test_long_unreplicated_range_is_queried_in_parts():
@@ -375,7 +375,7 @@ def test_long_unreplicated_range_is_queried_in_parts():
     for first in range(1, 10_001, 100):
         me.broadcast(bundle(first, origin="m", count=100), 1.0)
     parts = []
-    while (run := me.tracker.unreplicated()) is not None:
+    while (run := me.tracker.unreplicated_range()) is not None:
         parts.append(run)
         me.tracker.mark_replicated(run[1])
     assert parts == [(1, 4096), (4097, 8192), (8193, 10_000)]
@@ -386,11 +386,11 @@ def test_unreplicated_messages_are_not_held_for_later_joiners():
     connect(me, "a", 0.0)
     me.broadcast(bundle(1, origin="m"), 1.0)
     me.link_down(node_id("a"), 2.0)
-    assert me.tracker.unreplicated() == (1, 1)
+    assert me.tracker.unreplicated_range() == (1, 1)
     connect(me, "a", 3.0)
-    assert me.tracker.unreplicated() == (1, 1), "it may come back with a store"
-    me.receive(node_id("a"), DigestHashes(bytes(2048), 1, answer=False, joins=True), 3.1)
-    assert me.tracker.unreplicated() is None
+    assert me.tracker.unreplicated_range() == (1, 1), "it may come back with a store"
+    me.receive(node_id("a"), DigestHashes(bytes(2048), 1, wants_reply=False, is_joining=True), 3.1)
+    assert me.tracker.unreplicated_range() is None
 
 
 def test_shed_joiner_takes_its_baseline_from_the_next_member():
@@ -400,4 +400,4 @@ def test_shed_joiner_takes_its_baseline_from_the_next_member():
     connect(me, "s", 0.1, wanted=False, dialed=address("s"))
     me.receive(node_id("s"), Records((), (), (address("t"),)), 0.2)
     (hashes,) = sent(connect(me, "t", 0.5, wanted=False, dialed=address("t")), DigestHashes)
-    assert hashes.message.joins
+    assert hashes.message.is_joining

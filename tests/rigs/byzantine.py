@@ -74,7 +74,7 @@ class ByzantineNode:
                     (member_key(host.id), host.epoch) for host in self.cluster.hosts.values()
                 ]
                 entries = tuple(DigestEntry(key, epoch, ((1, 1 << 40),)) for key, epoch in streams)
-                return [attrs.evolve(message, entries=entries, past=False)]
+                return [attrs.evolve(message, entries=entries, seen_only=False)]
             return reply(message) if isinstance(message, Repair | GraftRefused) else [message]
 
         self.intercept(change)
@@ -100,7 +100,7 @@ class ByzantineNode:
             "algorithm": claimed.algorithm,
             "key_id": claimed.key_id,
             "signed_at": self.cluster.wall_ms(),
-            "sign": self.key.sign(kind),
+            "sign": self.key.signing_function(kind),
         }
 
     def update(self, subject, state, *, signer=None, of=None, epoch=None, incarnation=None):
@@ -108,7 +108,7 @@ class ByzantineNode:
         entry = self.host.core.table.get(member_key(sim_id(subject)))
         signer_id = sim_id(signer) if signer else self.id
         return wire.build_update(
-            subject=member_key(sim_id(subject)),
+            target=member_key(sim_id(subject)),
             epoch=entry.epoch if epoch is None else epoch,
             incarnation=entry.incarnation if incarnation is None else incarnation,
             state=state,

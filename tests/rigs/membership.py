@@ -29,7 +29,7 @@ def record(name, *, epoch=1, incarnation=0, addresses=None, valid_until=WALL_MS 
 
 def state_update(subject, state, *, signer=None, epoch=1, incarnation=0):
     return wire.build_update(
-        subject=member_key(node_id(subject)),
+        target=member_key(node_id(subject)),
         epoch=epoch,
         incarnation=incarnation,
         state=state,
@@ -44,8 +44,8 @@ def hello(of, *, yours=None, wanted=True):
         features=0,
         cluster="default",
         record=of,
-        datagram_bytes_max=1_200,
+        max_datagram_bytes=1_200,
         link_id=bytes(16),
         wanted=wanted,
-        yours=yours,
+        receiver_record=yours,
     )

@@ -273,7 +273,7 @@ ALSO = (
         "SignatureVerdict.GOOD",
     ),
     (_VERIFIER, "if self._seen(bundle) and not self._differs(bundle):", "if self._seen(bundle):"),
-    (_VERIFIER, "yours.node_id != local_id", "False"),
+    (_VERIFIER, "our_record.node_id != local_id", "False"),
     (_VERIFIER, "len(link.pending) >= MAX_PENDING or", ""),
     (_VERIFIER, "or link.pending_bytes + size > MAX_PENDING_BYTES", ""),
     (_VERIFIER, "if link.requested.pop(key_id_of(chain[0]), None) is None:", "if False:"),

@@ -52,7 +52,7 @@ class Rig:
 
     def make_update(self, subject, epoch, incarnation, state):
         return wire.build_update(
-            subject=subject, epoch=epoch, incarnation=incarnation, state=state, signer=key("m")
+            target=subject, epoch=epoch, incarnation=incarnation, state=state, signer=key("m")
         )
 
     def collect(self, effects):
@@ -114,7 +114,7 @@ def sent(effects, kind, peer=None):
 
 def updates_to(effects, peer):
     return [
-        (one.subject, one.state, one.incarnation)
+        (one.target, one.state, one.incarnation)
         for message in sent(effects, StateUpdates, peer)
         for one in message.updates
     ]

@@ -94,13 +94,13 @@ BARE_RECORD = build_record(
     node_id=BETA, epoch=EPOCH + 1, incarnation=0, addresses=(), valid_until=EPOCH + 2
 )
 SUSPECT = build_update(
-    subject=KEY_B, epoch=EPOCH, incarnation=7, state=MemberState.SUSPECT, signer=KEY_A, **SIGNED
+    target=KEY_B, epoch=EPOCH, incarnation=7, state=MemberState.SUSPECT, signer=KEY_A, **SIGNED
 )
 ALIVE = build_update(
-    subject=KEY_B, epoch=EPOCH, incarnation=8, state=MemberState.ALIVE, signer=KEY_B
+    target=KEY_B, epoch=EPOCH, incarnation=8, state=MemberState.ALIVE, signer=KEY_B
 )
 LEFT = build_update(
-    subject=KEY_A, epoch=EPOCH, incarnation=3, state=MemberState.LEFT, signer=KEY_A, **SIGNED
+    target=KEY_A, epoch=EPOCH, incarnation=3, state=MemberState.LEFT, signer=KEY_A, **SIGNED
 )
 BUNDLE = build_bundle(
     origin=KEY_A,
@@ -159,7 +159,7 @@ INSTANCE_RECORD = build_record(
     node_id=INSTANCE, epoch=EPOCH, incarnation=0, addresses=(), valid_until=EPOCH + 2, minor=2
 )
 INSTANCE_UPDATE = build_update(
-    subject=KEY_B,
+    target=KEY_B,
     epoch=EPOCH,
     incarnation=7,
     state=MemberState.SUSPECT,
@@ -221,29 +221,29 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
                 DigestEntry(KEY_A, EPOCH, ((1, 40), (44, 44), (100_000, 1 << 40))),
                 DigestEntry(KEY_B, EPOCH, ()),
             ),
-            last=False,
+            is_last=False,
         ),
-        Digest((DigestEntry(KEY_A, EPOCH, ((45, 45),)),), last=True),
+        Digest((DigestEntry(KEY_A, EPOCH, ((45, 45),)),), is_last=True),
         Digest(()),
     ),
     "pages of a digest": (
-        Digest((DigestEntry(KEY_B, EPOCH, ((1, 39),)),), last=False, past=True, round=1),
+        Digest((DigestEntry(KEY_B, EPOCH, ((1, 39),)),), is_last=False, seen_only=True, round=1),
         Digest((), round=31),
     ),
     "digest hashes": (
-        DigestHashes(bytes(range(256)) * 8, round=1, joins=True),
-        DigestHashes(bytes(2_048), round=31, answer=True),
+        DigestHashes(bytes(range(256)) * 8, round=1, is_joining=True),
+        DigestHashes(bytes(2_048), round=31, wants_reply=True),
     ),
     "coverage wanted": (
-        CoverageQuery(KEY_A, EPOCH, 45, 1, wide=False, timeout_s=2.0, last=45),
-        CoverageQuery(KEY_A, EPOCH, 1, (1 << 32) - 1, wide=True, timeout_s=0.001, last=4_096),
+        CoverageQuery(KEY_A, EPOCH, 45, 1, all_links=False, timeout_s=2.0, last=45),
+        CoverageQuery(KEY_A, EPOCH, 1, (1 << 32) - 1, all_links=True, timeout_s=0.001, last=4_096),
     ),
     "coverage wanted since": (
-        CoverageQuery(KEY_A, EPOCH, 45, 1, wide=False, timeout_s=2.0, last=60, since=7),
+        CoverageQuery(KEY_A, EPOCH, 45, 1, all_links=False, timeout_s=2.0, last=60, start_seq=7),
     ),
     "coverage": (
-        CoverageReply(KEY_A, EPOCH, 45, 1, b"", last=True),
-        CoverageReply(KEY_A, EPOCH, 45, 7, KEY_A[:8] + KEY_B[:8], last=False),
+        CoverageReply(KEY_A, EPOCH, 45, 1, b"", is_last=True),
+        CoverageReply(KEY_A, EPOCH, 45, 7, KEY_A[:8] + KEY_B[:8], is_last=False),
     ),
     "behind": (Behind(KEY_A, EPOCH, 45, 3, KEY_B[:8]),),
     "undialable": (Undialable("10.0.0.9:7946"),),

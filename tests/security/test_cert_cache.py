@@ -65,7 +65,7 @@ class Member:
             "algorithm": signer.algorithm,
             "key_id": signer.key_id,
             "signed_at": NOW_MS if signed_at is None else signed_at,
-            "sign": signer.sign(kind),
+            "sign": signer.signing_function(kind),
         }
 
     def bundle(self, signed_at=None, *, origin=None, body=b"payload", kind=SignatureKind.BUNDLE):
@@ -80,7 +80,7 @@ class Member:
     def update(self, signed_at=None, *, state=MemberState.ALIVE, signer=None, kind=None):
         signer = signer or self.node_id
         return wire.build_update(
-            subject=member_key(B if state is MemberState.SUSPECT else signer),
+            target=member_key(B if state is MemberState.SUSPECT else signer),
             epoch=1,
             incarnation=0,
             state=state,
@@ -269,7 +269,7 @@ def test_unsigned_statement_is_reported_without_checking_a_chain():
     record = one.record(**unsigned)
     bundle = wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")])
     update = wire.build_update(
-        subject=member_key(A),
+        target=member_key(A),
         epoch=1,
         incarnation=0,
         state=MemberState.ALIVE,

@@ -308,9 +308,9 @@ def test_subdirectory_and_dangling_symlink_are_reported(pki, tmp_path):
 def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):
     cas = [pki.authority(f"CA {each}", issuer="self") for each in range(50)]
     contents = [("crls", b"".join(crl(pki, ca=each) for each in cas))]
-    compared, names = set(), crl_module.Crl.names_issuer
+    compared, names = set(), crl_module.Crl.matches_issuer
     monkeypatch.setattr(
-        crl_module.Crl, "names_issuer", lambda *pair: compared.add(pair) or names(*pair)
+        crl_module.Crl, "matches_issuer", lambda *pair: compared.add(pair) or names(*pair)
     )
     assert load_files(contents, [each.cert for each in cas]).problems == ()
     assert len(compared) == 50

@@ -25,7 +25,7 @@ from plumtree_quic import (
     SqliteStore,
 )
 from plumtree_quic.cli.main import run
-from plumtree_quic.config import NodeSettings, Settings, Written, flag_of, variable_of
+from plumtree_quic.config import NodeSettings, Settings, Written, env_var_name, flag_name
 from plumtree_quic.config.addresses import check_addresses, parse_address
 from plumtree_quic.errors import quote, redact
 from plumtree_quic.security.certs import DevCa
@@ -173,14 +173,14 @@ def test_misspelled_variable_is_named_without_its_value(name):
 def test_secret_in_any_setting_is_hidden(value, capsys):
     fields = attrs.fields(NodeSettings)
     others = ("CONFIG", "PRESET", "LINGER", "EAGER_FANOUT", "SIGN", "SYNC__ENABLED")
-    for variable in (*map(variable_of, fields), *(f"PLUMTREE_{each}" for each in others)):
+    for variable in (*map(env_var_name, fields), *(f"PLUMTREE_{each}" for each in others)):
         try:
             settings = Settings.read({variable: value})
             assert_hidden(f"{settings} {list(settings)}")
             check_addresses(settings)
         except ConfigError as error:
             assert_clean(error)
-    for flag in ("--config", "--preset", *filter(None, map(flag_of, fields))):
+    for flag in ("--config", "--preset", *filter(None, map(flag_name, fields))):
         for output in ((), ("--json",)):
             run(["config", "show", f"{flag}={value}", *output])
     for field in ("linger", "eager_fanout", "sign", "key_password", "unknown"):

@@ -73,7 +73,7 @@ class Identity:
             "algorithm": self.signer.algorithm,
             "key_id": self.signer.key_id,
             "signed_at": signed_at,
-            "sign": self.signer.sign(kind),
+            "sign": self.signer.signing_function(kind),
         }
 
 
@@ -122,7 +122,7 @@ def record_of(one):
 
 def update_of(one, state=MemberState.ALIVE):
     return wire.build_update(
-        subject=member_key(B if state is MemberState.SUSPECT else A),
+        target=member_key(B if state is MemberState.SUSPECT else A),
         epoch=7,
         incarnation=2,
         state=state,
@@ -138,7 +138,7 @@ def is_good(one, statement, kind, *, trust_domain="test", cluster="default"):
 
 
 def sign(one, header=b"header", body=b"body", kind=SignatureKind.BUNDLE):
-    return one.signer.sign(kind)(header, body)
+    return one.signer.signing_function(kind)(header, body)
 
 
 # --- what is signed -----------------------------------------------------------------------------
@@ -208,7 +208,7 @@ def test_fields_appended_by_a_newer_minor_version_are_signed(one):
         sizes = [len(each).to_bytes(2, "big") for each in (header, signature)]
         return wire.parse_bundle(sizes[0] + header + sizes[1] + signature + body)
 
-    signature = one.signer.sign(SignatureKind.BUNDLE)(newer, body)
+    signature = one.signer.signing_function(SignatureKind.BUNDLE)(newer, body)
     assert is_good(one, parse(signature, newer), SignatureKind.BUNDLE)
     assert not is_good(one, parse(signature, newer.replace(b"new", b"old")), SignatureKind.BUNDLE)
     assert not is_good(one, parse(signature, header), SignatureKind.BUNDLE)

@@ -83,7 +83,7 @@ class Rig:
             "algorithm": key.algorithm,
             "key_id": key.key_id,
             "signed_at": WALL_MS,
-            "sign": key.sign(kind),
+            "sign": key.signing_function(kind),
         }
 
     def bundle(self, origin, first=1, body=b"hello", *, by=None):
@@ -99,7 +99,7 @@ class Rig:
     def update(self, subject, state=MemberState.ALIVE, *, signer=None, by=None):
         signer = signer or subject
         return wire.build_update(
-            subject=member_key(subject),
+            target=member_key(subject),
             epoch=1,
             incarnation=0,
             state=state,
@@ -304,7 +304,7 @@ def test_signature_of_one_kind_is_invalid_for_another(rig):
     rig.knows(A)
     key = rig.keys[A]
     suspect = wire.build_update(
-        subject=member_key(C),
+        target=member_key(C),
         epoch=1,
         incarnation=0,
         state=MemberState.SUSPECT,
@@ -312,7 +312,7 @@ def test_signature_of_one_kind_is_invalid_for_another(rig):
         algorithm=key.algorithm,
         key_id=key.key_id,
         signed_at=WALL_MS,
-        sign=key.sign(SignatureKind.STATE_UPDATE),
+        sign=key.signing_function(SignatureKind.STATE_UPDATE),
     )
     assert rig.verifier.admit(B, StateUpdates((suspect,)), 0.0).strikes == 1
 
@@ -369,7 +369,7 @@ def test_hello_with_a_record_signed_by_another_member_is_rejected(rig):
 def test_our_record_in_a_hello_is_dropped_unless_we_signed_it(rig):
     for forged in (rig.record(ME, by=A), rig.record(A)):
         hello, verdict = rig.verifier.check_hello(ME, rig.hello(rig.record(A), yours=forged), 0.0)
-        assert (hello.yours, verdict) == (None, SignatureVerdict.GOOD)
+        assert (hello.receiver_record, verdict) == (None, SignatureVerdict.GOOD)
 
 
 # --- revocation ---------------------------------------------------------------------------------
@@ -449,7 +449,10 @@ def test_peer_that_may_not_relay_can_send_only_its_own_messages(rig):
         IHave((own_announcement,))
     ]
     digest_entries = tuple(DigestEntry(member_key(node), 1, ((1, 1),)) for node in (A, B))
-    for page in (Digest(digest_entries, round=7), Digest(digest_entries, last=False, past=True)):
+    for page in (
+        Digest(digest_entries, round=7),
+        Digest(digest_entries, is_last=False, seen_only=True),
+    ):
         out = rig.verifier.admit(B, page, 0.0)
         assert out.frames == [attrs.evolve(page, entries=digest_entries[1:])]
     # Hashes are only a request, and the peer is allowed to read the reply.

@@ -52,7 +52,7 @@ def honest(cluster):
 def all_alive(cluster):
     """Return whether every honest member considers all members alive."""
     names = set(cluster.hosts)
-    return all(host.view() == names for host in honest(cluster))
+    return all(host.alive_names() == names for host in honest(cluster))
 
 
 def count_rejections(cluster, verdict):
@@ -63,7 +63,7 @@ def count_rejections(cluster, verdict):
 
 def publish_and_deliver(cluster, names, count=3):
     """Publish from each of `names`, and check that every honest member receives everything."""
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     for _ in range(count):
         for name in names:
             cluster.hosts[name].publish()
@@ -328,7 +328,7 @@ def test_withheld_bundle_costs_one_graft_timeout_per_attempt(attacked):
     cluster, attacker = attacked
     attacker.intercept(withhold)
     config = cluster.config
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     for _ in range(10):
         for name in ("n000", VICTIM, "n001"):
             cluster.hosts[name].publish()
@@ -433,7 +433,7 @@ def test_equivocation_is_reported_with_proof_and_first_bundle_wins(attacked):
         name for name in names if sim_id(name) in attacker.host.links
     }
     for _, effect in reports:
-        assert (effect.held.raw, effect.bundle.raw) == (one.raw, two.raw)
+        assert (effect.original.raw, effect.bundle.raw) == (one.raw, two.raw)
     assert not cluster.report().lost
 
 

@@ -88,7 +88,7 @@ def test_node_offline_beyond_the_cache_ttl_catches_up_from_stores():
         cluster.hosts["n000"].publish(b"x")
         cluster.run(0.1)
     cluster.run(5.0)
-    assert sum(host.core.broadcasts.cache_messages() for host in cluster.hosts.values()) == 0
+    assert sum(host.core.broadcasts.cached_message_count() for host in cluster.hosts.values()) == 0
     cluster.restart("n002")
     assert cluster.run(30.0, lambda: not logs.missing())
 

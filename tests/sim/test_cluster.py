@@ -66,7 +66,7 @@ def test_crashed_node_rejoins_with_the_same_id_and_a_higher_epoch(pause_s):
     after = cluster.start("n005", "n000")
     assert (after.id, after.epoch > before.epoch) == (before.id, True)
     assert cluster.run(2.0, cluster.views_agree)
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     after.publish()
     cluster.hosts["n000"].publish()
     assert cluster.run(3.0, cluster.all_delivered)

@@ -18,12 +18,12 @@ from tests.rigs.marks import rest_slow
 
 @pytest.mark.slow
 def test_stalling_nodes_cause_no_false_failures():
-    result = detection.stalls(1, nodes=24, degraded=2, seconds=30.0, gap_s_max=10.0)
+    result = detection.stalls(1, nodes=24, degraded=2, seconds=30.0, max_gap_s=10.0)
     assert result.failed_healthy == result.failed_degraded == 0
     # The stalling nodes were rightly suspected, and healthy nodes almost never.
     assert result.suspected_degraded > 0
     assert result.suspected_healthy < result.suspected_degraded / 20
-    assert result.health_multiplier_max > 1
+    assert result.max_health_multiplier > 1
 
 
 @pytest.mark.slow

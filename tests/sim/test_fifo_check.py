@@ -44,7 +44,7 @@ def test_each_origin_is_delivered_in_order_under_packet_loss(seed):
     for host in hosts:
         own = sum(host is hosts[number % 3] for number in range(90))
         assert checker.released(host.run) == (90 - own, ())
-    assert checker.held() == 0
+    assert checker.held_count() == 0
 
 
 @pytest.mark.slow
@@ -60,7 +60,7 @@ def test_messages_of_a_restarted_origin_follow_its_previous_epoch():
         cluster.run(10.0)
     cluster.heal_network()
     cluster.run(2 * HOLD_S)
-    assert checker.held() == 0
+    assert checker.held_count() == 0
     for name, host in cluster.hosts.items():
         released, gaps = checker.released(host.run)
         lost = sum(gap.last - gap.first + 1 for gap in gaps)

@@ -37,4 +37,4 @@ def test_joiner_discovers_an_instance_that_outlived_its_first_record():
     cluster.run(4_000.0)
     cluster.start("new", "me")
     assert cluster.run(30.0, cluster.views_agree)
-    assert cluster.hosts["new"].view() == {"me", "api#1", "new"}
+    assert cluster.hosts["new"].alive_names() == {"me", "api#1", "new"}

@@ -86,7 +86,7 @@ def test_simultaneous_joins_stay_within_all_bounds(preset, nodes):
 def test_simultaneous_joins_succeed_on_slow_or_lossy_links(conditions):
     result = bootstrap(Cluster(seed=2, conditions=conditions), 20, timeout_s=60.0)
     assert result.seconds is not None, result
-    assert result.overlay_links_max <= MAX_LINKS, result
+    assert result.max_overlay_links <= MAX_LINKS, result
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def test_seed_with_two_join_slots_eventually_admits_all_joiners(monkeypatch):
     monkeypatch.setattr(core_module, "MAX_JOINERS", 2)
     result = bootstrap(Cluster(seed=5), 40, seeds=1, timeout_s=60.0)
     assert result.shed > 10, result
-    assert result.join_links_max <= 2, result
+    assert result.max_join_links <= 2, result
     assert result.seconds is not None, result
 
 
@@ -104,7 +104,7 @@ def test_members_at_their_link_limit_are_not_suspected(monkeypatch):
 
     def init_with_low_limit(self, *args):
         real_init(self, *args)
-        self.links_max = 11
+        self.max_links = 11
 
     monkeypatch.setattr(Overlay, "__init__", init_with_low_limit)
     cluster = Cluster(seed=1)
@@ -126,7 +126,7 @@ def test_simultaneous_joins_in_four_zones_form_the_expected_overlay():
     grown = Cluster(seed=13, zone_of=zones_by_number(4))
     result = bootstrap(grown, 28)
     assert result.seconds is not None, result
-    assert result.overlay_links_max <= MAX_LINKS, result
+    assert result.max_overlay_links <= MAX_LINKS, result
     assert result.suspected == 0, result
     grown.run(30.0)
     converged = Cluster(seed=13, zone_of=zones_by_number(4))
@@ -192,7 +192,7 @@ def test_join_link_carries_no_membership_updates(sent):
     late = cluster.start("late", name)
     assert cluster.run(5.0, lambda: seed.id in late.links, poll_s=0.001)
     # Keep the join link up until another member is suspected.
-    inside.overlay(late.core).is_up = lambda: False
+    inside.overlay(late.core).is_connected = lambda: False
     sent.clear()
     cluster.crash("n029")
     cluster.run(3.0)
@@ -298,7 +298,7 @@ def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
     assert cluster.run(1.0, lambda: seed.core.link_counts()[1] == 4, poll_s=0.001)
     late = cluster.start("late", name)
     # The joiner's neighbors learn of it from the seed and dial it.
-    assert cluster.run(20.0, lambda: len(late.view()) >= 31)
+    assert cluster.run(20.0, lambda: len(late.alive_names()) >= 31)
     assert cluster.run(core_module.UNWANTED_LINK_S, lambda: seed.core.link_counts()[1] == 0)
 
 
@@ -335,7 +335,7 @@ def test_seed_that_always_claims_to_be_busy_cannot_block_a_joiner(monkeypatch):
     late = cluster.start("late", "n000", non_neighbor_of(cluster, "late"))
     cluster.run(0.5)
     monkeypatch.setattr(core_module, "MAX_JOINERS", 64)
-    assert cluster.run(15.0, lambda: len(late.view()) == 25)
+    assert cluster.run(15.0, lambda: len(late.alive_names()) == 25)
 
 
 @pytest.mark.slow
@@ -380,7 +380,7 @@ def test_seed_inventing_members_cannot_block_a_joiner_or_fill_memory():
         cluster.run(0.05)
         peak = max(peak, len(swim.fetcher._unknown))
     assert 5_000 < peak <= MAX_QUEUED
-    assert cluster.run(30.0, lambda: len(late.view()) == 25)
+    assert cluster.run(30.0, lambda: len(late.alive_names()) == 25)
     # After 10 s, the overlay depends only on members with a known record.
     cluster.run(15.0)
     assert late.core._estimate_until is None
@@ -394,6 +394,6 @@ def test_seed_claiming_an_empty_cluster_cannot_block_a_joiner():
     cluster.start_converged(24)
     malicious_seed(cluster, "n000", MemberEntries((), (), False))
     late = cluster.start("late", "n000", non_neighbor_of(cluster, "late"))
-    assert cluster.run(10.0, lambda: len(late.view()) == 25)
+    assert cluster.run(10.0, lambda: len(late.alive_names()) == 25)
     cluster.run(20.0)
     assert len([peer for peer in late.links if late.core.overlay.wants(peer)]) >= 8

@@ -49,7 +49,7 @@ class Service:
         size = host.config.max_message_size
         self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_for_join)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
-        host.direct = self.receive_soon
+        host.direct_handler = self.receive_soon
 
     def receive_soon(self, peer, message):
         # With a context, the simulated loop counts as the running one.

@@ -32,7 +32,7 @@ def data_seen(cluster, host):
         read_data(record.meta)
         for each in cluster.hosts.values()
         for record, _ in each.core.table.members()
-        if record.node_id == host.core.me
+        if record.node_id == host.core.local_id
     ]
 
 

@@ -31,7 +31,7 @@ def test_node_with_seeds_in_two_clusters_merges_them():
         for number in range(1, 8):
             cluster.start(f"{side}{number}", f"{side}0")
     cluster.run(5.0)
-    assert len(cluster.hosts["a3"].view()) == len(cluster.hosts["b3"].view()) == 8
+    assert len(cluster.hosts["a3"].alive_names()) == len(cluster.hosts["b3"].alive_names()) == 8
     cluster.start("bridge", "a5", "b2")
     assert cluster.run(10.0, cluster.views_agree)
 

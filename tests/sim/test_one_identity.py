@@ -65,7 +65,7 @@ def missing(cluster, since):
 @pytest.mark.slow
 def test_eclipsed_member_still_sends_and_receives_broadcasts(surrounded):
     cluster, _ = surrounded
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     for name in ("n000", VICTIM, "n010"):
         cluster.hosts[name].publish()
         cluster.run(0.2)

@@ -11,9 +11,9 @@ from plumtree_quic.driver.auth import signing
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import MemberFailed, MemberUpdated
 from plumtree_quic.proto.membership.seeds import (
-    DEAD_BACKOFF_MAX_S,
+    MAX_DEAD_BACKOFF_S,
     MAX_DEAD_INSTANCES,
-    SEED_BACKOFF_JOINED_MAX_S,
+    MAX_JOINED_BACKOFF_S,
 )
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.world import sim_id
@@ -48,7 +48,7 @@ def test_cluster_finds_seeds_that_start_late():
     # The seeds know no other node, so the cluster has to dial them.
     cluster.start("s1")
     cluster.start("s2")
-    assert cluster.run(SEED_BACKOFF_JOINED_MAX_S + HEALED_S, cluster.views_agree)
+    assert cluster.run(MAX_JOINED_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
 def test_cluster_finds_new_nodes_at_the_addresses_of_dead_seeds():
@@ -62,7 +62,7 @@ def test_cluster_finds_new_nodes_at_the_addresses_of_dead_seeds():
     # New identities at the seeds' addresses, without seeds of their own.
     cluster.start("x0", location="n000")
     cluster.start("x1", location="n001")
-    assert cluster.run(SEED_BACKOFF_JOINED_MAX_S + HEALED_S, cluster.views_agree)
+    assert cluster.run(MAX_JOINED_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
 def test_dns_seed_is_resolved_again_on_each_attempt():
@@ -71,7 +71,7 @@ def test_dns_seed_is_resolved_again_on_each_attempt():
     cluster.dns["seeds"] = ("nowhere",)
     late = cluster.start("b", "seeds")
     cluster.run(60.0)
-    assert late.view() == {"b"}
+    assert late.alive_names() == {"b"}
     cluster.dns["seeds"] = ("nowhere", "p1")
     assert cluster.run(31.0 + HEALED_S, cluster.views_agree)
 
@@ -91,11 +91,11 @@ def test_dns_seed_finds_members_that_moved_during_a_partition():
     for number in (2, 3):
         cluster.start(f"n{number}", "seeds", location=f"q{number}")
     cluster.run(120.0)
-    assert cluster.hosts["n2"].view() == {"n2", "n3"}
-    assert cluster.hosts["n0"].view() == {"n0", "n1"}
+    assert cluster.hosts["n2"].alive_names() == {"n2", "n3"}
+    assert cluster.hosts["n0"].alive_names() == {"n0", "n1"}
     cluster.heal_network()
     cluster.dns["seeds"] = ("p0", "p1", "q2", "q3")
-    assert cluster.run(SEED_BACKOFF_JOINED_MAX_S + HEALED_S, cluster.views_agree)
+    assert cluster.run(MAX_JOINED_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
 @pytest.mark.slow
@@ -112,7 +112,7 @@ def test_dns_seed_resolving_to_known_members_causes_no_new_dials():
         dialed.append(location),
         dial(host, location, *rest, **more),
     )
-    cluster.run(2 * SEED_BACKOFF_JOINED_MAX_S)
+    cluster.run(2 * MAX_JOINED_BACKOFF_S)
     # A node may still dial its own address, which belongs to no peer.
     assert [location for location in dialed if location not in cluster.hosts] == []
     # The name is resolved at least every 30 s, and every 15 s on average in a small cluster.
@@ -130,7 +130,7 @@ def test_member_partitioned_for_an_hour_rejoins_within_five_minutes():
     cluster.run(3600.0)
     assert cluster.hosts["n000"].state_of("n002") is MemberState.DEAD
     cluster.heal_network()
-    assert cluster.run(DEAD_BACKOFF_MAX_S + HEALED_S, cluster.views_agree)
+    assert cluster.run(MAX_DEAD_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
 @pytest.mark.slow
@@ -179,7 +179,7 @@ def test_partition_heals_automatically(shape):
     # An isolated node's local health score stretches its timeouts up to ninefold.
     assert cluster.run(
         200.0 if "isolated" in shape else 40.0,
-        lambda: all(cluster.hosts[name].view() == view for name, view in views.items()),
+        lambda: all(cluster.hosts[name].alive_names() == view for name, view in views.items()),
         poll_s=5.0,
     )
     cluster.heal_network()
@@ -203,7 +203,7 @@ def test_partition_between_instances_heals_without_seeds():
     cluster.partition(*sides)
     cluster.run(60.0)
     for side in sides:
-        assert {cluster.hosts[name].view() for name in side} == {frozenset(side)}
+        assert {cluster.hosts[name].alive_names() for name in side} == {frozenset(side)}
     cluster.heal_network()
     assert cluster.run(90.0, cluster.views_agree)
 
@@ -249,7 +249,7 @@ def test_partition_heals_when_all_ring_neighbors_joined_after_it():
     cluster.partition(("n000", "n001", "n002", *(f"y{i}" for i in range(40))), ("n003",))
     for number in range(40):
         cluster.start(f"y{number}", "n000")
-    assert cluster.run(30.0, lambda: len(cluster.hosts["n002"].view()) == 43)
+    assert cluster.run(30.0, lambda: len(cluster.hosts["n002"].alive_names()) == 43)
     cluster.heal_network()
     assert cluster.run(3600.0 + HEALED_S, cluster.views_agree, poll_s=1.0)
 
@@ -365,8 +365,8 @@ def test_newer_process_with_the_same_certificate_supersedes_the_older():
     assert first.alive
     assert second.alive
     assert cluster.run(10.0, lambda: not first.alive)
-    assert first.superseded == second.epoch
-    assert second.superseded is None
+    assert first.superseded_by_epoch == second.epoch
+    assert second.superseded_by_epoch is None
     assert cluster.run(10.0, cluster.views_agree)
     cluster.run(30.0)
     assert cluster.views_agree()
@@ -386,7 +386,7 @@ def test_duplicate_started_after_a_partition_supersedes_the_original():
     second = cluster.start("n005", "n008", location="elsewhere", duplicate=True)
     assert cluster.run(90.0, lambda: cluster.views_agree() and not first.alive)
     assert second.alive
-    assert first.superseded == second.epoch
+    assert first.superseded_by_epoch == second.epoch
 
 
 # --- tombstones ---------------------------------------------------------------------------------

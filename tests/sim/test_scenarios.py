@@ -75,7 +75,7 @@ def test_run_is_determined_by_its_seed():
     for seed in (5, 5, 6):
         run = ScenarioRun(nodes=6, seed=seed)
         run_scenario(SCENARIOS["origins"], run)
-        traces.append(run.cluster.journal.trace())
+        traces.append(run.cluster.journal.trace_hash())
     assert traces[0] == traces[1] != traces[2]
 
 

@@ -56,7 +56,7 @@ def run_minute(cluster):
 @pytest.mark.slow
 def test_member_that_restarts_every_minute_leaks_no_memory(monkeypatch):
     # Repairs are remembered up to this limit, so lower it to reach it sooner.
-    monkeypatch.setattr(grafting, "MAX_REPAIRED", 4)
+    monkeypatch.setattr(grafting, "MAX_RECENT_REPAIRS", 4)
     cluster = Cluster(seed=19)
     cluster.start_joined(NODES)
     for _ in range(MIN_WARM):

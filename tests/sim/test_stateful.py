@@ -151,7 +151,7 @@ class ClusterMachine(RuleBasedStateMachine):
         cluster.run(
             RECOVERY_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0
         )
-        views = {name: sorted(host.view()) for name, host in cluster.hosts.items()}
+        views = {name: sorted(host.alive_names()) for name, host in cluster.hosts.items()}
         assert cluster.views_agree(), views
         assert not cluster.journal.missing()
 

@@ -122,7 +122,7 @@ def check_joined(cluster, hosts):
     assert cluster.run(5.0, cluster.views_agree)
     cluster.run(2.0)
     for host in hosts:
-        assert host.superseded is None
+        assert host.superseded_by_epoch is None
         assert abs(host.epoch - cluster.wall_ms()) < 3_600_000
         received = []
         cluster.hosts["n000"].consumer = received.append
@@ -138,7 +138,7 @@ def test_node_restarted_with_a_wrong_clock_rejoins_after_correction(ahead_s):
     host = start_with_clock(cluster, "n003", ahead_s, "n000")
     host.publish(b"with the wrong clock")
     cluster.run(120.0)
-    assert host.view() == {"n003"}
+    assert host.alive_names() == {"n003"}
     host.set_clock(0.0)
     check_joined(cluster, [host])
 
@@ -149,7 +149,7 @@ def test_two_nodes_sharing_a_wrong_clock_both_join_after_correction():
     cluster.run(20.0)
     hosts[0].publish(b"with the wrong clock")
     cluster.run(20.0)
-    assert hosts[0].view() == {"x", "y"}
+    assert hosts[0].alive_names() == {"x", "y"}
     for host in hosts:
         host.set_clock(0.0)
     check_joined(cluster, hosts)

@@ -51,7 +51,7 @@ def test_two_copies_cross_in_a_full_mesh_of_three_zones():
     cluster = Cluster(seed=1, zone_of=zones_by_number(3))
     cluster.start_converged(12)
     for name in ("n000", "n001", "n005"):
-        since = cluster.journal.published()
+        since = cluster.journal.published_count()
         for _ in range(3):
             cluster.hosts[name].publish()
             cluster.run(1.0)
@@ -94,7 +94,7 @@ def test_inter_zone_ihaves_cost_less_than_the_payload(preset):
         real_on_frame(now, source, target, lane, body)
 
     cluster.network.on_frame = on_frame
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     rng = Random(5)
     for number in range(200):
         publishers[number % 3].publish(rng.randbytes(1024))
@@ -138,7 +138,7 @@ def test_node_restarted_in_another_zone_links_to_that_zone():
         assert {record.zone for record, _ in host.core.table.members()} == {"z0", "z1"}
         own = sum(zone == zone_of[host.name] for zone in zone_of.values())
         assert inside.overlay(host.core).rings.zone_size() == own
-    since = cluster.journal.published()
+    since = cluster.journal.published_count()
     moved.publish()
     cluster.run(5.0)
     assert cluster.report(since).lost == 0

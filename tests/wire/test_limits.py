@@ -323,13 +323,13 @@ def test_verifier_limits_match_the_wire_limits():
 def test_sender_frame_sizes_fit_the_lane_limits():
     """A frame over its lane's limit closes the link."""
     control, sync = (
-        framing.FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL],
-        framing.FRAME_BYTES_MAX_BY_LANE[Lane.SYNC],
+        framing.MAX_FRAME_BYTES_BY_LANE[Lane.CONTROL],
+        framing.MAX_FRAME_BYTES_BY_LANE[Lane.SYNC],
     )
     assert control > dissemination.MAX_BATCH_BYTES + wire.signed.MAX_UPDATE_BYTES
     assert control > wire.frames.MAX_CERTIFICATES_FRAME_BYTES
     assert 2 * wire.signed.MAX_RECORD_BYTES < wire.MAX_HELLO_BYTES < control
-    assert push_pull.MAX_RECORDS_BYTES < wire.frames.MAX_RECORDS_FRAME_BYTES < sync
+    assert push_pull.MAX_REPLY_BYTES < wire.frames.MAX_RECORDS_FRAME_BYTES < sync
     assert sync > anti_entropy.DIGEST_PAGE_BYTES
     entry_bytes = 16 + 9 + 9 + 3
     assert push_pull.MAX_ENTRIES_PER_FRAME * entry_bytes + 300 < sync

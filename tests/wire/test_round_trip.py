@@ -103,7 +103,7 @@ records = st.builds(
 state_updates = st.builds(
     lambda signature, **fields: wire.build_update(**fields, **signature),
     signature=signatures,
-    subject=keys,
+    target=keys,
     epoch=epochs,
     incarnation=incarnations,
     state=st.sampled_from((MemberState.ALIVE, MemberState.SUSPECT, MemberState.LEFT)),
@@ -124,7 +124,7 @@ bundles = st.builds(
     epoch=st.integers(2, wire.values.MAX_EPOCH),
     first=st.integers(1, wire.values.MAX_SEQ - 20),
     zstd_level=st.sampled_from((None, 1, 3, 19)),
-    zstd_bytes_min=st.sampled_from((0, 256)),
+    min_zstd_bytes=st.sampled_from((0, 256)),
 )
 
 
@@ -509,8 +509,8 @@ def test_compression_is_used_only_when_it_saves_space():
             origin=KEY_B, epoch=1, first=1, messages=[("", payload)], **options
         ).compression
 
-    assert packed(bytes(300), zstd_level=3, zstd_bytes_min=256) is Compression.ZSTD
-    assert packed(bytes(100), zstd_level=3, zstd_bytes_min=256) is Compression.NONE
+    assert packed(bytes(300), zstd_level=3, min_zstd_bytes=256) is Compression.ZSTD
+    assert packed(bytes(100), zstd_level=3, min_zstd_bytes=256) is Compression.NONE
     assert packed(bytes(range(256)) * 2, zstd_level=None) is Compression.NONE
     assert packed(bytes(range(256)), zstd_level=3) is Compression.NONE
 

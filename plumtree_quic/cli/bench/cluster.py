@@ -314,7 +314,7 @@ async def measure(
     return aggregate(workload, len(workers), elapsed_s, reports)
 
 
-def workload_flags(command: _Command) -> _Command:
+def workload_options(command: _Command) -> _Command:
     """Add the options that define a `Workload`."""
     options = [
         click.option(
@@ -502,7 +502,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
 @click.option(
     "--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="Number of nodes."
 )
-@workload_flags
+@workload_options
 @click.option(
     "--kill",
     type=click.IntRange(min=0),

@@ -20,10 +20,10 @@ from plumtree_quic.cli.bench.cluster import (
     Workload,
     expected_links,
     split_messages,
-    workload_flags,
+    workload_options,
 )
 from plumtree_quic.cli.bench.worker import Tally, publish
-from plumtree_quic.cli.flags import read_settings, settings_flags
+from plumtree_quic.cli.flags import read_settings, settings_options
 from plumtree_quic.config import Settings
 from plumtree_quic.errors import ConfigError, JoinError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -48,11 +48,11 @@ _UNSUPPORTED_SETTINGS = (
 
 
 @click.command("cluster-member")
-@partial(settings_flags, without=_UNSUPPORTED_SETTINGS)
+@partial(settings_options, without=_UNSUPPORTED_SETTINGS)
 @click.option(
     "--nodes", type=click.IntRange(2, 256), required=True, help="Total number of members."
 )
-@workload_flags
+@workload_options
 def member(
     nodes: int, messages: int, size: int, rate: float | None, publishers: int, **flags: Any
 ) -> None:

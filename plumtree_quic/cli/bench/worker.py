@@ -60,10 +60,10 @@ class Tally:
         clock_offsets_ns: how far each publisher's clock is ahead of ours; 0 on the same host.
     """
 
-    expected: dict[str, int]
-    base: dict[str, int]
-    warmup: dict[str, int]
-    ahead_ns: dict[str, int] = attrs.field(factory=dict)
+    expected_counts: dict[str, int]
+    base_seqs: dict[str, int]
+    warmup_counts: dict[str, int]
+    clock_offsets_ns: dict[str, int] = attrs.field(factory=dict)
     seen: dict[str, bytearray] = attrs.field(factory=dict)  # a flag per expected message
     expected_total: int = 0
     expected_after_warmup: int = 0
@@ -73,18 +73,18 @@ class Tally:
     copies: int = 0
     copies_after_warmup: int = 0
     latencies: Counter[int] = attrs.field(factory=Counter)
-    latency_max_s: float = 0.0
+    max_latency_s: float = 0.0
     first_sent_at: float = math.inf
     last_delivery_at: float = 0.0
     cpu_at_start: float = 0.0
 
     def start(self, node: Node) -> None:
         """Start counting what `node` receives. Its subscriber must call `count`."""
-        for origin, count in self.expected.items():
+        for origin, count in self.expected_counts.items():
             if origin != node.id:
                 self.seen[origin] = bytearray(count)
                 self.expected_total += count
-                self.expected_after_warmup += count - self.warmup[origin]
+                self.expected_after_warmup += count - self.warmup_counts[origin]
         driver = driver_of(node)
         assert driver is not None
         name_of = driver.core.node_id_of
@@ -94,7 +94,7 @@ class Tally:
     def count(self, message: Message) -> None:
         """Count a message delivered to the subscriber."""
         flags = self.seen.get(message.origin)
-        index = message.seq - self.base.get(message.origin, 0) - 1
+        index = message.seq - self.base_seqs.get(message.origin, 0) - 1
         if flags is None or not 0 <= index < len(flags):
             self.unexpected += 1
             return
@@ -105,22 +105,22 @@ class Tally:
         self.delivered += 1
         self.last_delivery_at = time.monotonic()
         sent_ns = int.from_bytes(message.payload[:TIMESTAMP_BYTES], "big")
-        sent_ns -= self.ahead_ns.get(message.origin, 0)
+        sent_ns -= self.clock_offsets_ns.get(message.origin, 0)
         self.first_sent_at = min(self.first_sent_at, sent_ns / 1e9)
         latency = max(0.0, (time.monotonic_ns() - sent_ns) / 1e9)
         self.latencies[bucket_of(latency)] += 1
-        self.latency_max_s = max(self.latency_max_s, latency)
+        self.max_latency_s = max(self.max_latency_s, latency)
 
     def count_copy(self, origin: NodeId | None, bundle: Bundle) -> None:
         """Count a copy of a bundle received from a link, including duplicates."""
-        if origin is None or origin not in self.expected:
+        if origin is None or origin not in self.expected_counts:
             return
-        base = self.base.get(origin, 0)
+        base = self.base_seqs.get(origin, 0)
         first, last = bundle.first - base, bundle.last - base
         if last < 1:
             return
         self.copies += last - max(first, 1) + 1
-        warmup_end = self.warmup[origin]
+        warmup_end = self.warmup_counts[origin]
         if last > warmup_end:
             self.copies_after_warmup += last - max(first, warmup_end + 1) + 1
 
@@ -139,7 +139,7 @@ class Tally:
             "copies": self.copies,
             "copies_warm": self.copies_after_warmup,
             "latencies": {str(bucket): count for bucket, count in self.latencies.items()},
-            "latency_max_s": self.latency_max_s,
+            "latency_max_s": self.max_latency_s,
             "cpu_s": time.process_time() - self.cpu_at_start,
             "cpu_startup_s": self.cpu_at_start,
             "rss_mb": system.peak_rss_mb(),

@@ -40,7 +40,7 @@ class SignerProtocol(Protocol):
     def chain(self) -> tuple[bytes, ...]:
         """The certificate and its intermediates."""
 
-    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
+    def signing_function(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return the `sign` callback for `wire.build_*`."""
 
 

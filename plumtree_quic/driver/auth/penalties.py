@@ -99,7 +99,7 @@ class Penalties:
 
     def on_equivocation(self, effect: Equivocated, origin: NodeId | None) -> None:
         """Log the evidence that an origin signed two bundles with the same sequence number."""
-        bundle, earlier = effect.bundle, effect.held
+        bundle, earlier = effect.bundle, effect.original
         fields: dict[str, object] = {
             "origin": origin or bundle.origin.hex(),
             "epoch": bundle.epoch,

@@ -83,7 +83,7 @@ class MessageSigner:
             "algorithm": signer.algorithm,
             "key_id": signer.key_id,
             "signed_at": self._wall_ms(),
-            "sign": signer.sign(kind),
+            "sign": signer.signing_function(kind),
         }
 
     def build_record(self, incarnation: int) -> Record:
@@ -129,11 +129,11 @@ class MessageSigner:
         )
 
     def build_update(
-        self, subject: MemberKey, epoch: int, incarnation: int, state: MemberState
+        self, target: MemberKey, epoch: int, incarnation: int, state: MemberState
     ) -> StateUpdate:
         """Build a signed update of a member's state."""
         return wire.build_update(
-            subject=subject,
+            target=target,
             epoch=epoch,
             incarnation=incarnation,
             state=state,
@@ -164,7 +164,7 @@ class MessageSigner:
             first=first,
             messages=messages,
             zstd_level=compression.level if compression.enabled else None,
-            zstd_bytes_min=compression.min_payload_size,
+            min_zstd_bytes=compression.min_payload_size,
             previous=self._last_earlier_message() if first == 1 else None,
             chunk=chunk,
             traces=traces,

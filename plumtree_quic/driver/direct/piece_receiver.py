@@ -16,7 +16,7 @@ from plumtree_quic import wire
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Piece
-from plumtree_quic.messages.signed import MAX_LINK_MESSAGES, MAX_NODE_MESSAGES
+from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, MAX_PARTIALS_PER_NODE
 
 # Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times the longest
 # pause of the sender's pacer.
@@ -87,7 +87,7 @@ class PieceReceiver:
         due: when `advance` must next be called. Infinity while no transfer is active.
     """
 
-    _bytes_max: int
+    _max_bytes: int
     _request_pieces: Callable[[IncomingTransfer], None]
     _counters: Counters
     due: float = float("inf")
@@ -98,7 +98,7 @@ class PieceReceiver:
     _total_bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
     _usage: dict[tuple[NodeId, bool], _Usage] = attrs.field(factory=dict)
 
-    def __contains__(self, key: _Key) -> bool:
+    def has_transfer(self, key: _Key) -> bool:
         """Return whether this transfer is active or waiting."""
         return key in self._active or key in self._waiting
 
@@ -131,10 +131,10 @@ class PieceReceiver:
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size
             usage = self._usage.get(transfer.budget_key) or _Usage()
-            if is_full[is_reply] or usage.bytes + size > MAX_LINK_MESSAGES * self._bytes_max:
+            if is_full[is_reply] or usage.bytes + size > MAX_PARTIALS_PER_LINK * self._max_bytes:
                 # A peer that is over its budget does not block other peers.
                 continue
-            if self._total_bytes[is_reply] + size > MAX_NODE_MESSAGES * self._bytes_max:
+            if self._total_bytes[is_reply] + size > MAX_PARTIALS_PER_NODE * self._max_bytes:
                 # Hold back later transfers, or small ones could starve this one.
                 is_full[is_reply] = True
                 continue

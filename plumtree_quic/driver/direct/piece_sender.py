@@ -80,7 +80,7 @@ class PieceSender:
     """Sends a node's large calls and replies. `active_queues` holds requested transfers."""
 
     _driver: DriverContext
-    busy: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
+    active_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Empty queues, retained so that a peer's next transfer continues with the same pacer.
     _idle: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # The idle queues whose last burst may still be in flight.
@@ -97,15 +97,15 @@ class PieceSender:
         transfer = self._offered.pop((peer, is_reply, seq), None)
         if transfer is None:
             return
-        if peer not in self.busy:
-            self.busy[peer] = self._idle.pop(peer) if peer in self._idle else _PeerQueue()
-        self.busy[peer].waiting.append(transfer)
+        if peer not in self.active_queues:
+            self.active_queues[peer] = self._idle.pop(peer) if peer in self._idle else _PeerQueue()
+        self.active_queues[peer].waiting.append(transfer)
         self._driver.schedule_turn()
 
     def cancel(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a transfer."""
         self._offered.pop((transfer.peer, transfer.is_reply, transfer.seq), None)
-        queue = self.busy.get(transfer.peer)
+        queue = self.active_queues.get(transfer.peer)
         if queue is not None and transfer in queue.waiting:
             queue.waiting.remove(transfer)
             self._retire_if_empty(transfer.peer, queue)
@@ -116,7 +116,7 @@ class PieceSender:
 
     def _retire_if_empty(self, peer: NodeId, queue: _PeerQueue) -> None:
         if not queue.waiting:
-            del self.busy[peer]
+            del self.active_queues[peer]
             if self._driver.endpoint.link(peer) is not None:
                 self._idle[peer] = self.in_flight[peer] = queue
 
@@ -126,7 +126,7 @@ class PieceSender:
             link = self._driver.endpoint.link(peer)
             if link is None or not queue.poll_in_flight(link, now):
                 del self.in_flight[peer]
-        for peer, queue in tuple(self.busy.items()):
+        for peer, queue in tuple(self.active_queues.items()):
             link = self._driver.endpoint.link(peer)
             if link is not None and queue.may_send(link, now):
                 self._send_piece(link, queue)
@@ -146,5 +146,5 @@ class PieceSender:
 
     def next_deadline(self, now: float) -> float:
         """Return when `advance` must next be called."""
-        deadlines = [queue.pacer.next_deadline(now) for queue in self.busy.values()]
+        deadlines = [queue.pacer.next_deadline(now) for queue in self.active_queues.values()]
         return min((when for when in deadlines if when is not None), default=float("inf"))

@@ -112,16 +112,16 @@ class Acceptor:
         settings = self._settings
         # On loopback all nodes share one address, so per-address limits do not apply.
         loopback = settings.loopback
-        if len(self._half_open) >= settings.half_open_max:
+        if len(self._half_open) >= settings.max_half_open:
             return "half-open connections"
         if not loopback:
             half_open_from_host = sum(link.initial_host == address[0] for link in self._half_open)
-            if half_open_from_host >= settings.half_open_max // 2:
+            if half_open_from_host >= settings.max_half_open // 2:
                 # Reserve the other half for other hosts.
                 return "half-open connections per address"
-        if link_count >= settings.links_max:
+        if link_count >= settings.max_links:
             return "links"
-        if self._per_host.get(address[0], 0) >= settings.links_per_address_max and not loopback:
+        if self._per_host.get(address[0], 0) >= settings.max_links_per_address and not loopback:
             return "links per address"
         # Checked last because it uses up the budget, and every datagram of a refused ClientHello
         # repeats these checks.

@@ -13,17 +13,17 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.wire.values import pull_varint
 
 MIN_DATAGRAM_BYTES = 21
-MAX_LONG_DATAGRAM_BYTES = 1_472
+MAX_LONG_HEADER_DATAGRAM_BYTES = 1_472
 MIN_INITIAL_DATAGRAM_BYTES = 1_200
 MIN_INITIAL_CID_BYTES = 8
 MAX_CID_BYTES = 20
 MAX_TOKEN_BYTES = 256
-MAX_COALESCED = 4
+MAX_COALESCED_PACKETS = 4
 # The header protection sample is 16 bytes long and starts 4 bytes after the packet number offset
 # (RFC 9001, section 5.4.2).
 MIN_AFTER_PACKET_NUMBER_BYTES = 20
 LOCAL_CID_BYTES = 8
-MIN_SHORT_BYTES = 1 + LOCAL_CID_BYTES + MIN_AFTER_PACKET_NUMBER_BYTES
+MIN_SHORT_PACKET_BYTES = 1 + LOCAL_CID_BYTES + MIN_AFTER_PACKET_NUMBER_BYTES
 VERSION_1 = b"\x00\x00\x00\x01"
 
 
@@ -60,10 +60,10 @@ def classify(data: bytes, max_bytes: int) -> DatagramHeader:
         return _DROP
     first = data[0]
     if not first & 0x80:
-        if not first & 0x40 or size < MIN_SHORT_BYTES:
+        if not first & 0x40 or size < MIN_SHORT_PACKET_BYTES:
             return _DROP
         return DatagramHeader(DatagramType.SHORT, data[1 : 1 + LOCAL_CID_BYTES])
-    if size > MAX_LONG_DATAGRAM_BYTES:
+    if size > MAX_LONG_HEADER_DATAGRAM_BYTES:
         return _DROP
     try:
         return _classify_long(data, size)
@@ -74,7 +74,7 @@ def classify(data: bytes, max_bytes: int) -> DatagramHeader:
 def _classify_long(data: bytes, size: int) -> DatagramHeader:
     header: DatagramHeader | None = None
     offset = 0
-    for index in range(MAX_COALESCED + 1):
+    for index in range(MAX_COALESCED_PACKETS + 1):
         if offset >= size:
             break
         first = data[offset]
@@ -82,7 +82,11 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
             if not _is_valid_tail(data, offset, index, header):
                 return _DROP
             break
-        if index == MAX_COALESCED or not first & 0x40 or data[offset + 1 : offset + 5] != VERSION_1:
+        if (
+            index == MAX_COALESCED_PACKETS
+            or not first & 0x40
+            or data[offset + 1 : offset + 5] != VERSION_1
+        ):
             return _DROP
         cid_end = offset + 6 + data[offset + 5]
         destination_cid = data[offset + 6 : cid_end]
@@ -130,7 +134,7 @@ def _is_valid_tail(data: bytes, offset: int, index: int, header: DatagramHeader 
         return data.count(0, offset) == len(data) - offset
     return (
         bool(data[offset] & 0x40)
-        and index < MAX_COALESCED
-        and len(data) - offset >= MIN_SHORT_BYTES
+        and index < MAX_COALESCED_PACKETS
+        and len(data) - offset >= MIN_SHORT_PACKET_BYTES
         and data[offset + 1 : offset + 1 + LOCAL_CID_BYTES] == header.destination_cid
     )

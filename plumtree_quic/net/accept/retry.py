@@ -13,7 +13,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 TOKEN_LIFETIME_S = 10.0
-MAX_SPENT = 16_384
+MAX_SPENT_TOKENS = 16_384
 """Limit on remembered used tokens; more than a node can accept within one token lifetime."""
 KEY_LIFETIME_S = 60.0
 _VERSION_1 = 1
@@ -96,7 +96,7 @@ class RetryTokens:
         spent = self._spent
         while spent:
             nonce, spent_at = next(iter(spent.items()))
-            if now - spent_at <= TOKEN_LIFETIME_S and len(spent) < MAX_SPENT:
+            if now - spent_at <= TOKEN_LIFETIME_S and len(spent) < MAX_SPENT_TOKENS:
                 break
             del spent[nonce]
         spent[token[:_NONCE_BYTES]] = now

@@ -57,8 +57,8 @@ class EngineSettings:
 
     idle_timeout_s: float = 15.0
     stream_window_bytes: int = 256 * 1024
-    link_window_bytes: int = 1024 * 1024
-    streams_max: int = 16
+    connection_window_bytes: int = 1024 * 1024
+    max_streams: int = 16
     initial_rtt_s: float = 0.1
     inspect_only: bool = False
     key_exchanges: tuple[str, ...] = ("X25519MLKEM768", "X25519", "SECP256R1")
@@ -106,7 +106,7 @@ class PathSettings:
 
     engine: str
     packet_bytes: int = HANDSHAKE_PACKET_BYTES
-    packet_bytes_max: int = HANDSHAKE_PACKET_BYTES
+    max_packet_bytes: int = HANDSHAKE_PACKET_BYTES
 
 
 SelectEngine = Callable[[NodeId, float, int, bool], PathSettings]
@@ -139,7 +139,7 @@ class HandshakePolicy:
     """
 
     credentials: "Credentials"
-    expected: NodeId | None = None
+    expected_peer: NodeId | None = None
     admit: Callable[[NodeId, bytes], bool] | None = None
     is_revoked: Callable[["Sequence[x509.Certificate]", NodeId], bool] | None = None
     wall_clock: Callable[[], datetime.datetime] = utc_now
@@ -372,13 +372,13 @@ class PeerLimits:
     The stream limits apply to unidirectional streams.
     """
 
-    data: int
-    stream_data_uni: int
-    streams_uni: int
+    max_data: int
+    max_stream_data_uni: int
+    max_streams_uni: int
     ack_delay_s: float
     idle_timeout_s: float | None
     datagram_frame_bytes: int | None
-    connection_ids: int
+    max_connection_ids: int
 
 
 @attrs.frozen(kw_only=True, eq=False)

@@ -15,14 +15,14 @@ MAX_BLACK_HOLED_PEERS = 1_024
 
 
 @attrs.frozen
-class Choice:
+class EngineChoice:
     """The engine that a node uses, with a short reason for the choice."""
 
     name: str
     reason: str
 
 
-def choose_engine(requested: str) -> Choice:
+def choose_engine(requested: str) -> EngineChoice:
     """Select a node's engine from the value of the `engine` setting.
 
     Raises:
@@ -34,13 +34,13 @@ def choose_engine(requested: str) -> Choice:
             raise ConfigError(
                 f"engine is {requested!r}, but {problem}; use engine='auto' to fall back to aioquic"
             )
-        return Choice(requested, "selected by the engine setting")
+        return EngineChoice(requested, "selected by the engine setting")
     problem = ""
     for name in ENGINES:
         reason = problem or "installed and working"
         problem = engine_module(name).unavailable_reason()
         if not problem:
-            return Choice(name, reason)
+            return EngineChoice(name, reason)
     raise ConfigError(problem)
 
 

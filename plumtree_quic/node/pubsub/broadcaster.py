@@ -40,7 +40,7 @@ class Broadcaster:
     """
 
     _state: NodeState
-    _message_bytes_max: int
+    _max_message_bytes: int
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
@@ -195,12 +195,12 @@ class Broadcaster:
                 self._allowed_topics.clear()
             self._allowed_topics.add(topic)
         size = len(payloads[0]) if len(payloads) == 1 else max(map(len, payloads))
-        if size > self._message_bytes_max:
-            is_at_maximum = self._message_bytes_max >= wire.MAX_MESSAGE_BYTES
+        if size > self._max_message_bytes:
+            is_at_maximum = self._max_message_bytes >= wire.MAX_MESSAGE_BYTES
             hint = "split it" if is_at_maximum else "split it or raise the limit (up to 67,108,864)"
             raise MessageTooLarge(
                 f"payload of {size} bytes exceeds max_message_size "
-                f"({self._message_bytes_max}); {hint}"
+                f"({self._max_message_bytes}); {hint}"
             )
 
     def _raise_closed(self, text: str) -> NoReturn:

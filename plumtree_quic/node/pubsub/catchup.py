@@ -51,7 +51,7 @@ class Cursor:
 
     next_offset: int
     since_ms: int | None = None
-    new_from: int = 1
+    first_new_offset: int = 1
     name: str = ""
     acked: Intervals = attrs.field(factory=Intervals)
     redelivered_below: int = 0
@@ -97,7 +97,7 @@ class CatchUp:
     _store: MessageStore
     _subscription_ref: weakref.ref[AnySubscription] = attrs.field(converter=_weak_ref)
     _cursor: Cursor
-    _me: NodeId
+    _local_id: NodeId
     _source: MessageSource
     chunks: ChunkBuffer[Kept]
     _signers: StoredSigners
@@ -105,7 +105,7 @@ class CatchUp:
     _has_started: bool = attrs.field(init=False)
     # The offset of the last bundle consumed.
     _last_offset: int = 0
-    _reading: bool = False
+    _is_reading: bool = False
     # When the subscription became blocked, and when it started to lag as a result.
     _blocked_since: float = math.inf
     _lagging_since: float = math.inf
@@ -114,7 +114,7 @@ class CatchUp:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
         # If all history was requested, offsets missing before the first message are not a loss.
-        self._has_started = cursor.since_ms is None or cursor.next_offset >= cursor.new_from
+        self._has_started = cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
         self.subscription.on_capacity = self.pull
 
     @property
@@ -132,7 +132,7 @@ class CatchUp:
     @property
     def is_live(self) -> bool:
         """Whether the subscription has caught up with the node."""
-        return not self._reading and self.next_offset >= self._source.live_offset
+        return not self._is_reading and self.next_offset >= self._source.live_offset
 
     def loss_risk(self, cutoff: float) -> float:
         """Return how close the store is to evicting unread messages, from 0 to 1.
@@ -161,7 +161,7 @@ class CatchUp:
         subscription = self._subscription_ref()
         if subscription is None:
             return
-        if stored.at == self.next_offset and not self._reading and self._has_capacity(stored):
+        if stored.at == self.next_offset and not self._is_reading and self._has_capacity(stored):
             self._lagging_since = math.inf
             self._consume(stored)
         else:
@@ -172,23 +172,23 @@ class CatchUp:
         if (subscription := self._subscription_ref()) is None:
             return
         while (
-            not self._reading
+            not self._is_reading
             and self.next_offset < self._source.live_offset
             and subscription.is_open
         ):
             if not subscription.has_capacity(1):
                 self._mark_blocked()
                 return
-            self._reading = True
+            self._is_reading = True
             old_offset = self.next_offset
             self._store.read_from(self.next_offset, PAGE_BYTES, self._on_page)
-            if self._reading or self.next_offset == old_offset:
+            if self._is_reading or self.next_offset == old_offset:
                 # The read is asynchronous, or the next bundle does not fit in the buffer.
                 return
 
     def _on_page(self, page: Page) -> None:
         end_offset = page.kept[0].at if page.kept else self._source.live_offset
-        if self._last_offset and self.next_offset < end_offset <= self._cursor.new_from:
+        if self._last_offset and self.next_offset < end_offset <= self._cursor.first_new_offset:
             # Offsets are missing. Check whether the last bundle consumed is still stored.
             self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
         else:
@@ -198,7 +198,7 @@ class CatchUp:
         """Consume `page`. `probe` starts with the last bundle consumed if that is still stored."""
         if (subscription := self._subscription_ref()) is None:
             return
-        self._reading = False
+        self._is_reading = False
         old_offset = self.next_offset
         is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_offset
         for stored in page.kept:
@@ -207,12 +207,12 @@ class CatchUp:
                 self._mark_blocked()
                 break
             if stored.at > self.next_offset:
-                self._skip_to(stored.at, has_last=is_last_stored)
+                self._skip_to(stored.at, is_last_stored=is_last_stored)
             if stored.next_at > self.next_offset and subscription.is_open:
                 self._consume(stored)
                 is_last_stored = True
         if not page.kept and not page.more and self.next_offset < self._source.live_offset:
-            self._skip_to(self._source.live_offset, has_last=is_last_stored)
+            self._skip_to(self._source.live_offset, is_last_stored=is_last_stored)
         if self.is_live:
             self._lagging_since = math.inf
         if self._store.durable and self.next_offset != old_offset:
@@ -241,7 +241,7 @@ class CatchUp:
         # A chunk may complete its message, so there must be capacity for the whole message.
         return self.subscription.has_capacity(bundle.count, bundle.chunk_bytes or bundle.body_bytes)
 
-    def _skip_to(self, end_offset: int, *, has_last: bool) -> None:
+    def _skip_to(self, end_offset: int, *, is_last_stored: bool) -> None:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
         `is_last_stored` means that the last bundle consumed is still stored. The store evicts
@@ -253,7 +253,9 @@ class CatchUp:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
-        if not self._has_started or (has_last and end_offset <= self._cursor.new_from):
+        if not self._has_started or (
+            is_last_stored and end_offset <= self._cursor.first_new_offset
+        ):
             return
         self.subscription.fail(
             f"the store evicted up to {end_offset - first} messages before this subscription read "
@@ -300,7 +302,7 @@ class CatchUp:
         if cursor.acked.covers(stored.at, stored.at):
             return
         is_match = subscription.matches(bundle.topics[0])
-        if not is_match or bundle.chunk_bytes > self.chunks.message_bytes_max:
+        if not is_match or bundle.chunk_bytes > self.chunks.max_message_bytes:
             self._release_chunks([stored])
             subscription.deliver(stored, [], now)
             return
@@ -365,7 +367,7 @@ class CatchUp:
                 self.subscription.on_message_dropped(origin, dropped, self._source.now())
 
     def _is_eligible(self, stored: Kept) -> bool:
-        is_own = stored.origin == self._me
+        is_own = stored.origin == self._local_id
         return self._passes_time_filter(stored) and (not is_own or self.subscription.own)
 
     def _passes_time_filter(self, stored: Kept) -> bool:
@@ -377,7 +379,7 @@ class CatchUp:
         if cursor.since_ms is None:
             return is_included
         return stored.bundle.signed_at >= cursor.since_ms or (
-            stored.at >= cursor.new_from and is_included
+            stored.at >= cursor.first_new_offset and is_included
         )
 
     def _with_acks(self, stored: Kept, messages: list[Message]) -> list[Message]:

@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.signed import MAX_LINK_MESSAGES, MAX_NODE_MESSAGES, Bundle
+from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, MAX_PARTIALS_PER_NODE, Bundle
 
 # The per-origin limit, in maximum-size messages. An origin sends large messages one at a time, but
 # may start the next while the previous one is being repaired.
@@ -122,7 +122,7 @@ class ChunkBuffer(Generic[_T]):
         bytes: the memory used by buffered chunks.
     """
 
-    message_bytes_max: int
+    max_message_bytes: int
     _timeout_s: float
     counters: ChunkCounters = attrs.field(factory=ChunkCounters)
     _min_capacity_bytes: int = 0
@@ -251,9 +251,9 @@ class ChunkBuffer(Generic[_T]):
 
     def _enforce_limits(self, partial: _PartialMessage[_T], link: NodeId | None) -> None:
         """Evict the oldest messages until the origin, link and node are within their limits."""
-        message_bytes, origin = self.message_bytes_max, partial.origin
-        max_link_bytes = max(MAX_LINK_MESSAGES * message_bytes, self._min_capacity_bytes)
-        max_node_bytes = max(MAX_NODE_MESSAGES * message_bytes, self._min_capacity_bytes)
+        message_bytes, origin = self.max_message_bytes, partial.origin
+        max_link_bytes = max(MAX_PARTIALS_PER_LINK * message_bytes, self._min_capacity_bytes)
+        max_node_bytes = max(MAX_PARTIALS_PER_NODE * message_bytes, self._min_capacity_bytes)
         max_origin_bytes = max(MAX_ORIGIN_MESSAGES * message_bytes, self._min_capacity_bytes // 4)
         while self._bytes_by_origin.get(origin, 0) > max_origin_bytes:
             self._drop_oldest_of(origin)

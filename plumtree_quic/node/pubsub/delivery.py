@@ -41,7 +41,7 @@ from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.clock_skew import ClockSkewDetector
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
-from plumtree_quic.store.names import key_of
+from plumtree_quic.store.names import subscription_key
 
 # How often ordered subscriptions recheck whether a missing message can still arrive. Much shorter
 # than their timeouts, and much longer than an event loop iteration.
@@ -65,14 +65,14 @@ class Delivery:
         recovered: Recovered,
     ) -> None:
         self._state = state
-        self._me = state.node_id
+        self._local_id = state.node_id
         self._config = config
         self._callbacks = callbacks
         self._driver = driver
         store = self._store = state.store
         self._started_at = time.monotonic()
         # Store offsets: the first one written since startup, and the next one to deliver.
-        self._head = self.live_offset = store.head if store is not None else 1
+        self._startup_offset = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
         # Peers can retransmit missing chunks for as long as they retain bundles.
         retention_s = store.retention_s if store is not None else 0.0
@@ -87,7 +87,7 @@ class Delivery:
         )
         if store is not None:
             streams = frozenset(stream.key for stream in recovered.streams)
-            self._reassembler.recover(store, streams, self._head)
+            self._reassembler.recover(store, streams, self._startup_offset)
         self._bookmark = pop_bookmark(store) if store is not None and store.head > 1 else None
         self._signers = StoredSigners(driver.keys.check_stored, driver.penalties)
         self.delivered = self._oversized = 0
@@ -101,7 +101,7 @@ class Delivery:
         bundle = stored.bundle
         if stored.at:
             self.live_offset = stored.next_at
-        is_own = stored.origin == self._me
+        is_own = stored.origin == self._local_id
         # The reassembler counts large messages, except for history, which bypasses it.
         if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
@@ -194,7 +194,7 @@ class Delivery:
         store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
         return self.subscribe(store_backed, self._bookmark)
 
-    def position(self, subscription: AnySubscription) -> int:
+    def next_offset_of(self, subscription: AnySubscription) -> int:
         """Return the offset of the first message that `subscription` has not received."""
         catch_up = self.subscriptions.catch_up_for(subscription)
         return self.live_offset if catch_up is None else catch_up.next_offset
@@ -206,7 +206,7 @@ class Delivery:
         check_store(options, has_store=self._store is not None)
         key = ""
         if self._store is not None and options.name:
-            key = key_of(self._store, options.name, options.uid)
+            key = subscription_key(self._store, options.name, options.uid)
         if key and self.subscriptions.has_name(key):
             raise LocalProtocolError(
                 f"a subscription named {options.name!r} is already open; close it or use another "
@@ -279,11 +279,11 @@ class Delivery:
                 self.live_offset if state.is_new else state.start,
                 name,
                 Intervals.of(state.acked),
-                max(self._head, delivered_below),
+                max(self._startup_offset, delivered_below),
                 delivered_below,
             )
         chunks = self._reassembler.new_buffer()
-        catch_up = CatchUp(store, subscription, cursor, self._me, self, chunks, self._signers)
+        catch_up = CatchUp(store, subscription, cursor, self._local_id, self, chunks, self._signers)
         self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
             self._driver.fetch_history()
@@ -295,7 +295,7 @@ class Delivery:
         """Delete a durable subscription's state from the store. See `Node.forget_reader`."""
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
-        key = key_of(self._store, name, uid)
+        key = subscription_key(self._store, name, uid)
         if self.subscriptions.has_name(key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
         self._store.forget_reader(key)

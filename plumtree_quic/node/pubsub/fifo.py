@@ -50,8 +50,8 @@ _Output = list[_T | MissingRange]
 class _ReleaseContext:
     """The arguments of one `HoldBackQueue.release_ready` call."""
 
-    seen: SeenThrough
-    awaited: IsAwaited
+    seen_through: SeenThrough
+    is_awaited: IsAwaited
     now: float
     has_baseline: bool
 
@@ -91,12 +91,12 @@ class _Origin(Generic[_T]):
         has_left: whether to remove this origin once nothing is held back.
     """
 
-    current: int
+    current_epoch: int
     has_started: bool = False
     epochs: dict[int, _Stream[_T]] = attrs.field(factory=dict)
     entries: int = 0
     bytes: int = 0
-    is_gone: bool = False
+    has_left: bool = False
 
 
 @attrs.define(eq=False)
@@ -122,8 +122,8 @@ class HoldBackQueue(Generic[_T]):
 
     _gap_timeout_s: float
     _quiet_s: float
-    _items_max: int
-    _bytes_max: int = 1 << 62
+    _max_items: int
+    _max_bytes: int = 1 << 62
     _size_of: Callable[[_T], int] = lambda _: 0
     _origins: dict[MemberKey, _Origin[_T]] = attrs.field(factory=dict)
     # The origins that have held-back ranges.
@@ -162,10 +162,10 @@ class HoldBackQueue(Generic[_T]):
         state = self._origins.get(origin)
         if state is None:
             state = self._origins[origin] = _Origin(epoch)
-        state.is_gone = False
-        if epoch < state.current and not state.has_started:
-            state.current = epoch
-        if epoch < state.current:
+        state.has_left = False
+        if epoch < state.current_epoch and not state.has_started:
+            state.current_epoch = epoch
+        if epoch < state.current_epoch:
             self.late += last - first + 1
             return [MissingRange(origin, epoch, first, last)]
         stream = state.epochs.get(epoch)
@@ -181,7 +181,7 @@ class HoldBackQueue(Generic[_T]):
             stream.next_seq = 1
             self._record_previous(state, epoch, previous, now)
         out: _Output[_T] = []
-        if epoch == state.current and stream.next_seq == first and not stream.starts:
+        if epoch == state.current_epoch and stream.next_seq == first and not stream.starts:
             stream.next_seq = last + 1
             state.has_started = True
             out += items
@@ -189,15 +189,15 @@ class HoldBackQueue(Generic[_T]):
             if not self._hold(state, stream, first, last, items, now):
                 return out
             self._waiting[origin] = None
-            if epoch == state.current:
+            if epoch == state.current_epoch:
                 self._release(state, stream, now, out)
         while self._is_epoch_complete(state):
             self._advance_epoch(origin, state, now, out)
         self._clean_up(origin)
-        while self._entries > self._items_max:
+        while self._entries > self._max_items:
             largest = max(self._waiting, key=lambda key: self._origins[key].entries)
             out += self._skip_first_gap(largest, now)
-        while self._bytes > self._bytes_max:
+        while self._bytes > self._max_bytes:
             largest = max(self._waiting, key=lambda key: self._origins[key].bytes)
             out += self._skip_first_gap(largest, now)
         return out
@@ -268,7 +268,7 @@ class HoldBackQueue(Generic[_T]):
         """Remove a departed origin as soon as it has nothing held back."""
         state = self._origins.get(origin)
         if state is not None:
-            state.is_gone = True
+            state.has_left = True
             self._clean_up(origin)
 
     def flush(self, now: float) -> _Output[_T]:
@@ -284,17 +284,17 @@ class HoldBackQueue(Generic[_T]):
         self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, out: _Output[_T]
     ) -> bool:
         """Advance toward the first held-back range. Return False if it is still blocked."""
-        epoch = state.current
+        epoch = state.current_epoch
         stream = state.epochs[epoch]
         if not stream.starts:
             return self._step_to_next_epoch(origin, state, context, out)
         lowest = stream.starts[0]
         blocked_s = context.now - stream.blocked_at
         if stream.next_seq is None:
-            end = context.seen(origin, epoch, 1)
+            end = context.seen_through(origin, epoch, 1)
             if end >= 1 or context.has_baseline:
                 stream.next_seq = min(end + 1, lowest)
-            elif blocked_s >= self._quiet_s and not context.awaited(origin, epoch, lowest):
+            elif blocked_s >= self._quiet_s and not context.is_awaited(origin, epoch, lowest):
                 # No peer has announced earlier messages, so the stream begins here.
                 stream.next_seq = lowest
             elif blocked_s >= self._gap_timeout_s:
@@ -302,7 +302,7 @@ class HoldBackQueue(Generic[_T]):
             else:
                 return False
         else:
-            end = context.seen(origin, epoch, stream.next_seq)
+            end = context.seen_through(origin, epoch, stream.next_seq)
             if end >= stream.next_seq:
                 # These messages were rejected, or predate this node.
                 stream.next_seq = min(end + 1, lowest)
@@ -320,12 +320,12 @@ class HoldBackQueue(Generic[_T]):
         next_epoch = _following_epoch(state)
         if next_epoch is None:
             return False
-        epoch = state.current
+        epoch = state.current_epoch
         stream, next_stream = state.epochs[epoch], state.epochs[next_epoch]
         blocked_s = context.now - next_stream.blocked_at
         if not self._is_epoch_complete(state) and blocked_s < self._gap_timeout_s:
             next_seq = stream.next_seq or 1
-            end = context.seen(origin, epoch, next_seq)
+            end = context.seen_through(origin, epoch, next_seq)
             if end >= next_seq:
                 # These messages were rejected, or predate this node.
                 stream.next_seq = end + 1
@@ -333,11 +333,11 @@ class HoldBackQueue(Generic[_T]):
             if next_stream.previous is not None or not next_stream.starts:
                 return False
             is_start_missing = context.has_baseline and next_stream.starts[0] > 1
-            if is_start_missing and context.seen(origin, next_epoch, 1) == 0:
+            if is_start_missing and context.seen_through(origin, next_epoch, 1) == 0:
                 # The new epoch's first bundle has yet to arrive, and may state where this one ends.
                 return False
             is_active = context.now - stream.updated_at < self._quiet_s
-            if is_active or context.awaited(origin, epoch, None):
+            if is_active or context.is_awaited(origin, epoch, None):
                 return False
         return self._advance_epoch(origin, state, context.now, out)
 
@@ -348,20 +348,20 @@ class HoldBackQueue(Generic[_T]):
         state.epochs[epoch].previous = previous
         if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
             return
-        if previous[0] > state.current or not state.has_started:
+        if previous[0] > state.current_epoch or not state.has_started:
             state.epochs[previous[0]] = _Stream(now, blocked_at=now)
-            state.current = min(state.current, previous[0])
+            state.current_epoch = min(state.current_epoch, previous[0])
 
     def _is_epoch_complete(self, state: _Origin[_T]) -> bool:
         """Return whether the next epoch's first bundle shows that the current one is complete."""
         next_epoch = _following_epoch(state)
-        stream = state.epochs.get(state.current)
+        stream = state.epochs.get(state.current_epoch)
         if next_epoch is None or stream is None or stream.starts:
             return False
         previous = state.epochs[next_epoch].previous
-        if previous is None or previous[0] > state.current:
+        if previous is None or previous[0] > state.current_epoch:
             return False
-        return previous[0] < state.current or (stream.next_seq or 1) > previous[1]
+        return previous[0] < state.current_epoch or (stream.next_seq or 1) > previous[1]
 
     def _advance_epoch(
         self, origin: MemberKey, state: _Origin[_T], now: float, out: _Output[_T]
@@ -369,14 +369,14 @@ class HoldBackQueue(Generic[_T]):
         next_epoch = _following_epoch(state)
         if next_epoch is None:
             return False
-        finished = state.epochs.pop(state.current)
+        finished = state.epochs.pop(state.current_epoch)
         previous = state.epochs[next_epoch].previous
         next_seq = finished.next_seq or 1
-        if previous is not None and previous[0] == state.current and next_seq <= previous[1]:
-            out.append(MissingRange(origin, state.current, next_seq, previous[1]))
-        state.current = next_epoch
+        if previous is not None and previous[0] == state.current_epoch and next_seq <= previous[1]:
+            out.append(MissingRange(origin, state.current_epoch, next_seq, previous[1]))
+        state.current_epoch = next_epoch
         state.has_started = True
-        stream = state.epochs[state.current]
+        stream = state.epochs[state.current_epoch]
         stream.blocked_at = now
         self._release(state, stream, now, out)
         return True
@@ -405,14 +405,14 @@ class HoldBackQueue(Generic[_T]):
         """Skip the first gap of `origin`, and return the items that it was blocking."""
         out: _Output[_T] = []
         state = self._origins[origin]
-        while not state.epochs[state.current].starts:
+        while not state.epochs[state.current_epoch].starts:
             if not self._advance_epoch(origin, state, now, out):
                 break
-        stream = state.epochs[state.current]
+        stream = state.epochs[state.current_epoch]
         if stream.starts:
             first = stream.next_seq if stream.next_seq is not None else 1
             if first < stream.starts[0]:
-                self._skip(origin, state.current, stream, first, out)
+                self._skip(origin, state.current_epoch, stream, first, out)
             self._release(state, stream, now, out)
         self._clean_up(origin)
         return out
@@ -421,11 +421,11 @@ class HoldBackQueue(Generic[_T]):
         state = self._origins[origin]
         if not any(stream.starts for stream in state.epochs.values()):
             self._waiting.pop(origin, None)
-            if state.is_gone:
+            if state.has_left:
                 del self._origins[origin]
                 self.removed.append(origin)
 
 
 def _following_epoch(state: _Origin[_T]) -> int | None:
     """Return the first known epoch after the current one, or None."""
-    return min((epoch for epoch in state.epochs if epoch > state.current), default=None)
+    return min((epoch for epoch in state.epochs if epoch > state.current_epoch), default=None)

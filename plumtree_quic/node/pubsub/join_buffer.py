@@ -32,7 +32,7 @@ class JoinBuffer:
     """
 
     _state: NodeState
-    _messages_max: int
+    _max_messages: int
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
     _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
     _count: int = 0
@@ -47,7 +47,7 @@ class JoinBuffer:
         """
         first, last = self._count + 1, self._count + len(payloads)
         needs_chunking = max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
-        if self._is_flushing or last > self._messages_max or needs_chunking:
+        if self._is_flushing or last > self._max_messages or needs_chunking:
             return None
         self._count = last
         epoch = self._state.driver().signer.epoch

@@ -44,8 +44,8 @@ class Reassembler:
         delivered: the number of large messages reassembled from other nodes.
     """
 
-    _me: NodeId
-    _message_bytes_max: int
+    _local_id: NodeId
+    _max_message_bytes: int
     _timeout_s: float
     _subscriptions: SubscriptionRegistry
     _callbacks: Callbacks
@@ -61,7 +61,7 @@ class Reassembler:
     # The next three fields are set by `recover`.
     _store: MessageStore | None = None
     _recovered_streams: frozenset[StreamKey] = frozenset()
-    _head: int = 1
+    _startup_offset: int = 1
     # The number of store reads in progress for each message.
     _fetching: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
 
@@ -74,11 +74,11 @@ class Reassembler:
         `streams` are the streams that may have such chunks, and `head` is the first offset written
         since the restart.
         """
-        self._store, self._recovered_streams, self._head = store, streams, head
+        self._store, self._recovered_streams, self._startup_offset = store, streams, head
 
     def new_buffer(self) -> ChunkBuffer[Kept]:
         """Return an empty chunk buffer for a store-backed subscription."""
-        max_bytes = self._message_bytes_max
+        max_bytes = self._max_message_bytes
         return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
 
     def check_overlap(self, bundle: Bundle) -> None:
@@ -90,9 +90,9 @@ class Reassembler:
     def add_chunk(self, stored: Kept) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
         bundle, now = stored.bundle, time.monotonic()
-        is_own = stored.origin == self._me
+        is_own = stored.origin == self._local_id
         subscriptions = self._subscriptions.match_live(bundle.topics, is_own)
-        if bundle.chunk_bytes > self._message_bytes_max:
+        if bundle.chunk_bytes > self._max_message_bytes:
             self.oversized += not is_own and bundle.chunk_index == 0
             for subscription in subscriptions:
                 subscription.deliver(stored, [], now)
@@ -138,7 +138,7 @@ class Reassembler:
         """
         store, bundle = self._store, stored.bundle
         key = (bundle.origin, bundle.epoch)
-        if store is None or key not in self._recovered_streams or stored.at < self._head:
+        if store is None or key not in self._recovered_streams or stored.at < self._startup_offset:
             return
         first, last = bundle.chunk_range
 
@@ -146,7 +146,7 @@ class Reassembler:
             last_read = last
             for chunk in page.kept:
                 last_read = chunk.bundle.last
-                if chunk.at < self._head and chunk.bundle.is_chunk and not chunk.history:
+                if chunk.at < self._startup_offset and chunk.bundle.is_chunk and not chunk.history:
                     on_chunk(chunk)
             if page.more and page.kept and last_read < last:
                 store.read(key, last_read + 1, last, PAGE_BYTES, on_page)
@@ -169,7 +169,7 @@ class Reassembler:
         hops, now = max(chunk.hop for chunk in chunks), time.monotonic()
         message = Message(origin, head.epoch, head.first, head.topics[0], payload, hops, now)
         annotate([message], head)
-        must_validate = self._callbacks.has_validate and origin != self._me
+        must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):
             self._rejected += 1
             return []
@@ -193,5 +193,5 @@ class Reassembler:
             if dropped.reason is DropReason.CONFLICT:
                 violation = "conflicting chunks of a message"
                 self._driver.admission.on_contradiction(origin, violation, time.monotonic())
-            for subscription in self._subscriptions.match_live(topics, origin == self._me):
+            for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())

@@ -138,7 +138,7 @@ class Subscribers:
             self._start_one(subscriber, self._subscribe)
         self._subscribers.append(subscriber)
 
-    def busy(self) -> list[str]:
+    def busy_labels(self) -> list[str]:
         """Return the labels of the subscribers that still have work to do."""
         return [subscriber.label for subscriber in self._subscribers if subscriber.is_busy]
 
@@ -173,7 +173,7 @@ class Subscribers:
             for task in subscriber.tasks:
                 task.skip_restart_delay()
 
-    def non_durable(self) -> list[AnySubscription]:
+    def non_durable_subscriptions(self) -> list[AnySubscription]:
         """Return the non-durable subscriptions."""
         return [
             subscriber.subscription

@@ -397,8 +397,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
         self._hold_back: HoldBackQueue[Message | MissingRange] = HoldBackQueue(
             gap_timeout_s=gap_timeout_s,
             quiet_s=quiet_s,
-            items_max=buffer,
-            bytes_max=buffer_bytes,
+            max_items=buffer,
+            max_bytes=buffer_bytes,
             size_of=_size_of,
         )
         self._node_ids: dict[MemberKey, NodeId] = {}

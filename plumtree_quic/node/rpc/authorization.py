@@ -52,7 +52,7 @@ class Authorization:
             return None
         if not policy.may_call(caller, handler):
             reason = "the caller may not call it"
-        elif not policy.may_serve(self._transport.me, handler):
+        elif not policy.may_serve(self._transport.local_id, handler):
             reason = "this node may not serve it"
         else:
             return None

@@ -52,7 +52,7 @@ class DirectMessages:
         """Send `payload` when the link is writable; return its sequence number. See `Node.send`."""
         self._transport.check_running()
         check_size(payload, self._max_bytes)
-        if target == self._transport.me:
+        if target == self._transport.local_id:
             raise LocalProtocolError("a node cannot send a direct message to itself")
         self._authorization.check_server(target, DELEGATE)
         await self._transport.connect(target)

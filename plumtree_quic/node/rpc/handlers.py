@@ -148,7 +148,7 @@ class _Handler:
         waiting = len(self.waiting)
         if waiting and now - self.queued_since > SATURATED_S:
             issue = issue or CallbackIssue(self.health.label)
-            issue = attrs.evolve(issue, concurrency=self.concurrency, waiting=waiting)
+            issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=waiting)
         return issue
 
     def call(self, context: Context, request: Request) -> asyncio.Future[CallOutcome]:
@@ -244,11 +244,11 @@ class Handlers:
         if name in self._handlers:
             label = self._handlers[name].label
             raise ConfigError(f"handler {name!r} is already registered: {label}")
-        if len(" ".join((*self._handlers, name))) > wire.MAX_HANDLERS_BYTES:
+        if len(" ".join((*self._handlers, name))) > wire.MAX_HANDLER_LIST_BYTES:
             raise ConfigError(
                 f"handler {name!r}: a node's handler names are limited to "
-                f"{wire.MAX_HANDLERS_BYTES} bytes in total; use shorter names, or one handler that "
-                "dispatches on request.headers"
+                f"{wire.MAX_HANDLER_LIST_BYTES} bytes in total; use shorter names, or one handler "
+                "that dispatches on request.headers"
             )
         if not self._is_leaving:
             self._advertise((*self._handlers, name))
@@ -305,7 +305,11 @@ class Handlers:
 
     def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
-        return not self._is_closed and peer == self._transport.me and current_call.get() is not None
+        return (
+            not self._is_closed
+            and peer == self._transport.local_id
+            and current_call.get() is not None
+        )
 
     def link_down(self, peer: NodeId) -> None:
         """Abandon the requests from a disconnected peer, since no response can reach it."""
@@ -437,7 +441,7 @@ class Handlers:
                 f"reply of {size} bytes is too large: {caller} runs an older version, which "
                 f"accepts at most {wire.MAX_PAYLOAD_BYTES}"
             )
-        return caller != self._transport.me
+        return caller != self._transport.local_id
 
     def _respond(self, job: _Job, response: Direct) -> None:
         self._record_response(job)

@@ -113,7 +113,7 @@ class Requests:
         timeout_error = TimedOut(
             f"{label} did not reply within {request.timeout_s:g} s; it may have run"
         )
-        if len(call.payload) > wire.MAX_PAYLOAD_BYTES and target != self._transport.me:
+        if len(call.payload) > wire.MAX_PAYLOAD_BYTES and target != self._transport.local_id:
             response = await self._call_large(target, call, deadline, timeout_error)
         else:
             seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))

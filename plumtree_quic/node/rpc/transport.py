@@ -46,7 +46,7 @@ class RpcTransport:
     _last_seq: int = 0
 
     @property
-    def me(self) -> NodeId:
+    def local_id(self) -> NodeId:
         """This node's ID."""
         return self._state.node_id
 
@@ -200,7 +200,7 @@ class RpcTransport:
         been consumed or is no longer needed.
         """
         receiver, loop = self._state.driver().piece_receiver, asyncio.get_running_loop()
-        if (peer, is_reply, seq) in receiver:
+        if receiver.has_transfer((peer, is_reply, seq)):
             return None
         transfer = IncomingTransfer(peer, is_reply, seq, size, loop.create_future())
         receiver.start(transfer, loop.time())

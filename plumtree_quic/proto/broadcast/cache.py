@@ -57,18 +57,18 @@ class Cache:
         ttl_s: float,
         max_messages: int,
         repair_window_s: float,
-        bytes_max: int = MAX_CACHE_BYTES,
+        max_bytes: int = MAX_CACHE_BYTES,
     ) -> None:
         self._ttl_s = ttl_s
-        self._messages_max = max_messages
-        self._repair_s = repair_window_s
-        self._bytes_max = bytes_max
+        self._max_messages = max_messages
+        self._repair_window_s = repair_window_s
+        self._max_bytes = max_bytes
         # Parallel deques, because a tuple per bundle would use 5% more memory.
         self._order: deque[CachedBundle] = deque()
         self._indexes: deque[BundleIndex[CachedBundle]] = deque()
         self._last_graft_at = -inf
-        self.messages = 0
-        self.bytes = 0
+        self.message_count = 0
+        self.size_bytes = 0
 
     def __len__(self) -> int:
         """Return the number of bundles."""
@@ -79,9 +79,9 @@ class Cache:
         index.put(entry)
         self._order.append(entry)
         self._indexes.append(index)
-        self.messages += entry.count
-        self.bytes += len(entry.raw) + ENTRY_OVERHEAD_BYTES
-        if self.messages > self._messages_max or self.bytes > self._bytes_max:
+        self.message_count += entry.count
+        self.size_bytes += len(entry.raw) + ENTRY_OVERHEAD_BYTES
+        if self.message_count > self._max_messages or self.size_bytes > self._max_bytes:
             self._shrink(entry.received_at)
 
     def on_graft(self, now: float) -> None:
@@ -99,11 +99,11 @@ class Cache:
         self._shrink(now)
 
     def _shrink(self, now: float) -> None:
-        cutoff = now - self._repair_s
+        cutoff = now - self._repair_window_s
         while self._order and (
-            self.bytes > self._bytes_max
+            self.size_bytes > self._max_bytes
             or (
-                self.messages > self._messages_max
+                self.message_count > self._max_messages
                 and self._order[0].received_at <= cutoff
                 and self._last_graft_at <= cutoff
             )
@@ -113,5 +113,5 @@ class Cache:
     def _evict_oldest(self) -> None:
         entry = self._order.popleft()
         self._indexes.popleft().drop(entry)
-        self.messages -= entry.count
-        self.bytes -= len(entry.raw) + ENTRY_OVERHEAD_BYTES
+        self.message_count -= entry.count
+        self.size_bytes -= len(entry.raw) + ENTRY_OVERHEAD_BYTES

@@ -49,7 +49,7 @@ class OriginExpiry:
     """
 
     _plumtree: Plumtree
-    _is_gone: Callable[[MemberKey], bool]
+    _has_departed: Callable[[MemberKey], bool]
     _is_alive: Callable[[MemberKey], bool]
     _wall_ms: Callable[[], int]
     _max_age_s: float
@@ -89,14 +89,14 @@ class OriginExpiry:
         instances: dict[MemberKey, list[Origin]] = {}
         expiry_ms = min_accepted_ms - int(EXPIRY_GRACE_S * 1000)
         for origin in self._plumtree.streams.origins.values():
-            if not origin.signed_ms and origin.baseline_at == -inf:
+            if not origin.last_signed_ms and origin.baseline_at == -inf:
                 # Recovered from a 0.1.0 store, which does not record signing times.
                 origin.baseline_at = now
-            if origin.signed_ms < min_accepted_ms:
+            if origin.last_signed_ms < min_accepted_ms:
                 if origin.baseline_at > now - age_s:
                     # Peers may still hold messages that predate this node's join.
                     has_unknown_age = True
-                elif origin.signed_ms < expiry_ms and self._is_gone(origin.key):
+                elif origin.last_signed_ms < expiry_ms and self._has_departed(origin.key):
                     departed.append(origin)
                     continue
             if origin.identity is not None and self._is_departed_instance(origin):
@@ -104,7 +104,7 @@ class OriginExpiry:
         self._plumtree.sync.oldest_ms = 0 if has_unknown_age else floor_to_minute(min_accepted_ms)
         effects: list[Effect] = []
         if departed:
-            self._raise_floor(max(origin.signed_ms for origin in departed), effects)
+            self._raise_floor(max(origin.last_signed_ms for origin in departed), effects)
             self._expire(departed, effects)
         self._allowances = {
             identity: self._trim(identity, origins, effects)
@@ -130,9 +130,9 @@ class OriginExpiry:
         """Expire the oldest instances if at the limit, and return the remaining allowance."""
         if len(departed) < MAX_DEPARTED:
             return MAX_DEPARTED - len(departed)
-        departed.sort(key=lambda origin: (origin.signed_ms, origin.key))
+        departed.sort(key=lambda origin: (origin.last_signed_ms, origin.key))
         oldest = departed[:-DEPARTED_TARGET]
-        floor_ms = oldest[-1].signed_ms
+        floor_ms = oldest[-1].last_signed_ms
         streams = self._plumtree.streams
         if floor_ms > max(streams.floor_ms, streams.identity_floors_ms.get(identity, 0)):
             streams.identity_floors_ms[identity] = floor_ms

@@ -19,17 +19,17 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import MAX_GRAFT_RANGES, GraftBatch
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
-from plumtree_quic.proto.broadcast.missing import DIGEST, MissingRange, MissingRanges, StreamKey
+from plumtree_quic.proto.broadcast.missing import DIGEST_HOP, MissingRange, MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.streams import Origin, Streams
 from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.proto.broadcast.sync.pull import Puller
-from plumtree_quic.proto.broadcast.trees import ORIGIN_IDLE_S, RECENT_S, Trees
+from plumtree_quic.proto.broadcast.trees import ACTIVITY_WINDOW_S, ORIGIN_IDLE_S, Trees
 from plumtree_quic.proto.effects import Effect, GraftFailed
 
 # Cap on the adaptive wait for a slow push, as a multiple of `graft_timeout`.
-MAX_LAG_TIMEOUTS = 5
+MAX_LAG_FACTOR = 5
 # Number of repaired bundles to remember, in case their push arrives late.
-MAX_REPAIRED = 256
+MAX_RECENT_REPAIRS = 256
 # Backoff before asking a peer at its child limit to push again. Not tuned.
 FULL_BACKOFF_S = 10.0
 # Maximum origins to regraft immediately when their parent link goes down; this many fit in four
@@ -39,14 +39,14 @@ MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
 # (see CONVERGENCE_BUNDLES in streams.py). Not tuned.
 RECONVERGENCE_BUNDLES = 8
 # While a peer is serving other requests, a graft's timeout may grow by up to this factor.
-MAX_TIMEOUT_EXTENSIONS = 8
+MAX_TIMEOUT_FACTOR = 8
 
 
 @attrs.define(eq=False)
 class Grafter:
     """Decides when to graft and which peer to graft."""
 
-    _me: MemberKey
+    _local_key: MemberKey
     _config: PlumtreeConfig
     _rng: Random
     _links: TreeLinks
@@ -59,7 +59,7 @@ class Grafter:
     # Typical delay between an IHAVE and the matching push.
     _typical_lag_s: float = attrs.field(default=0.0, init=False)
     # Recently repaired bundles, with the time each was first announced.
-    _repaired: dict[tuple[StreamKey, int], float] = attrs.field(factory=dict, init=False)
+    _recent_repairs: dict[tuple[StreamKey, int], float] = attrs.field(factory=dict, init=False)
 
     # --- graft timing ---------------------------------------------------------------------------
 
@@ -80,7 +80,7 @@ class Grafter:
         if parent is None or parent.peer == announcer or parent.peer not in self._links.by_peer:
             return now
         silent_at = max(parent.last_active_at, announced_at) + parent.silent_after_s
-        typical_s = min(self._typical_lag_s, MAX_LAG_TIMEOUTS * self._config.graft_timeout)
+        typical_s = min(self._typical_lag_s, MAX_LAG_FACTOR * self._config.graft_timeout)
         return max(
             now, min(announced_at + self._config.graft_timeout, silent_at), announced_at + typical_s
         )
@@ -102,8 +102,8 @@ class Grafter:
         """
         if (parent is not None and parent.cross_zone) or not self._links.same_zone:
             return announced_at
-        rank = (int.from_bytes(self._me[:8]) ^ int.from_bytes(origin_key[:8])) + 1
-        slot = max(0.0, log2(self._links.zone_members * rank / (1 << 64)))
+        rank = (int.from_bytes(self._local_key[:8]) ^ int.from_bytes(origin_key[:8])) + 1
+        slot = max(0.0, log2(self._links.zone_size * rank / (1 << 64)))
         return announced_at + self._config.graft_timeout * (slot + (1 if parent is None else 2))
 
     def record_lag(self, link: TreeLink, announced_at: float | None, now: float) -> None:
@@ -124,7 +124,7 @@ class Grafter:
             link.lag_deviation_s += (abs(link.lag_s - lag_s) - link.lag_deviation_s) / 4
             link.lag_s += (lag_s - link.lag_s) / 8
         link.lag_at = now
-        cutoff = now - RECENT_S
+        cutoff = now - ACTIVITY_WINDOW_S
         lags = sorted(
             other.lag_s + 4 * other.lag_deviation_s if other.lag_at > cutoff else 0.0
             for other in self._links.by_peer.values()
@@ -137,14 +137,14 @@ class Grafter:
         """Remember when a repaired bundle was first announced, in case its push arrives late."""
         announced_at = self._missing.announced_at(key, first)
         if announced_at is not None:
-            if len(self._repaired) >= MAX_REPAIRED:
-                del self._repaired[next(iter(self._repaired))]
-            self._repaired[key, first] = announced_at
+            if len(self._recent_repairs) >= MAX_RECENT_REPAIRS:
+                del self._recent_repairs[next(iter(self._recent_repairs))]
+            self._recent_repairs[key, first] = announced_at
 
     def on_duplicate(self, link: TreeLink, key: StreamKey, first: int, now: float) -> None:
         """Take a lag sample if a duplicate push shows that a graft was premature."""
-        if self._repaired:
-            self.record_lag(link, self._repaired.pop((key, first), None), now)
+        if self._recent_repairs:
+            self.record_lag(link, self._recent_repairs.pop((key, first), None), now)
 
     # --- sending grafts -------------------------------------------------------------------------
 
@@ -160,7 +160,7 @@ class Grafter:
                     missing.schedule(gap, due)
                     continue
             if gap.grafted_peer is not None:
-                is_from_digest = gap.announcers.get(gap.grafted_peer) == DIGEST
+                is_from_digest = gap.announcers.get(gap.grafted_peer) == DIGEST_HOP
                 if is_from_digest and self._extend_timeout(gap, now):
                     continue
                 unresponsive = self._links.by_peer.get(gap.grafted_peer)
@@ -187,7 +187,7 @@ class Grafter:
     def _push_deadline(self, gap: MissingRange, now: float) -> float:
         due = now
         for peer in gap.announcers:
-            due = self.graft_at(gap.key[0], peer, gap.since, now)
+            due = self.graft_at(gap.key[0], peer, gap.announced_at, now)
             if due <= now:
                 break
         return due
@@ -199,7 +199,7 @@ class Grafter:
             return False
         timeout_s = max(self._missing.timeout_s(gap), 2 * self._links.by_peer[peer].rtt_s)
         due = max(gap.grafted_at, self._puller.served_at(peer)) + timeout_s
-        if now < due and now < gap.grafted_at + MAX_TIMEOUT_EXTENSIONS * timeout_s:
+        if now < due and now < gap.grafted_at + MAX_TIMEOUT_FACTOR * timeout_s:
             self._missing.schedule(gap, due)
             return True
         self._puller.on_timeout(peer, gap.key, gap.grafted_at, now)
@@ -235,7 +235,7 @@ class Grafter:
             if stream is not None and span[0] < stream.seen.highest:
                 # Later messages have already arrived, so no push is coming for these.
                 due = now
-            self._missing.add(key, span, link.peer, hop=DIGEST, due=due, now=now)
+            self._missing.add(key, span, link.peer, hop=DIGEST_HOP, due=due, now=now)
         if requests:
             self.send_due(now, effects)
 
@@ -285,10 +285,12 @@ class Grafter:
         from a digest, because those are old. Cross-zone peers are subject to
         `_cross_zone_graft_at`.
         """
-        if gap.announcers[link.peer] == DIGEST or gap.key[0] == self._me or link.demoted:
+        if gap.announcers[link.peer] == DIGEST_HOP or gap.key[0] == self._local_key or link.demoted:
             return False
         parent = origin.parent if origin is not None else None
-        if link.cross_zone and now < self._cross_zone_graft_at(gap.key[0], parent, gap.since):
+        if link.cross_zone and now < self._cross_zone_graft_at(
+            gap.key[0], parent, gap.announced_at
+        ):
             return False
         if origin is None:
             pending = self._streams.pending_parents.get(gap.key[0])
@@ -300,7 +302,7 @@ class Grafter:
                 return False
             origin.full_links = 0
         # A parent that has pushed since the announcement is still healthy.
-        return parent is None or parent is link or origin.pushed_at < gap.since
+        return parent is None or parent is link or origin.pushed_at < gap.announced_at
 
     def _promote(
         self,

@@ -61,14 +61,14 @@ class Announcer:
 
     def __init__(self, config: PlumtreeConfig, rng: Random, queue: IHaveQueue) -> None:
         self._rng = rng
-        self._urgent_s = config.ihave_interval
-        self._late_s = late_interval_s(config)
+        self._urgent_interval_s = config.ihave_interval
+        self._late_interval_s = late_interval_s(config)
         self._batch_size = config.ihave_batch_size
         self._queue = queue
         self.urgent_links = 0
         self.is_mesh = False
         # Whether any queued bundle was also pushed to a child.
-        self._relays = False
+        self._has_children = False
         # The links to flush at `_urgent_at`, and the entries queued since the last such flush.
         self._urgent_batch = 0
         self._urgent_entries = 0
@@ -104,7 +104,7 @@ class Announcer:
             is_announced: whether a peer has already announced it.
         """
         is_deferred = is_announced and self.is_mesh
-        queued_at = now + DEFER_INTERVALS * self._late_s if is_deferred else now
+        queued_at = now + DEFER_INTERVALS * self._late_interval_s if is_deferred else now
         if self._queue.add(
             pending, key, first, last, hop, links, queued_at, is_deferred=is_deferred
         ):
@@ -112,21 +112,21 @@ class Announcer:
         urgent |= links & self.urgent_links
         if urgent:
             self._schedule_urgent(urgent, now)
-        self._relays |= is_pushed
-        if links != urgent and self._late_at > queued_at + self._late_s:
+        self._has_children |= is_pushed
+        if links != urgent and self._late_at > queued_at + self._late_interval_s:
             self._late_at = queued_at + self._late_delay_s()
         return urgent != 0 and self._urgent_entries >= self._batch_size
 
     def _schedule_urgent(self, links: int, now: float) -> None:
         self._urgent_batch |= links
         if self._urgent_at == inf:
-            self._urgent_at = now + self._rng.uniform(*URGENT_JITTER) * self._urgent_s
+            self._urgent_at = now + self._rng.uniform(*URGENT_JITTER) * self._urgent_interval_s
 
     def _late_delay_s(self) -> float:
         jitter = LATE_JITTER
         if self.is_mesh:
-            jitter = RELAY_JITTER if self._relays else LEAF_JITTER
-        return self._rng.uniform(*jitter) * self._late_s
+            jitter = RELAY_JITTER if self._has_children else LEAF_JITTER
+        return self._rng.uniform(*jitter) * self._late_interval_s
 
     def _schedule_late(self) -> None:
         oldest_at = self._queue.oldest()
@@ -139,7 +139,7 @@ class Announcer:
 
         `next_at` is the delivery time of the following bundle, if known.
         """
-        self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_s, next_at)
+        self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_interval_s, next_at)
         self._schedule_late()
 
     def next_deadline(self) -> float:
@@ -160,9 +160,9 @@ class Announcer:
         # Skip links that have only recent entries. Their peers announced the older bundles before
         # this node did, and may do the same for the recent ones.
         shortest, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
-        links |= self._queue.links_queued_before(now - shortest * self._late_s)
+        links |= self._queue.links_queued_before(now - shortest * self._late_interval_s)
         frames = self._queue.pop(links)
-        self._relays = False
+        self._has_children = False
         self._schedule_late()
         return frames
 

@@ -46,7 +46,7 @@ class TreeLink:
     rtt_s: float = 0.0
     latency_s: float = 0.0
     silent_after_s: float = inf
-    origins_pushed: int = 0
+    eager_origin_count: int = 0
     failures: int = 0
     demoted: bool = False
     lag_s: float = 0.0
@@ -59,7 +59,7 @@ class TreeLink:
     @property
     def is_eager(self) -> bool:
         """Whether at least one origin is pushed on this link."""
-        return self.origins_pushed > 0
+        return self.eager_origin_count > 0
 
 
 class TreeLinks:
@@ -84,7 +84,7 @@ class TreeLinks:
         self.bulk_congested = 0
         self.protected: tuple[NodeId, ...] = ()
         self.is_mesh = True
-        self.zone_members = 1
+        self.zone_size = 1
 
     @property
     def same_zone(self) -> int:

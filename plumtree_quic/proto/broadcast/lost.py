@@ -15,7 +15,7 @@ from plumtree_quic.proto.broadcast.streams import Stream
 
 
 @attrs.define(eq=False)
-class LostMessages:
+class LostMessageCounter:
     """Scans all streams every `interval_s` while messages arrive, and once more after they stop.
 
     Attributes:
@@ -32,7 +32,7 @@ class LostMessages:
     # For each stream with gaps: (highest sequence number, messages counted as lost) at the last
     # scan.
     _last_scan: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
-    _chunking: set[StreamKey] = attrs.field(factory=set)
+    _chunked_streams: set[StreamKey] = attrs.field(factory=set)
 
     def on_joined(self, now: float) -> None:
         """Record when this node finished joining."""
@@ -50,7 +50,7 @@ class LostMessages:
 
         An origin numbers all chunks before it sends any, so temporary gaps are expected.
         """
-        self._chunking.add(key)
+        self._chunked_streams.add(key)
 
     def check(
         self,
@@ -60,7 +60,7 @@ class LostMessages:
     ) -> int:
         """Return the number of newly lost messages, skipping streams that may be repaired."""
         scanned: dict[StreamKey, tuple[int, int]] = {}
-        chunking, self._chunking = self._chunking, set()
+        chunking, self._chunked_streams = self._chunked_streams, set()
         missed, is_stable = 0, True
         for key, stream in streams.items():
             if not stream.seen.gaps:

@@ -19,7 +19,7 @@ StreamKey = tuple[MemberKey, int]
 # Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
 MAX_ANNOUNCED_IDS = 1_000
 # Used in place of a hop count if a range was announced in a digest rather than an IHAVE.
-DIGEST = -1
+DIGEST_HOP = -1
 # Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
 MAX_BACKOFF_S = 4.0
 # BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
@@ -43,7 +43,7 @@ class MissingRange:
     key: StreamKey
     first: int
     last: int
-    since: float
+    announced_at: float
     due: float
     announcers: dict[NodeId, int]
     graft_counts: dict[NodeId, int]
@@ -71,7 +71,7 @@ class MissingRanges:
         self._graft_timeout_s = graft_timeout_s
         self.by_stream: dict[StreamKey, list[MissingRange]] = {}
         self._heap: list[tuple[float, int, MissingRange]] = []
-        self._order = 0
+        self._tiebreaker = 0
         self._announced_ids: dict[NodeId, int] = {}
         self._digest_ranges: dict[NodeId, int] = {}
         self._digest_ids: dict[NodeId, int] = {}
@@ -84,15 +84,15 @@ class MissingRanges:
         """Return the number of ranges that are no longer waiting for a push."""
         return sum(1 for gaps in self.by_stream.values() for gap in gaps if not gap.awaiting_push)
 
-    def announced_ids(self, peer: NodeId) -> int:
+    def announced_id_count(self, peer: NodeId) -> int:
         """Return the number of missing messages announced in IHAVEs from `peer`."""
         return self._announced_ids.get(peer, 0)
 
-    def digest_ranges(self, peer: NodeId) -> int:
+    def digest_range_count(self, peer: NodeId) -> int:
         """Return the number of missing ranges listed in digests from `peer`."""
         return self._digest_ranges.get(peer, 0)
 
-    def digest_ids(self, peer: NodeId) -> int:
+    def digest_id_count(self, peer: NodeId) -> int:
         """Return the number of missing messages listed in digests from `peer`."""
         return self._digest_ids.get(peer, 0)
 
@@ -122,7 +122,7 @@ class MissingRanges:
         """
         first, last = span
         budget = last - first + 1
-        if hop != DIGEST:
+        if hop != DIGEST_HOP:
             budget = min(budget, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
             if budget <= 0:
                 return False
@@ -136,7 +136,7 @@ class MissingRanges:
                     end = min(end, gap.first - 1)
                 gap = MissingRange(key, first, end, now, due, {}, {}, awaiting_push=due > now)
                 gaps.insert(index, gap)
-                self._push(gap)
+                self._push_timer(gap)
                 self._add_announcer(gap, peer, hop)
                 budget -= end - first + 1
             elif peer not in gap.announcers:
@@ -159,7 +159,7 @@ class MissingRanges:
         """Return when `seq` was first announced, or None if it is not missing."""
         gaps = self.by_stream.get(key, ())
         index = bisect_left(gaps, seq, key=_LAST)
-        return gaps[index].since if index < len(gaps) and gaps[index].first <= seq else None
+        return gaps[index].announced_at if index < len(gaps) and gaps[index].first <= seq else None
 
     def first_announcer(self, key: StreamKey, seq: int) -> NodeId | None:
         """Return the first peer to announce `seq`, or None if it was learned from a digest."""
@@ -167,10 +167,10 @@ class MissingRanges:
         index = bisect_left(gaps, seq, key=_LAST)
         if index == len(gaps) or gaps[index].first > seq:
             return None
-        peer, hop = next(iter(gaps[index].announcers.items()), (None, DIGEST))
-        return peer if hop != DIGEST else None
+        peer, hop = next(iter(gaps[index].announcers.items()), (None, DIGEST_HOP))
+        return peer if hop != DIGEST_HOP else None
 
-    def fill(
+    def mark_received(
         self, key: StreamKey, first: int, last: int, now: float, served_by: NodeId | None = None
     ) -> tuple[NodeId, ...]:
         """Mark a range as received, and return the peers that had announced all of it.
@@ -234,7 +234,7 @@ class MissingRanges:
         for gap in self._slice(key, first, last, peer):
             if gap.grafted_peer != peer:
                 continue
-            from_digest = from_digest or gap.announcers[peer] == DIGEST
+            from_digest = from_digest or gap.announcers[peer] == DIGEST_HOP
             gap.grafted_peer = None
             if all(other in gap.graft_counts for other in gap.announcers):
                 self.schedule(gap, now + self.timeout_s(gap))
@@ -249,7 +249,7 @@ class MissingRanges:
         """Handle a graft rejected as GONE, and return the parts that came from digests."""
         from_digest: list[Range] = []
         for gap in self._slice(key, first, last, peer):
-            if gap.announcers[peer] == DIGEST:
+            if gap.announcers[peer] == DIGEST_HOP:
                 from_digest.append((gap.first, gap.last))
             self._fail_over(gap, peer, now)
         return from_digest
@@ -259,7 +259,7 @@ class MissingRanges:
         streams = self.by_stream.values() if key is None else (self.by_stream.get(key, ()),)
         for gaps in streams:
             for gap in gaps:
-                if gap.announcers.get(peer) == DIGEST:
+                if gap.announcers.get(peer) == DIGEST_HOP:
                     self._fail_over(gap, peer, now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
@@ -290,7 +290,7 @@ class MissingRanges:
     def schedule(self, gap: MissingRange, due: float) -> None:
         """Set the timer of `gap`, replacing any earlier setting."""
         gap.due = due
-        self._push(gap)
+        self._push_timer(gap)
 
     def next_deadline(self) -> float | None:
         """Return the earliest timer, or None if there is none."""
@@ -313,13 +313,13 @@ class MissingRanges:
 
     # --- internals ------------------------------------------------------------------------------
 
-    def _push(self, gap: MissingRange) -> None:
-        self._order += 1
-        heappush(self._heap, (gap.due, self._order, gap))
+    def _push_timer(self, gap: MissingRange) -> None:
+        self._tiebreaker += 1
+        heappush(self._heap, (gap.due, self._tiebreaker, gap))
 
     def _add_announcer(self, gap: MissingRange, peer: NodeId, hop: int) -> None:
         gap.announcers[peer] = hop
-        if hop == DIGEST:
+        if hop == DIGEST_HOP:
             self._digest_ranges[peer] = self._digest_ranges.get(peer, 0) + 1
             self._digest_ids[peer] = self._digest_ids.get(peer, 0) + gap.last - gap.first + 1
         else:
@@ -327,7 +327,7 @@ class MissingRanges:
 
     def _drop_announcer(self, gap: MissingRange, peer: NodeId) -> None:
         hop = gap.announcers.pop(peer, None)
-        if hop == DIGEST:
+        if hop == DIGEST_HOP:
             self._digest_ranges[peer] -= 1
             self._digest_ids[peer] -= gap.last - gap.first + 1
         elif hop is not None:
@@ -353,9 +353,9 @@ class MissingRanges:
         gap.last = seq - 1
         insort(gaps, right, key=_FIRST)
         for peer, hop in right.announcers.items():
-            if hop == DIGEST:
+            if hop == DIGEST_HOP:
                 self._digest_ranges[peer] += 1
-        self._push(right)
+        self._push_timer(right)
         return right
 
     def _record_progress(self, gap: MissingRange, now: float, served_by: NodeId | None) -> None:

@@ -41,7 +41,7 @@ from plumtree_quic.proto.broadcast.join.baseline import JoinBaseline
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
-from plumtree_quic.proto.broadcast.lost import LostMessages
+from plumtree_quic.proto.broadcast.lost import LostMessageCounter
 from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.repair import RepairServer, make_push_frame
 from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Origin, Stream, Streams
@@ -100,7 +100,7 @@ class Plumtree:
         self._repair_server = RepairServer(
             config, decode, links, streams, trees, cache, ihaves, self._send_ihaves, counters
         )
-        lost = self._lost = LostMessages(ttl_s)
+        lost = self._lost = LostMessageCounter(ttl_s)
         recovery = RestartRecovery(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
         self.baseline = JoinBaseline(
             recovery, lost, links, streams, hashes, missing, sync, puller, grafter.pull, counters
@@ -111,7 +111,7 @@ class Plumtree:
     @property
     def seen_hashes(self) -> bytes:
         """Hashes of all seen messages; equal on nodes that have converged."""
-        return self._hashes.all()
+        return self._hashes.encode()
 
     def is_catching_up(self, now: float) -> bool:
         """Return whether the node may still be fetching messages missed during an outage.
@@ -124,7 +124,7 @@ class Plumtree:
         retention_s = max(self._config.message_cache_ttl, self._config.storage.retention)
         return now - self.sync.last_link_up_at() < retention_s and (
             bool(self.puller.pending_peers())
-            or any(self._missing.digest_ranges(peer) for peer in self.links.by_peer)
+            or any(self._missing.digest_range_count(peer) for peer in self.links.by_peer)
         )
 
     # --- links ----------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ class Plumtree:
         """
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
-        self.links.zone_members = zone_members
+        self.links.zone_size = zone_members
         self._update_urgent_links()
 
     def set_relaying(self, relays: bool) -> list[Effect]:
@@ -420,7 +420,7 @@ class Plumtree:
         if gap is not None and self._missing.untracked(stream.key, *gap) == [gap]:
             self.counters.tree_ids_lost += gap[1] - gap[0] + 1
             seen.add(*gap)
-            self._hashes.touch(stream.key)
+            self._hashes.invalidate(stream.key)
             effects.append(Skipped(*stream.key, *gap))
             return True
         self.counters.tree_over_gaps += 1
@@ -435,14 +435,16 @@ class Plumtree:
         For a repair, `served_by` is the peer that sent it.
         """
         stream.seen.add(bundle.first, bundle.last)
-        self._hashes.touch(stream.key)
+        self._hashes.invalidate(stream.key)
         origin = stream.origin
-        origin.signed_ms = max(origin.signed_ms, bundle.signed_at)
+        origin.last_signed_ms = max(origin.last_signed_ms, bundle.signed_at)
         if stream.baseline:
             stream.baseline.remove(bundle.first, bundle.last)
         holders = 0
         if self._missing.by_stream:
-            for peer in self._missing.fill(stream.key, bundle.first, bundle.last, now, served_by):
+            for peer in self._missing.mark_received(
+                stream.key, bundle.first, bundle.last, now, served_by
+            ):
                 holders |= self.links.by_peer[peer].bit
         if origin.active_at == inf:
             origin.active_at = now
@@ -468,7 +470,7 @@ class Plumtree:
         origin, links = stream.origin, self.links
         is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
         announce_now = is_converging and origin.started
-        relays = link is None or self.trees.relays
+        relays = link is None or self.trees.is_relaying
         if relays and not origin.started:
             self.trees.start(origin, link, holders, effects, repair=repair)
         origin.active_at = origin.received_at = now
@@ -648,28 +650,28 @@ class Plumtree:
 
     # --- queries --------------------------------------------------------------------------------
 
-    def missing_count(self) -> int:
+    def grafted_range_count(self) -> int:
         """Return the number of missing ranges for which a graft has been sent."""
         return self._missing.grafted_count()
 
-    def pending_range_count(self) -> int:
+    def missing_range_count(self) -> int:
         """Return the number of missing ranges, grafted or not."""
         return len(self._missing)
 
-    def cache_messages(self) -> int:
+    def cached_message_count(self) -> int:
         """Return the number of cached messages."""
-        return self._cache.messages
+        return self._cache.message_count
 
     def cache_usage(self) -> float:
         """Return cache usage as a fraction of its byte limit."""
-        return self._cache.bytes / MAX_CACHE_BYTES
+        return self._cache.size_bytes / MAX_CACHE_BYTES
 
     def stats(self) -> dict[str, int]:
         """Return the broadcast counters and gauges by name."""
         return {
             **attrs.asdict(self.counters),
-            "cache_messages": self._cache.messages,
-            "cache_bytes": self._cache.bytes,
+            "cache_messages": self._cache.message_count,
+            "cache_bytes": self._cache.size_bytes,
             "missing_ranges": len(self._missing),
             "announcements_owed": len(self._ihaves),
             "streams": len(self.streams.by_key) - 1,

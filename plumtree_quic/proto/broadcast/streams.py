@@ -26,7 +26,7 @@ from plumtree_quic.proto.effects import Effect, EpochExpired, FloorMoved, Origin
 MAX_EPOCHS = 8
 # Higher limit for an origin whose older epochs are still in the store, so that frequent restarts do
 # not evict messages that peers have yet to fetch. Not tuned; each epoch costs a stored bundle.
-MAX_EPOCHS_STORED = 1_024
+MAX_STORED_EPOCHS = 1_024
 # Maximum sequence gaps per stream.
 MAX_GAPS = 1_024
 # A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
@@ -39,9 +39,9 @@ CONVERGENCE_BUNDLES = 16
 RESERVED_ORIGIN = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
 FLOOR_KEY: StreamKey = (RESERVED_ORIGIN, 1)
-NEWEST_KEY: StreamKey = (RESERVED_ORIGIN, 2)
+MAX_SIGNED_KEY: StreamKey = (RESERVED_ORIGIN, 2)
 # `max_signed_ms` is set this far ahead, so that it rarely has to be written to the store.
-NEWEST_AHEAD_MS = 60_000
+SIGNED_MARGIN_MS = 60_000
 
 
 @attrs.define(eq=False)
@@ -86,7 +86,7 @@ class Origin:
     epochs: dict[int, "Stream"] = attrs.field(factory=dict)
     targets_mask: int = 0
     targets: tuple[NodeId, ...] = ()
-    signed_ms: int = 0
+    last_signed_ms: int = 0
     floor_ms: int = 0
     baseline_at: float = -inf
 
@@ -173,7 +173,7 @@ class Streams:
     local: Stream = attrs.field(init=False)
     floor_ms: int = attrs.field(default=0, init=False)
     identity_floors_ms: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
-    newest_ms: int = attrs.field(default=0, init=False)
+    max_signed_ms: int = attrs.field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
         key, epoch = self._local_key
@@ -193,7 +193,7 @@ class Streams:
             oldest = min(old for old in origin.epochs if origin.epochs[old] is not self.local)
             if epoch < oldest:
                 return None
-            if origin.epochs[oldest].stored and len(origin.epochs) < MAX_EPOCHS_STORED:
+            if origin.epochs[oldest].stored and len(origin.epochs) < MAX_STORED_EPOCHS:
                 break
             self._close(origin.epochs.pop(oldest), effects)
         return self._create_stream(origin, epoch)
@@ -217,13 +217,13 @@ class Streams:
     def _create_stream(self, origin: Origin, epoch: int) -> Stream:
         stream = Stream((origin.key, epoch), origin)
         self.by_key[stream.key] = origin.epochs[epoch] = stream
-        self._hashes.open(stream.key)
+        self._hashes.add_stream(stream.key)
         return stream
 
     def _close(self, stream: Stream, effects: list[Effect]) -> None:
         effects.append(EpochExpired(*stream.key))
         del self.by_key[stream.key]
-        self._hashes.close(stream.key)
+        self._hashes.remove_stream(stream.key)
         self._missing.remove_stream(stream.key)
         self._ihaves.remove_stream(stream.pending_ihaves)
 
@@ -252,14 +252,14 @@ class Streams:
         floor_ms = self.floor_ms if origin is None else origin.floor_ms
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
-    def raise_newest(self, signed_ms: int) -> FloorMoved:
-        """Raise `max_signed_ms` past `signed_ms`. Persist the returned effect before the bundle.
+    def raise_max_signed(self, signed_ms: int) -> FloorMoved:
+        """Raise `max_signed_ms` past `last_signed_ms`. Persist the returned effect before the bundle.
 
         The clock may be set back across a restart, so this is the only reliable bound on the
         signing times of recovered streams.
         """
-        self.newest_ms = signed_ms + NEWEST_AHEAD_MS
-        return FloorMoved(*NEWEST_KEY, ((1, self.newest_ms),))
+        self.max_signed_ms = signed_ms + SIGNED_MARGIN_MS
+        return FloorMoved(*MAX_SIGNED_KEY, ((1, self.max_signed_ms),))
 
     def is_stale(self, key: StreamKey) -> bool:
         """Return whether the epoch is too old to be opened."""
@@ -285,7 +285,7 @@ class Streams:
         `baseline` lists the messages that predate the join, and `stored` those still in the store.
         """
         if key[0] == RESERVED_ORIGIN:
-            self._recover_times(key, baseline[-1][1])
+            self._recover_timestamp(key, baseline[-1][1])
             return []
         if key[1] == IDENTITY_EPOCH:
             self.identity_floors_ms[key[0]] = baseline[-1][1]
@@ -294,7 +294,7 @@ class Streams:
         stream = self.open(*key, effects)
         if stream is None:
             return [*effects, EpochExpired(*key)]
-        stream.origin.signed_ms = self.newest_ms
+        stream.origin.last_signed_ms = self.max_signed_ms
         for span in seen:
             stream.seen.add(*span)
         for span in baseline:
@@ -302,13 +302,13 @@ class Streams:
             stream.baseline.add(*span)
         for span in stored:
             stream.stored.add(*span)
-        self._hashes.touch(key)
+        self._hashes.invalidate(key)
         return effects
 
     def inherit(self, previous: "Streams") -> list[Effect]:
         """Like `recover`, but from the in-memory state of this node's previous epoch."""
         self.floor_ms, self.identity_floors_ms = previous.floor_ms, previous.identity_floors_ms
-        self.newest_ms = previous.newest_ms
+        self.max_signed_ms = previous.max_signed_ms
         effects: list[Effect] = []
         for key in sorted(previous.by_key, key=lambda stream_key: stream_key[1]):
             old = previous.by_key[key]
@@ -321,13 +321,13 @@ class Streams:
                 effects += self.recover(key, seen, baseline, stored)
         return effects
 
-    def _recover_times(self, key: StreamKey, ms: int) -> None:
+    def _recover_timestamp(self, key: StreamKey, ms: int) -> None:
         if key == FLOOR_KEY:
             self.floor_ms = ms
         else:
-            self.newest_ms = ms
+            self.max_signed_ms = ms
         for origin in self.origins.values():
-            origin.floor_ms, origin.signed_ms = self.floor_ms, self.newest_ms
+            origin.floor_ms, origin.last_signed_ms = self.floor_ms, self.max_signed_ms
 
     def on_stored(self, key: StreamKey, first: int, last: int) -> None:
         """Record that the store now holds this range."""
@@ -352,7 +352,7 @@ class Streams:
             and not (stream.baseline and stream.baseline.overlaps(bundle.first, bundle.last))
         )
 
-    def has(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
+    def has_range(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
         """Return whether the whole range was seen, not counting the join baseline."""
         stream = self.by_key.get((origin, epoch))
         return (

@@ -26,7 +26,7 @@ from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, Prune
 ORIGIN_IDLE_S = 600.0
 # How long an origin counts as an active publisher after its last bundle. grafting.py uses the same
 # period for its lag samples. Not tuned.
-RECENT_S = 10.0
+ACTIVITY_WINDOW_S = 10.0
 # A link becomes the parent once it has been the first to deliver this many bundles in a row.
 PARENT_STREAK = 3
 # A peer replaces the parent if its IHAVE arrives this fraction of an RTT before the parent's push.
@@ -34,7 +34,7 @@ LEAD_RTT_FRACTION = 1 / 8
 
 
 @attrs.frozen
-class Tree:
+class TreeSnapshot:
     """A snapshot of this node's position in one origin's tree.
 
     `hops` and `received_at` describe the latest bundle.
@@ -55,27 +55,27 @@ class Trees:
         relays: whether this node forwards other origins' bundles.
     """
 
-    _me: MemberKey
+    _local_key: MemberKey
     _config: PlumtreeConfig
     _rng: Random
     _links: TreeLinks
     _origins: dict[MemberKey, Origin]
     _counters: Counters
-    relays: bool = True
+    is_relaying: bool = True
 
     # --- children -------------------------------------------------------------------------------
 
     def set_relaying(self, relays: bool, effects: list[Effect]) -> None:
         """Enable or disable relaying. When disabled, only the local tree keeps its children."""
-        self.relays = relays
+        self.is_relaying = relays
         for origin in self._origins.values():
-            if not relays and origin.key != self._me:
+            if not relays and origin.key != self._local_key:
                 self.clear_eager(origin, effects)
                 origin.started = False
 
     def serves(self, origin: MemberKey) -> bool:
         """Return whether this node pushes and repairs the bundles of `origin`."""
-        return self.relays or origin == self._me
+        return self.is_relaying or origin == self._local_key
 
     def set_eager(self, origin: Origin, link: TreeLink, eager: bool, effects: list[Effect]) -> None:
         """Make `link` eager or lazy for `origin`, and report promotions and demotions."""
@@ -83,12 +83,12 @@ class Trees:
             return
         origin.eager_links ^= link.bit
         if eager:
-            link.origins_pushed += 1
-            if link.origins_pushed == 1:
+            link.eager_origin_count += 1
+            if link.eager_origin_count == 1:
                 effects.append(PeerPromoted(link.peer))
         else:
-            link.origins_pushed -= 1
-            if link.origins_pushed == 0:
+            link.eager_origin_count -= 1
+            if link.eager_origin_count == 0:
                 effects.append(PeerDemoted(link.peer))
 
     def may_push(self, origin: Origin, link: TreeLink) -> bool:
@@ -184,7 +184,7 @@ class Trees:
             origin.pushed_at = link.pushed_at = now
             origin.challenger = None
             return
-        if origin.key == self._me:
+        if origin.key == self._local_key:
             return
         if link.demoted:
             self.prune(origin, link, now, effects)
@@ -216,8 +216,8 @@ class Trees:
         origin = stream.origin
         if origin.parent is link or self._was_recently_pruned(origin, link, now):
             return
-        if self._is_better_local_parent(stream, link, hop, last):
-            self._switch_to_local_parent(origin, link, now, effects)
+        if self._is_better_same_zone_parent(stream, link, hop, last):
+            self._switch_to_same_zone_parent(origin, link, now, effects)
         else:
             self.prune(origin, link, now, effects)
 
@@ -258,12 +258,14 @@ class Trees:
             return
         if link.cross_zone and not parent.cross_zone:
             return
-        if parent.cross_zone and self._is_better_local_parent(stream, link, entry.hop, entry.last):
+        if parent.cross_zone and self._is_better_same_zone_parent(
+            stream, link, entry.hop, entry.last
+        ):
             may_promote = now - origin.promoted_at >= self._config.graft_timeout
             if may_promote and not origin.full_links & link.bit:
                 origin.promoted_at = now
                 self._send_graft(stream, link, effects)
-                self._switch_to_local_parent(origin, link, now, effects)
+                self._switch_to_same_zone_parent(origin, link, now, effects)
             return
         cached = stream.cached.find(entry.last)
         if cached is None or cached.peer != parent.peer:
@@ -277,7 +279,9 @@ class Trees:
         ):
             self._swap_parent(stream, parent, link, now, effects)
 
-    def _is_better_local_parent(self, stream: Stream, link: TreeLink, hop: int, seq: int) -> bool:
+    def _is_better_same_zone_parent(
+        self, stream: Stream, link: TreeLink, hop: int, seq: int
+    ) -> bool:
         """Return whether same-zone `link` can replace a cross-zone parent.
 
         The peer received `seq` after `hop` hops. If that is no more than this node's hop count, the
@@ -291,10 +295,10 @@ class Trees:
         return (
             cached is not None
             and cached.peer == parent.peer
-            and (hop, member_key(link.peer)) < (cached.hop, self._me)
+            and (hop, member_key(link.peer)) < (cached.hop, self._local_key)
         )
 
-    def _switch_to_local_parent(
+    def _switch_to_same_zone_parent(
         self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]
     ) -> None:
         parent = origin.parent
@@ -319,7 +323,7 @@ class Trees:
 
     def set_parent(self, origin: Origin, link: TreeLink, effects: list[Effect]) -> None:
         """Make `link` the parent, and stop pushing to it."""
-        if origin.key == self._me:
+        if origin.key == self._local_key:
             return
         if origin.parent is not link:
             self._counters.parents_changed += 1
@@ -395,19 +399,21 @@ class Trees:
         tree = self._origins.get(origin)
         return tree.parent.peer if tree is not None and tree.parent is not None else None
 
-    def all(self) -> list[Tree]:
+    def snapshots(self) -> list[TreeSnapshot]:
         """Return the trees that have carried a message since startup, most recent first."""
         trees = [
-            Tree(key, self.parent(key), self.eager_peers(key), origin.hops, origin.received_at)
+            TreeSnapshot(
+                key, self.parent(key), self.eager_peers(key), origin.hops, origin.received_at
+            )
             for key, origin in self._origins.items()
             if origin.received_at > -inf
         ]
         return sorted(trees, key=lambda tree: tree.received_at, reverse=True)
 
     def count_publishers(self, now: float) -> int:
-        """Count the origins, including this node, that published in the last RECENT_S seconds.
+        """Count the origins, including this node, that published in the last ACTIVITY_WINDOW_S seconds.
 
         This scans every origin, so call it about once a second rather than per message.
         """
-        cutoff = now - RECENT_S
+        cutoff = now - ACTIVITY_WINDOW_S
         return sum(origin.received_at >= cutoff for origin in self._origins.values())

@@ -51,7 +51,7 @@ class FlowQuery:
         elapsed_s: response time of each member that has confirmed, by key prefix.
     """
 
-    flow: "FlowController"
+    controller: "FlowController"
     lane: Lane | None
     span: SentRange
     sent_at: float
@@ -73,7 +73,7 @@ class FlowQuery:
 
     def on_finished(self, now: float) -> list[Effect]:
         """Report the result to the controller."""
-        return self.flow.on_query_finished(self, now)
+        return self.controller.on_query_finished(self, now)
 
 
 @attrs.define(eq=False)
@@ -86,7 +86,7 @@ class _LaneState:
 
     window: SendWindow
     query: FlowQuery | None = None
-    ids_max: int = MAX_FLOW_QUERY_IDS
+    max_ids: int = MAX_FLOW_QUERY_IDS
     wide_until: float = -inf
     stalled_since: float = inf
 
@@ -114,15 +114,15 @@ class FlowController:
         cache_ttl_s: float,
         max_rtt_s: Callable[[], float],
     ) -> None:
-        self._round_trip_s = max_rtt_s
+        self._max_rtt_s = max_rtt_s
         self.receivers = Receivers(members, cache_ttl_s)
-        self._publishers = count_publishers
+        self._count_publishers = count_publishers
         self._lanes = {lane: _LaneState(SendWindow(cache_ttl_s)) for lane in _LANES}
-        self._query_at = -inf
+        self._next_query_at = -inf
         # The latest confirmed range, used to probe lagging members.
         self._last_confirmed: SentRange | None = None
         self.lagging_seq = 0
-        self._probe_at = inf
+        self._next_probe_at = inf
         self._is_probing = False
         self.is_v1_2 = True
         self.slowest: set[bytes] = set()
@@ -133,7 +133,7 @@ class FlowController:
         """Record a local bundle pushed on `lane`."""
         window = self._lanes[lane].window
         if window.is_new:
-            window.start(self._round_trip_s())
+            window.start(self._max_rtt_s())
         window.on_sent(first, last, size, now)
 
     def is_writable(self, lane: Lane = Lane.GOSSIP, queued_bytes: int = 0) -> bool:
@@ -162,20 +162,23 @@ class FlowController:
 
     def next_deadline(self) -> float:
         """Return when `due_queries` should next be called, or inf if idle."""
-        deadline = inf if self._is_probing else self._probe_at
+        deadline = inf if self._is_probing else self._next_probe_at
         for state in self._lanes.values():
             if state.query is None:
-                deadline = min(deadline, max(self._query_at, state.window.query_at()))
+                deadline = min(deadline, max(self._next_query_at, state.window.next_query_at()))
         return deadline
 
     def due_queries(self, now: float) -> list[FlowQuery]:
         """Return the queries to send now."""
         queries: list[FlowQuery] = []
         for lane, state in self._lanes.items():
-            if state.query is None and max(self._query_at, state.window.query_at()) <= now:
+            if (
+                state.query is None
+                and max(self._next_query_at, state.window.next_query_at()) <= now
+            ):
                 state.query = self._make_query(lane, state, now)
                 queries.append(state.query)
-        if self._probe_at <= now and not self._is_probing:
+        if self._next_probe_at <= now and not self._is_probing:
             self._is_probing = True
             assert self._last_confirmed is not None
             span, lagging = self._last_confirmed, set(self.receivers.lagging)
@@ -185,18 +188,18 @@ class FlowController:
 
     def _make_query(self, lane: Lane, state: _LaneState, now: float) -> FlowQuery:
         window = state.window
-        publishers = max(1, self._publishers(now))
-        self._query_at = now + publishers / QUERIES_PER_S[self.is_v1_2]
+        publishers = max(1, self._count_publishers(now))
+        self._next_query_at = now + publishers / QUERIES_PER_S[self.is_v1_2]
         window.set_publisher_count(publishers)
         return FlowQuery(
             self,
             lane,
-            window.oldest(state.ids_max),
+            window.oldest_range(state.max_ids),
             now,
             QUERY_TIMEOUT_S,
-            self.receivers.required(window.oldest_at or now),
+            self.receivers.refresh_required(window.oldest_sent_at or now),
             wide=now < state.wide_until,
-            is_full_size=state.ids_max == MAX_FLOW_QUERY_IDS,
+            is_full_size=state.max_ids == MAX_FLOW_QUERY_IDS,
         )
 
     def on_query_finished(self, query: FlowQuery, now: float) -> list[Effect]:
@@ -210,8 +213,8 @@ class FlowController:
         elapsed_s = query.elapsed_s
         self.slowest = set(missing or sorted(elapsed_s, key=elapsed_s.__getitem__)[-1:])
         was_blocked = window.was_full
-        lagging = self._too_slow(query, missing, now) if was_blocked else set()
-        oldest_at = window.oldest_at
+        lagging = self._persistent_outliers(query, missing, now) if was_blocked else set()
+        oldest_at = window.oldest_sent_at
         max_lag_s = self.receivers.max_lag_s
         if missing and query.wide and oldest_at is not None and now - oldest_at > max_lag_s:
             lagging |= missing
@@ -222,16 +225,16 @@ class FlowController:
         missing -= lagging
         if lagging:
             # The query size was reduced only because of the members that are now marked as lagging.
-            state.ids_max = MAX_FLOW_QUERY_IDS
+            state.max_ids = MAX_FLOW_QUERY_IDS
         if missing:
             # Retry with half the range, and on all links in case these members are outside the
             # tree.
             state.wide_until = now + WIDE_DURATION_S
-            self._query_at = max(self._query_at, query.sent_at + RETRY_INTERVAL_S)
-            state.ids_max = max(1, (query.span.last - query.span.first + 1) // 2)
+            self._next_query_at = max(self._next_query_at, query.sent_at + RETRY_INTERVAL_S)
+            state.max_ids = max(1, (query.span.last - query.span.first + 1) // 2)
             window.shrink()
             return effects
-        state.ids_max = min(MAX_FLOW_QUERY_IDS, 2 * state.ids_max)
+        state.max_ids = min(MAX_FLOW_QUERY_IDS, 2 * state.max_ids)
         window.confirm(query.span.last, query.sent_at, now)
         self._last_confirmed = query.span
         if window.rate >= MIN_BYTES_PER_S or not was_blocked:
@@ -240,9 +243,9 @@ class FlowController:
             state.stalled_since = min(state.stalled_since, now)
         return effects
 
-    def _too_slow(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
+    def _persistent_outliers(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
         """Return the members that have been much slower than their zone's median for too long."""
-        slow = self.receivers.outliers(query.elapsed_s, query.required)
+        slow = self.receivers.find_outliers(query.elapsed_s, query.required)
         if not self.is_v1_2:
             # A version 1.1 relay replies only after its whole subtree has, so its response time
             # says nothing about the relay itself.
@@ -257,12 +260,12 @@ class FlowController:
             self.lagging_total += len(node_ids)
             self.lagging_seq = span.last
             self._last_confirmed = self._last_confirmed or span
-            self._probe_at = now + self.receivers.max_lag_s / MIN_PROBES
+            self._next_probe_at = now + self.receivers.max_lag_s / MIN_PROBES
         return [MemberLagging(node_id) for node_id in node_ids]
 
     def _on_probe_finished(self, query: FlowQuery, now: float) -> list[Effect]:
         self._is_probing = False
         caught_up = self.receivers.record_probe(query.elapsed_s)
         interval_s = self.receivers.max_lag_s / MIN_PROBES
-        self._probe_at = now + interval_s if self.receivers.lagging else inf
+        self._next_probe_at = now + interval_s if self.receivers.lagging else inf
         return [CaughtUp(node_id) for node_id in caught_up]

@@ -74,7 +74,7 @@ class ReplyCollector(Protocol):
 
 
 @attrs.define(eq=False)
-class Poll:
+class CoveragePoll:
     """Collects the replies to a query for a caller that polls the result.
 
     `missing` holds the key prefixes of required members that have not confirmed yet.
@@ -138,12 +138,12 @@ class CoverageQueries:
         has_range: Callable[[MemberKey, int, int, int, bool], bool],
         next_hops: Callable[[MemberKey, bool], Sequence[NodeId]],
     ) -> None:
-        self._me = local_key
-        self._has = has_range
-        self._links = next_hops
+        self._local_key = local_key
+        self._has_range = has_range
+        self._next_hops = next_hops
         self._queries: dict[_QueryId, _Query] = {}
         self._finished: dict[_QueryId, None] = {}
-        self._rates: dict[NodeId, TokenBucket] = {}
+        self._rate_limiters: dict[NodeId, TokenBucket] = {}
         self._round = 0
         self._key_count = 0
 
@@ -158,7 +158,7 @@ class CoverageQueries:
         effect with the same round number.
         """
         self._round += 1
-        frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last)
+        frame = CoverageQuery(self._local_key, epoch, seq, self._round, wide, timeout_s, last)
         return self._round, self._start(frame, None, now)
 
     def query_range(
@@ -176,7 +176,9 @@ class CoverageQueries:
         first, last = span
         # Members on wire version 1.1 ignore `start_seq`, and check only `seq` through `last`.
         seq = max(first, last - MAX_QUERY_IDS + 1)
-        frame = CoverageQuery(self._me, epoch, seq, self._round, wide, timeout_s, last, since=first)
+        frame = CoverageQuery(
+            self._local_key, epoch, seq, self._round, wide, timeout_s, last, start_seq=first
+        )
         return self._start(frame, None, now, collector)
 
     def recheck(self, now: float) -> list[Effect]:
@@ -191,9 +193,9 @@ class CoverageQueries:
         """Forward a peer's query to the children, and reply once they have replied."""
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
         is_known = query_id in self._queries or query_id in self._finished
-        if frame.origin == self._me or is_known or not self._admit_query(peer, now):
+        if frame.origin == self._local_key or is_known or not self._admit_query(peer, now):
             # Only the first requester gets this node's real reply.
-            return [Send(peer, CoverageReply(*query_id, b"", last=True))]
+            return [Send(peer, CoverageReply(*query_id, b"", is_last=True))]
         return self._start(frame, peer, now)
 
     def on_reply(self, peer: NodeId, frame: CoverageReply, now: float) -> list[Effect]:
@@ -211,15 +213,15 @@ class CoverageQueries:
             query.keys[prefix] = None
             self._key_count += len(query.keys) - before
         effects: list[Effect] = []
-        if frame.last:
+        if frame.is_last:
             del query.pending[peer]
-        if frame.last or query.collector is not None or now >= query.flush_at:
+        if frame.is_last or query.collector is not None or now >= query.flush_at:
             self._check(query, now, effects)
         return effects
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
         """Drop the queries from `peer`, and stop waiting for its replies."""
-        self._rates.pop(peer, None)
+        self._rate_limiters.pop(peer, None)
         effects: list[Effect] = []
         for query_id, query in list(self._queries.items()):
             if query.requester == peer:
@@ -244,7 +246,7 @@ class CoverageQueries:
     # --- internals ------------------------------------------------------------------------------
 
     def _admit_query(self, peer: NodeId, now: float) -> bool:
-        rate = self._rates.setdefault(peer, TokenBucket(QUERIES_PER_S, QUERIES_BURST))
+        rate = self._rate_limiters.setdefault(peer, TokenBucket(QUERIES_PER_S, QUERIES_BURST))
         return len(self._queries) < MAX_OPEN_QUERIES and rate.take(now)
 
     def _start(
@@ -255,7 +257,9 @@ class CoverageQueries:
         collector: ReplyCollector | None = None,
     ) -> list[Effect]:
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
-        children = [peer for peer in self._links(frame.origin, frame.wide) if peer != requester]
+        children = [
+            peer for peer in self._next_hops(frame.origin, frame.all_links) if peer != requester
+        ]
         flush_at, deadline = now + FLUSH_FRACTION * frame.timeout_s, now + frame.timeout_s
         query = self._queries[query_id] = _Query(
             query_id, frame, requester, collector, flush_at, deadline, dict.fromkeys(children)
@@ -268,8 +272,8 @@ class CoverageQueries:
     def _check(self, query: _Query, now: float, effects: list[Effect]) -> None:
         """Finish the query if it is complete or has timed out; otherwise keep waiting."""
         frame, collector = query.frame, query.collector
-        has_message = frame.origin == self._me or self._has(
-            frame.origin, frame.epoch, frame.first, frame.last, frame.since > 0
+        has_message = frame.origin == self._local_key or self._has_range(
+            frame.origin, frame.epoch, frame.first, frame.last, frame.start_seq > 0
         )
         is_done = now >= query.deadline or (collector is not None and collector.is_complete)
         if not is_done and (query.pending or not has_message):
@@ -280,7 +284,7 @@ class CoverageQueries:
         self._finish(query.id)
         if collector is not None:
             effects += collector.on_finished(now)
-        elif frame.origin == self._me:
+        elif frame.origin == self._local_key:
             effects.append(Covered(frame.epoch, frame.seq, frame.round, tuple(query.keys)))
 
     def _wait(self, query: _Query, has_message: bool, now: float, effects: list[Effect]) -> None:
@@ -299,7 +303,7 @@ class CoverageQueries:
         self, query: _Query, has_message: bool, effects: list[Effect], *, is_last: bool
     ) -> None:
         """Send the requester the key prefixes that it has not received yet."""
-        local_prefix = self._me[:KEY_PREFIX_BYTES]
+        local_prefix = self._local_key[:KEY_PREFIX_BYTES]
         if has_message and local_prefix not in query.keys:
             query.keys[local_prefix] = None
             self._key_count += 1
@@ -309,7 +313,7 @@ class CoverageQueries:
         for offset in range(0, max(len(keys), is_last), MAX_COVERAGE_KEYS):
             packed = b"".join(keys[offset : offset + MAX_COVERAGE_KEYS])
             is_final_frame = is_last and offset + MAX_COVERAGE_KEYS >= len(keys)
-            reply = CoverageReply(*query.id, packed, last=is_final_frame)
+            reply = CoverageReply(*query.id, packed, is_last=is_final_frame)
             effects.append(Send(query.requester, reply))
 
     def _finish(self, query_id: _QueryId) -> None:

@@ -27,34 +27,36 @@ class LagNotices:
     def __init__(
         self, local_key: MemberKey, next_hops: Callable[[MemberKey, bool], Sequence[NodeId]]
     ) -> None:
-        self._me = local_key
-        self._links = next_hops
+        self._local_key = local_key
+        self._next_hops = next_hops
         self._round = 0
-        self._newest: dict[MemberKey, tuple[int, int]] = {}
+        self._latest_versions: dict[MemberKey, tuple[int, int]] = {}
 
     def notify(self, epoch: int, seq: int, members: Sequence[NodeId]) -> list[Effect]:
         """Notify `members` that they are lagging and are missing messages up to `seq`."""
         self._round += 1
         keys = b"".join(member_key(member)[:KEY_PREFIX_BYTES] for member in members)
-        return self._forward(Behind(self._me, epoch, seq, self._round, keys), None)
+        return self._forward(Behind(self._local_key, epoch, seq, self._round, keys), None)
 
-    def on_behind(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
+    def on_notice(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
         """Relay a notice. Return whether it lists this node, and the frames to send."""
         version = (frame.epoch, frame.round)
-        if frame.origin == self._me or version <= self._newest.get(frame.origin, (0, 0)):
+        if frame.origin == self._local_key or version <= self._latest_versions.get(
+            frame.origin, (0, 0)
+        ):
             return False, []
-        self._newest.pop(frame.origin, None)
-        if len(self._newest) >= MAX_ORIGINS:
-            del self._newest[next(iter(self._newest))]
-        self._newest[frame.origin] = version
-        is_listed = self._me[:KEY_PREFIX_BYTES] in split_prefixes(frame.keys)
+        self._latest_versions.pop(frame.origin, None)
+        if len(self._latest_versions) >= MAX_ORIGINS:
+            del self._latest_versions[next(iter(self._latest_versions))]
+        self._latest_versions[frame.origin] = version
+        is_listed = self._local_key[:KEY_PREFIX_BYTES] in split_prefixes(frame.keys)
         return is_listed, self._forward(frame, peer)
 
     def _forward(self, frame: Behind, source: NodeId | None) -> list[Effect]:
-        lagging = set(split_prefixes(frame.keys)) - {self._me[:KEY_PREFIX_BYTES]}
-        others = [peer for peer in self._links(frame.origin, True) if peer != source]
+        lagging = set(split_prefixes(frame.keys)) - {self._local_key[:KEY_PREFIX_BYTES]}
+        others = [peer for peer in self._next_hops(frame.origin, True) if peer != source]
         targets = [peer for peer in others if member_key(peer)[:KEY_PREFIX_BYTES] in lagging]
         if len(targets) < len(lagging):
-            children = self._links(frame.origin, False)
+            children = self._next_hops(frame.origin, False)
             targets += [peer for peer in children if peer != source and peer not in targets]
         return [Send(peer, frame) for peer in targets]

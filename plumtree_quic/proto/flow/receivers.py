@@ -76,7 +76,7 @@ class Receivers:
     """
 
     def __init__(self, members: Callable[[], Iterable[LiveMember]], cache_ttl_s: float) -> None:
-        self._members = members
+        self._live_members = members
         self.max_lag_s = MAX_LAG_FRACTION * cache_ttl_s
         self._receivers: dict[bytes, _Receiver] = {}
         # Each member's epoch, and the join times of members added since the last refresh.
@@ -102,10 +102,10 @@ class Receivers:
         self._joined_at.pop(prefix, None)
         self._receivers.pop(prefix, None)
 
-    def required(self, sent_at: float) -> set[bytes]:
+    def refresh_required(self, sent_at: float) -> set[bytes]:
         """Refresh the member list, and return the key prefixes that must confirm a message."""
         receivers: dict[bytes, _Receiver] = {}
-        for member in self._members():
+        for member in self._live_members():
             prefix = member.key[:KEY_PREFIX_BYTES]
             receiver = self._receivers.get(prefix)
             if receiver is None or receiver.member.epoch != member.epoch:
@@ -167,7 +167,7 @@ class Receivers:
                 reinstated.append(receiver.member.node_id)
         return reinstated
 
-    def outliers(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
+    def find_outliers(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
         """Return the members more than MAX_SLOWDOWN times slower than their zone's median.
 
         `elapsed_s` holds response times by key prefix. Members that did not reply count as

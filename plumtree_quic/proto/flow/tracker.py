@@ -16,7 +16,7 @@ from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberLagging, Push
 from plumtree_quic.proto.flow.controller import FlowController
-from plumtree_quic.proto.flow.coverage import MAX_QUERY_IDS, CoverageQueries, Poll
+from plumtree_quic.proto.flow.coverage import MAX_QUERY_IDS, CoveragePoll, CoverageQueries
 from plumtree_quic.proto.flow.lag_notices import LagNotices
 from plumtree_quic.proto.flow.receivers import LiveMember
 
@@ -44,16 +44,16 @@ class PublishTracker:
         *,
         members: Callable[[], list[LiveMember]],
         peer_count: Callable[[], int],
-        node_id_of: Callable[[MemberKey], NodeId | None],
+        lookup_node_id: Callable[[MemberKey], NodeId | None],
         is_durable: Callable[[MemberKey, int, int, int], bool],
     ) -> None:
         self._epoch = epoch
         self._plumtree = plumtree
         self._peer_count = peer_count
-        self._node_id_of = node_id_of
+        self._lookup_node_id = lookup_node_id
         self._is_durable = is_durable
-        self._coverage = CoverageQueries(local_key, self._has, self._links)
-        self._notices = LagNotices(local_key, self._links)
+        self._coverage = CoverageQueries(local_key, self._has_range, self._next_hops)
+        self._notices = LagNotices(local_key, self._next_hops)
         self.flow = FlowController(
             members,
             plumtree.trees.count_publishers,
@@ -65,7 +65,7 @@ class PublishTracker:
         # Every local message up to this sequence number is known to be on some other member.
         self._replicated_through = 0
 
-    def _has(
+    def _has_range(
         self, origin: MemberKey, epoch: int, first: int, last: int, include_baseline: bool
     ) -> bool:
         """Return whether this node has received a range of messages and made it durable.
@@ -76,11 +76,11 @@ class PublishTracker:
         is_received = (
             streams.seen_through(origin, epoch, first) >= last
             if include_baseline
-            else streams.has(origin, epoch, first, last)
+            else streams.has_range(origin, epoch, first, last)
         )
         return is_received and self._is_durable(origin, epoch, first, last)
 
-    def _links(self, origin: MemberKey, wide: bool) -> Sequence[NodeId]:
+    def _next_hops(self, origin: MemberKey, wide: bool) -> Sequence[NodeId]:
         """Return the peers to forward a query to: all if `wide`, else the origin's eager peers."""
         if wide:
             return list(self._plumtree.links.by_peer)
@@ -97,7 +97,7 @@ class PublishTracker:
         """Record the loss of a link that may have been carrying local messages."""
         self._at_risk_since = now
 
-    def unreplicated(self) -> Range | None:
+    def unreplicated_range(self) -> Range | None:
         """Return a range of local messages that may exist on no other member.
 
         Such messages were never pushed because all links were congested, or were in transit on a
@@ -107,7 +107,7 @@ class PublishTracker:
         at_risk_since = self._at_risk_since
         if at_risk_since is None:
             return None
-        if self._peer_count() <= self._plumtree.sync.joined_since(at_risk_since):
+        if self._peer_count() <= self._plumtree.sync.count_joined_since(at_risk_since):
             return None
         span = self._plumtree.streams.local_cached_range(self._replicated_through + 1)
         return span and (span[0], min(span[1], span[0] + MAX_QUERY_IDS - 1))
@@ -122,14 +122,14 @@ class PublishTracker:
         """Query which members have a local message; see `CoverageQueries.query_message`."""
         return self._coverage.query_message(epoch, seq, last, timeout_s, now, wide=wide)
 
-    def query_all(self, timeout_s: float, now: float) -> tuple[Poll, list[Effect]]:
+    def query_all(self, timeout_s: float, now: float) -> tuple[CoveragePoll, list[Effect]]:
         """Query whether every required member has all published messages.
 
         A member that just restarted also needs the messages that the others confirmed while it was
         down, because this node's cache may hold the only copy.
         """
         span = self.flow.in_flight()
-        required = self.flow.receivers.required(now)
+        required = self.flow.receivers.refresh_required(now)
         recovering = self._plumtree.baseline.recovery.recovering_peers(now)
         if not self.flow.is_v1_2:
             # Nodes on wire version 1.1 never confirm messages that predate their join.
@@ -138,8 +138,8 @@ class PublishTracker:
         if restarted and (cached := self._plumtree.streams.local_cached_range(1)):
             span = (cached[0], self._plumtree.streams.local.seen.highest)
         if span is None:
-            return Poll(set(), is_done=True), []
-        poll = Poll(required | restarted)
+            return CoveragePoll(set(), is_done=True), []
+        poll = CoveragePoll(required | restarted)
         return poll, self._coverage.query_range(poll, self._epoch, span, timeout_s, now, wide=True)
 
     def _send_flow_queries(self, now: float) -> list[Effect]:
@@ -161,7 +161,7 @@ class PublishTracker:
             case CoverageReply():
                 return self._notify_lagging(self._coverage.on_reply(peer, frame, now))
             case Behind():
-                return self._on_behind(peer, frame)
+                return self._on_lag_notice(peer, frame)
 
     def lagging_members(self) -> list[NodeId]:
         """Return the members that this node no longer waits for."""
@@ -184,9 +184,9 @@ class PublishTracker:
             return effects
         return effects + self._notices.notify(self._epoch, self.flow.lagging_seq, lagging)
 
-    def _on_behind(self, peer: NodeId, frame: Behind) -> list[Effect]:
-        is_listed, effects = self._notices.on_behind(peer, frame)
-        origin = self._node_id_of(frame.origin)
+    def _on_lag_notice(self, peer: NodeId, frame: Behind) -> list[Effect]:
+        is_listed, effects = self._notices.on_notice(peer, frame)
+        origin = self._lookup_node_id(frame.origin)
         # Ignore the notice if this node already has all the messages.
         seen_through = self._plumtree.streams.seen_through(frame.origin, frame.epoch, 1)
         if is_listed and origin is not None and seen_through < frame.seq:

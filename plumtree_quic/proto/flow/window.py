@@ -68,7 +68,7 @@ class SendWindow:
         self.was_full = False
         self.is_new = True
         self._max_limit = MAX_WINDOW_BYTES
-        self.unconfirmed = 0
+        self.unconfirmed_bytes = 0
         self.limit = INITIAL_BYTES
         self.rate = 0.0
 
@@ -83,17 +83,17 @@ class SendWindow:
         """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
         while self._sent and self._sent[0].sent_at < now - self._cache_ttl_s:
             # It outlived the cache TTL without the window ever filling, so stop tracking it.
-            self.unconfirmed -= self._sent.popleft().size
+            self.unconfirmed_bytes -= self._sent.popleft().size
         size += ENTRY_OVERHEAD_BYTES
         self._sent.append(_SentBundle(first, last, size, now))
-        self.unconfirmed += size
-        self.was_full = self.was_full or self.unconfirmed >= self.limit
+        self.unconfirmed_bytes += size
+        self.was_full = self.was_full or self.unconfirmed_bytes >= self.limit
 
     def is_writable(self, queued_bytes: int = 0) -> bool:
         """Return whether the window is open, counting `queued_bytes` not yet pushed."""
-        return self.unconfirmed + queued_bytes < self.limit
+        return self.unconfirmed_bytes + queued_bytes < self.limit
 
-    def query_at(self) -> float:
+    def next_query_at(self) -> float:
         """Return when to query the oldest bundles: -inf for now, inf for never.
 
         Light traffic needs no query: it stays in the caches long enough for a slow member to fetch
@@ -101,9 +101,9 @@ class SendWindow:
         """
         if not self._sent:
             return inf
-        if 2 * self.unconfirmed >= self.limit:
+        if 2 * self.unconfirmed_bytes >= self.limit:
             return -inf
-        is_light = self.unconfirmed < MIN_QUERY_BYTES
+        is_light = self.unconfirmed_bytes < MIN_QUERY_BYTES
         return inf if is_light else self._sent[0].sent_at + QUERY_TTL_FRACTION * self._cache_ttl_s
 
     @property
@@ -112,18 +112,18 @@ class SendWindow:
         return (self._sent[0].first, self._sent[-1].last) if self._sent else None
 
     @property
-    def oldest_at(self) -> float | None:
+    def oldest_sent_at(self) -> float | None:
         """When the oldest in-flight bundle was sent."""
         return self._sent[0].sent_at if self._sent else None
 
-    def oldest(self, max_ids: int) -> SentRange:
+    def oldest_range(self, max_ids: int) -> SentRange:
         """Return the older half of the window, to be queried while the rest keeps the links busy.
 
         The result covers at most `max_ids` messages, but always at least one bundle.
         """
         start = end = self._sent[0]
         # After a shrink, the bytes in flight can exceed the limit.
-        half, size = max(self.limit, self.unconfirmed) / 2, 0
+        half, size = max(self.limit, self.unconfirmed_bytes) / 2, 0
         for bundle in self._sent:
             # A jump in sequence numbers means that the other lane sent the bundles in between.
             is_contiguous = bundle.first == end.last + 1 and bundle.last < start.first + max_ids
@@ -141,7 +141,7 @@ class SendWindow:
             bundle = self._sent.popleft()
             oldest_at, newest_at = min(oldest_at, bundle.sent_at), bundle.sent_at
             size += bundle.size
-        self.unconfirmed -= size
+        self.unconfirmed_bytes -= size
         elapsed_s = max(now - max(self._confirmed_at, oldest_at), 0.001)
         self._confirmed_at = now
         self.rate = (self.rate + size / elapsed_s) / 2 if self.rate else size / elapsed_s
@@ -155,7 +155,7 @@ class SendWindow:
         else:
             minimum = 0 if self.was_full else INITIAL_BYTES
             self.limit = max(self.limit, min(max(target, minimum), 2 * self.limit, self._max_limit))
-        self.was_full = self.unconfirmed >= self.limit
+        self.was_full = self.unconfirmed_bytes >= self.limit
 
     def shrink(self) -> None:
         """Halve the limit, down to INITIAL_BYTES, after some member failed to confirm a query."""

@@ -29,33 +29,33 @@ class LegacyVisibility:
 
     _local_record: Record
     _is_monitor: Callable[[NodeId, NodeId], bool]
-    unaware: dict[MemberKey, NodeId] = attrs.field(factory=dict)
-    _legacy: set[NodeId] = attrs.field(factory=set)
-    incompatible: set[NodeId] = attrs.field(factory=set)
+    unaware_peers: dict[MemberKey, NodeId] = attrs.field(factory=dict)
+    _legacy_ids: set[NodeId] = attrs.field(factory=set)
+    incompatible_ids: set[NodeId] = attrs.field(factory=set)
 
     def __attrs_post_init__(self) -> None:
         if not self._local_record.is_legacy_compatible:
-            self.incompatible.add(self._local_record.node_id)
+            self.incompatible_ids.add(self._local_record.node_id)
 
     def member_alive(self, record: Record) -> bool:
         """Track a live member, and return whether this node can link to it."""
         node_id = record.node_id
         self.member_gone(node_id)
         if not record.is_legacy_compatible:
-            self.incompatible.add(node_id)
+            self.incompatible_ids.add(node_id)
         if record.minor >= _FULL_ID_MINOR:
             return True
-        self._legacy.add(node_id)
+        self._legacy_ids.add(node_id)
         if self._local_record.is_legacy_compatible:
             return True
-        self.unaware[member_key(node_id)] = node_id
+        self.unaware_peers[member_key(node_id)] = node_id
         return False
 
     def member_gone(self, node_id: NodeId) -> None:
         """Stop tracking a member that left or failed."""
-        self.unaware.pop(member_key(node_id), None)
-        self._legacy.discard(node_id)
-        self.incompatible.discard(node_id)
+        self.unaware_peers.pop(member_key(node_id), None)
+        self._legacy_ids.discard(node_id)
+        self.incompatible_ids.discard(node_id)
 
     def may_suspect(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether a SUSPECT vote by `voter` against `suspect` counts.
@@ -65,5 +65,5 @@ class LegacyVisibility:
         """
         if self._is_monitor(voter, suspect):
             return True
-        is_mixed = bool(self.incompatible)
-        return is_mixed and suspect in self._legacy and voter not in self.incompatible
+        is_mixed = bool(self.incompatible_ids)
+        return is_mixed and suspect in self._legacy_ids and voter not in self.incompatible_ids

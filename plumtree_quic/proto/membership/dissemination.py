@@ -76,7 +76,7 @@ class Disseminator:
 
     def offer(self, update: StateUpdate, now: float) -> None:
         """Tell the neighbors that this node has a changed record for the update's target."""
-        self._offers[update.subject] = update
+        self._offers[update.target] = update
         self._timer.set(max(now, self._next_flush_at))
 
     def send(self, peers: Callable[[], Iterable[NodeId]], now: float) -> list[Effect]:
@@ -109,7 +109,7 @@ class Disseminator:
 
 
 def _update_id(update: StateUpdate) -> _UpdateId:
-    return (update.subject, update.epoch, update.incarnation, update.state, update.signer)
+    return (update.target, update.epoch, update.incarnation, update.state, update.signer)
 
 
 def update_frames(peer: NodeId, updates: Iterable[StateUpdate]) -> list[Effect]:
@@ -155,7 +155,7 @@ class Piggyback:
 
     def add(self, update: StateUpdate) -> None:
         """Add `update`, evicting the oldest one if the buffer is full."""
-        target, signer = update.subject, update.signer
+        target, signer = update.target, update.signer
         if signer == target:
             # A member's own update supersedes earlier SUSPECT votes against it.
             for other in self._signers.pop(target, ()):
@@ -185,7 +185,7 @@ class Piggyback:
         limit = retransmit_limit(member_count)
         order = sorted(
             enumerate(self._entries.values()),
-            key=lambda item: (item[1].update.subject != receiver, item[1].transmits, -item[0]),
+            key=lambda item: (item[1].update.target != receiver, item[1].transmits, -item[0]),
         )
         updates: list[StateUpdate] = []
         remaining = MAX_PIGGYBACK_BYTES
@@ -197,7 +197,7 @@ class Piggyback:
             entry.transmits += 1
             updates.append(entry.update)
             if entry.transmits >= limit:
-                self._drop(entry.update.subject, entry.update.signer)
+                self._drop(entry.update.target, entry.update.signer)
             if len(updates) >= MAX_UPDATES_PER_PROBE:
                 break
         return tuple(updates)

@@ -21,7 +21,7 @@ from plumtree_quic.proto.membership.instances import InstanceLimiter
 
 MAX_MEMBERS = 10_000
 # Records with an epoch further in the future than this are rejected.
-EPOCH_SKEW_MAX_MS = 24 * 3600 * 1000
+MAX_EPOCH_SKEW_MS = 24 * 3600 * 1000
 # An honest member raises its incarnation by one, or to just above the value that a peer reports.
 MAX_INCARNATION_STEP = 1 << 16
 # Rejection reasons that can indicate a misbehaving peer.
@@ -51,9 +51,9 @@ class MemberInfo:
     epoch: int
     incarnation: int
     state: MemberState
-    reported: MemberState | None = None
+    reported_state: MemberState | None = None
     self_update: StateUpdate | None = None
-    relayed: tuple[int, int] = (0, -1)
+    relayed_rank: tuple[int, int] = (0, -1)
     needs_offer: bool = False
     votes: dict[MemberKey, StateUpdate] = attrs.field(factory=dict)
 
@@ -89,17 +89,17 @@ class MemberTable:
         wall_ms: Callable[[], int],
         directory: Directory | None = None,
         *,
-        instances_max: int = MAX_MEMBERS,
+        max_instances: int = MAX_MEMBERS,
     ) -> None:
         self._wall_ms = wall_ms
-        self.me = member_key(local_record.node_id)
+        self.local_key = member_key(local_record.node_id)
         self._members: dict[MemberKey, MemberInfo] = {}
-        self._shared: dict[MemberKey, Record] = {}
+        self._shared_records: dict[MemberKey, Record] = {}
         self._shared_buckets: tuple[tuple[MemberKey, ...], ...] = ((),) * BUCKETS
         self._hashes: list[bytes | None] = [_EMPTY_HASH] * BUCKETS
-        self._instances = InstanceLimiter(instances_max)
+        self._instances = InstanceLimiter(max_instances)
         if directory is not None:
-            self._shared = directory.records
+            self._shared_records = directory.records
             self._shared_buckets = directory.buckets
             self._hashes = list(directory.hashes)
             for record in directory.instances:
@@ -109,10 +109,12 @@ class MemberTable:
         # Directory members that have been removed from this table.
         self._dropped: dict[MemberKey, None] = {}
         self._buckets: dict[int, dict[MemberKey, MemberInfo]] = {}
-        self._count = self._alive = len(self._shared) - (self.me in self._shared)
+        self._count = self._live_count = len(self._shared_records) - (
+            self.local_key in self._shared_records
+        )
         self._tombstones: dict[MemberKey, None] = {}
         self.local_member = MemberInfo(
-            self.me, local_record, *local_record.rank, _ALIVE, reported=_ALIVE
+            self.local_key, local_record, *local_record.rank, _ALIVE, reported_state=_ALIVE
         )
         self._insert(self.local_member)
 
@@ -126,15 +128,15 @@ class MemberTable:
     def get(self, key: MemberKey) -> MemberInfo | None:
         """Return the member with this key, or None."""
         member = self._members.get(key)
-        if member is None and key in self._shared and key not in self._dropped:
-            member = self._members[key] = _initial_member(key, self._shared[key])
+        if member is None and key in self._shared_records and key not in self._dropped:
+            member = self._members[key] = _initial_member(key, self._shared_records[key])
             self._buckets.setdefault(key[0], {})[key] = member
         return member
 
     def __iter__(self) -> Iterator[MemberInfo]:
         """Iterate over all members, for reading only."""
         yield from self._members.values()
-        for key, record in self._shared.items():
+        for key, record in self._shared_records.items():
             if key not in self._members and key not in self._dropped:
                 yield _initial_member(key, record)
 
@@ -144,17 +146,23 @@ class MemberTable:
         Each record is paired with the last reported state.
         """
         return sorted(
-            ((member.record, member.reported) for member in self if member.reported is not None),
+            (
+                (member.record, member.reported_state)
+                for member in self
+                if member.reported_state is not None
+            ),
             key=lambda pair: pair[0].node_id,
         )
 
     def alive_count(self) -> int:
         """Return the number of live members, including this node."""
-        return self._alive
+        return self._live_count
 
     def known_count(self) -> int:
         """Return the number of alive, suspect and dead members, including this node."""
-        return self._alive + sum(self._members[key].reported is _DEAD for key in self._tombstones)
+        return self._live_count + sum(
+            self._members[key].reported_state is _DEAD for key in self._tombstones
+        )
 
     def state_of(self, key: MemberKey) -> MemberState | None:
         """Return the member's state, or None if it is unknown."""
@@ -173,7 +181,7 @@ class MemberTable:
         return member.record if member is not None else self._shared_record(key)
 
     def _shared_record(self, key: MemberKey) -> Record | None:
-        return None if key in self._dropped else self._shared.get(key)
+        return None if key in self._dropped else self._shared_records.get(key)
 
     def node_id_of(self, key: MemberKey) -> NodeId | None:
         """Return the member's node ID, or None if it is unknown."""
@@ -186,7 +194,7 @@ class MemberTable:
 
     def is_future_epoch(self, epoch: int) -> bool:
         """Whether `epoch` is too far in the future to be explained by clock skew."""
-        return epoch > self._wall_ms() + EPOCH_SKEW_MAX_MS
+        return epoch > self._wall_ms() + MAX_EPOCH_SKEW_MS
 
     def has_capacity(self, record: Record) -> bool:
         """Whether `record` fits within its identity's instance limit."""
@@ -249,7 +257,7 @@ class MemberTable:
     def set_state(self, member: MemberInfo, state: MemberState) -> None:
         """Set a member's state."""
         previous, member.state = member.state, state
-        self._alive += (state in (_ALIVE, _SUSPECT)) - (previous in (_ALIVE, _SUSPECT))
+        self._live_count += (state in (_ALIVE, _SUSPECT)) - (previous in (_ALIVE, _SUSPECT))
         if state in (_DEAD, _LEFT):
             self._tombstones[member.key] = None
         else:
@@ -263,7 +271,7 @@ class MemberTable:
         self._instances.remove(key)
         del self._members[key]
         del self._buckets[key[0]][key]
-        if key in self._shared:
+        if key in self._shared_records:
             self._dropped[key] = None
         self._count -= 1
         self._invalidate_hash(key)
@@ -278,7 +286,7 @@ class MemberTable:
         self._members[member.key] = member
         self._buckets.setdefault(member.key[0], {})[member.key] = member
         self._count += 1
-        self._alive += 1
+        self._live_count += 1
         self._count_instance(member)
         self._invalidate_hash(member.key)
 
@@ -320,7 +328,8 @@ class MemberTable:
         shared = self._shared_buckets[bucket]
         keys = sorted({*local, *(key for key in shared if key not in self._dropped)})
         return [
-            local[key] if key in local else _initial_member(key, self._shared[key]) for key in keys
+            local[key] if key in local else _initial_member(key, self._shared_records[key])
+            for key in keys
         ]
 
     def differing_buckets(self, hashes: bytes) -> tuple[int, ...]:
@@ -343,7 +352,9 @@ class MemberTable:
 
 
 def _initial_member(key: MemberKey, record: Record) -> MemberInfo:
-    member = MemberInfo(key, record, record.epoch, record.incarnation, _ALIVE, reported=_ALIVE)
+    member = MemberInfo(
+        key, record, record.epoch, record.incarnation, _ALIVE, reported_state=_ALIVE
+    )
     # Every other node already knows this member.
-    member.relayed = member.rank
+    member.relayed_rank = member.rank
     return member

@@ -58,7 +58,7 @@ class ProbeState:
     peer: NodeId
     key: MemberKey
     active_at: float
-    due: float
+    check_at: float
     idle_s: float
     silent_after_s: float = 0.0
     waiting_since: float | None = None
@@ -132,7 +132,7 @@ class Prober:
             intervals = IDLE_INTERVALS_SHORT if link.has_failed else IDLE_INTERVALS_LONG
             link.idle_s = self._random_idle_s(intervals)
             link.has_failed = False
-            link.due = self._timer.set(now + link.idle_s)
+            link.check_at = self._timer.set(now + link.idle_s)
             # Let the timer discard the wakeup for this probe's next ping.
             self._timer.recheck_at = now
 
@@ -200,14 +200,14 @@ class Prober:
         """Advance the probe of a due link. Return the effects and whether the probe has failed."""
         if link.waiting_since is None:
             if link.active_at + link.idle_s > now:
-                link.due = link.active_at + link.idle_s
+                link.check_at = link.active_at + link.idle_s
                 return [], False
             return [self._start_probe(link, now)], False
         timeout_s = self._timeout_s * self._health.multiplier
         deadline = max(link.waiting_since + max(timeout_s, link.silent_after_s), self.grace_until)
         if now < deadline:
-            link.due = min(now + timeout_s / PINGS_PER_TIMEOUT, deadline)
-            if link.due == deadline and deadline - now < timeout_s / 10:
+            link.check_at = min(now + timeout_s / PINGS_PER_TIMEOUT, deadline)
+            if link.check_at == deadline and deadline - now < timeout_s / 10:
                 # An Ack could not arrive before the deadline.
                 return [], False
             return [self.ping(link)], False
@@ -215,19 +215,19 @@ class Prober:
         if not link.has_failed:
             isolation_effects = self._check_isolation(link, link.waiting_since, now)
             if isolation_effects is not None:
-                link.due = now + self._timeout_s / PINGS_PER_TIMEOUT
+                link.check_at = now + self._timeout_s / PINGS_PER_TIMEOUT
                 return [*isolation_effects, self.ping(link)], False
             link.has_failed = True
             self._counters.probes_failed += 1
             if self._backoff.may_reconnect(link.key, now):
                 self._counters.links_failed += 1
                 effects.append(Reconnect(link.peer))
-        link.due = now + self._interval_s
+        link.check_at = now + self._interval_s
         return effects, True
 
-    def check_dead(self, link: ProbeState, now: float) -> bool:
+    def poll_revived(self, link: ProbeState, now: float) -> bool:
         """Whether a member that is considered dead has sent anything since the last call."""
-        link.due = now + self._interval_s
+        link.check_at = now + self._interval_s
         is_dead = self._table.state_of(link.key) is MemberState.DEAD
         if link.waiting_since is not None or not is_dead:
             return False
@@ -268,7 +268,7 @@ class Prober:
     def _start_probe(self, link: ProbeState, now: float) -> SendDatagram:
         link.start_timeout(now)
         timeout_s = self._timeout_s * self._health.multiplier
-        link.due = self._timer.set(now + timeout_s / PINGS_PER_TIMEOUT)
+        link.check_at = self._timer.set(now + timeout_s / PINGS_PER_TIMEOUT)
         return self.ping(link)
 
     def ping(self, link: ProbeState) -> SendDatagram:
@@ -333,6 +333,6 @@ class Prober:
         times = list(self._unlinked.values())
         for link in self.links.values():
             probe_at = link.active_at + link.idle_s
-            is_postponed = link.waiting_since is None and link.due < probe_at
-            times.append(probe_at if is_postponed else link.due)
+            is_postponed = link.waiting_since is None and link.check_at < probe_at
+            times.append(probe_at if is_postponed else link.check_at)
         return times

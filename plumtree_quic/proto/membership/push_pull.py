@@ -33,7 +33,7 @@ RECORDS_SERVED_PER_S = 1_000.0
 RECORDS_SERVED_BURST = 10_000.0
 MAX_RECORDS_PER_REQUEST = 256
 MAX_RECORDS_PER_FRAME = 128
-MAX_RECORDS_BYTES = 60_000
+MAX_REPLY_BYTES = 60_000
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
@@ -71,14 +71,14 @@ class PushPull:
         self._fetcher = fetcher
         self._states = states
         self._local = local
-        self._links: dict[NodeId, _Exchange] = {}
+        self._exchanges: dict[NodeId, _Exchange] = {}
         self._last_started_at = float("-inf")
-        self._next_at: float | None = None
+        self._next_periodic_at: float | None = None
 
     def start(self, now: float) -> None:
         """Schedule a push-pull with a random neighbor every `maintenance_interval`."""
         if self._config.maintenance_interval > 0:
-            self._next_at = self._timer.set(now + self._next_interval_s())
+            self._next_periodic_at = self._timer.set(now + self._next_interval_s())
 
     def _next_interval_s(self) -> float:
         config = self._config
@@ -93,7 +93,7 @@ class PushPull:
             initiate: whether this side initiates. If None, the side with the smaller ID does.
             is_known: the peer was a live member before the link came up.
         """
-        self._links[peer] = link = _Exchange()
+        self._exchanges[peer] = link = _Exchange()
         is_joining = self._fetcher.is_joining
         needs_reply = is_joining or bool(initiate)
         if initiate is None:
@@ -111,23 +111,23 @@ class PushPull:
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state of a closed link."""
-        del self._links[peer]
+        del self._exchanges[peer]
         if self._fetcher.is_joining:
             self._last_started_at = float("-inf")
 
     def catch_up(self, peer: NodeId, now: float) -> None:
         """Schedule a push-pull on a link that was used only for joining, and so got no updates."""
-        link = self._links[peer]
+        link = self._exchanges[peer]
         if not link.is_done and link.start_at is None:
             self._initiate_later(link, now)
 
     def has_synced(self) -> bool:
         """Whether a push-pull has completed on any open link."""
-        return any(link.is_done for link in self._links.values())
+        return any(link.is_done for link in self._exchanges.values())
 
     def has_synced_with(self, peer: NodeId) -> bool:
         """Whether a push-pull with `peer` has completed."""
-        return peer in self._links and self._links[peer].is_done
+        return peer in self._exchanges and self._exchanges[peer].is_done
 
     def _initiate_later(self, link: _Exchange, now: float) -> None:
         link.start_at = self._timer.set(now + INITIATOR_TIMEOUT_S)
@@ -147,27 +147,27 @@ class PushPull:
         """Start the exchanges that are due."""
         effects = [
             self._initiate(peer, link, now)
-            for peer, link in self._links.items()
+            for peer, link in self._exchanges.items()
             if link.start_at is not None and link.start_at <= now
         ]
-        if self._next_at is None or self._next_at > now:
+        if self._next_periodic_at is None or self._next_periodic_at > now:
             return effects
-        self._next_at = now + self._next_interval_s()
-        peers = [peer for peer in self._links if self._table.is_live(member_key(peer))]
+        self._next_periodic_at = now + self._next_interval_s()
+        peers = [peer for peer in self._exchanges if self._table.is_live(member_key(peer))]
         if peers:
             peer = self._rng.choice(peers)
             self._fetcher.fetch_stale(peer, now)
-            effects.append(self._initiate(peer, self._links[peer], now))
+            effects.append(self._initiate(peer, self._exchanges[peer], now))
         return effects
 
     def deadlines(self) -> list[float]:
         """Return the times at which `advance` has work to do."""
-        start_times = [link.start_at for link in self._links.values()]
-        return [when for when in (self._next_at, *start_times) if when is not None]
+        start_times = [link.start_at for link in self._exchanges.values()]
+        return [when for when in (self._next_periodic_at, *start_times) if when is not None]
 
     def on_hashes(self, peer: NodeId, hashes: bytes, now: float) -> list[Effect]:
         """Reply to a peer's hashes with the entries of the buckets that differ."""
-        link = self._links[peer]
+        link = self._exchanges[peer]
         if now - link.replied_at < MIN_REPLY_INTERVAL_S:
             return []
         link.replied_at = now
@@ -175,10 +175,10 @@ class PushPull:
         differing = self._table.differing_buckets(hashes)
         # If nothing differs, no entries will follow.
         link.is_done = link.is_done or not differing
-        return self._send_entries(peer, differing, answer=True)
+        return self._send_entries(peer, differing, wants_reply=True)
 
     def _send_entries(
-        self, peer: NodeId, buckets: tuple[int, ...], *, answer: bool
+        self, peer: NodeId, buckets: tuple[int, ...], *, wants_reply: bool
     ) -> list[Effect]:
         frames: list[MemberEntries] = []
         page: list[int] = []
@@ -186,22 +186,22 @@ class PushPull:
         for bucket in buckets:
             bucket_entries = self._table.entries(bucket)[:MAX_ENTRIES_PER_FRAME]
             if page and len(entries) + len(bucket_entries) > MAX_ENTRIES_PER_FRAME:
-                frames.append(MemberEntries(tuple(page), tuple(entries), answer))
+                frames.append(MemberEntries(tuple(page), tuple(entries), wants_reply))
                 page, entries = [], []
             page.append(bucket)
             entries += bucket_entries
         if page:
-            frames.append(MemberEntries(tuple(page), tuple(entries), answer))
+            frames.append(MemberEntries(tuple(page), tuple(entries), wants_reply))
         return [Send(peer, frame) for frame in frames]
 
     def on_entries(self, peer: NodeId, frame: MemberEntries, now: float) -> list[Effect]:
         """Fetch newer records, send any SUSPECT votes the peer is missing, and reply if asked."""
-        link = self._links[peer]
+        link = self._exchanges[peer]
         link.is_done, link.start_at = True, None
         votes: list[StateUpdate] = []
         offload = self._fetcher.should_offload(peer, now)
         for entry in frame.entries:
-            if entry.key == self._table.me:
+            if entry.key == self._table.local_key:
                 if self._local.on_entry(entry, now):
                     self._fetcher.request(peer, entry.key, now)
                 continue
@@ -214,10 +214,10 @@ class PushPull:
         if offload:
             self._fetcher.fetch_neighbors(peer, now)
         effects = update_frames(peer, votes)
-        if frame.answer:
+        if frame.wants_reply:
             # The peer may have repeated buckets.
             buckets = tuple(dict.fromkeys(frame.buckets))
-            effects += self._send_entries(peer, buckets, answer=False)
+            effects += self._send_entries(peer, buckets, wants_reply=False)
         return effects
 
     def _on_entry(
@@ -239,7 +239,7 @@ class PushPull:
         self, peer: NodeId, keys: tuple[MemberKey, ...], now: float
     ) -> list[Effect]:
         """Send the requested records, along with the updates that justify each member's state."""
-        link = self._links[peer]
+        link = self._exchanges[peer]
         effects: list[Effect] = []
         records: list[Record] = []
         updates: list[StateUpdate] = []
@@ -257,7 +257,7 @@ class PushPull:
             if member.state in (_SUSPECT, _DEAD):
                 member_updates += self._states.evidence(member)
             added = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
-            is_full = size + added > MAX_RECORDS_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
+            is_full = size + added > MAX_REPLY_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
             if records and is_full:
                 effects.append(Send(peer, Records(tuple(records), tuple(updates))))
                 records, updates, size = [], [], 0

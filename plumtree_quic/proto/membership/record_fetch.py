@@ -22,7 +22,7 @@ MAX_OUTSTANDING = 64
 REQUEST_TIMEOUT_S = 2.0
 MAX_QUEUED = 10_000
 # A joining node requests this many unknown members per neighbor at a time, to spread the load.
-UNKNOWN_PER_LINK = 8
+MAX_SPECULATIVE_PER_LINK = 8
 # Those requests are speculative and time out sooner: a neighbor may not have the record yet.
 SPECULATIVE_TIMEOUT_S = 0.5
 # With no neighbor after this long, fall back to the peer that mentioned the member.
@@ -32,7 +32,7 @@ NEIGHBOR_WAIT_S = 2.0
 SEED_OFFLOAD_S = 10.0
 # Stale records (older than the member's latest update) to refresh per push-pull.
 MAX_STALE_BATCH = 32
-MAX_STALE = 10_000
+MAX_STALE_RECORDS = 10_000
 
 # A queued request is dropped once the local record reaches this (epoch, incarnation).
 _Rank = tuple[float, float]
@@ -71,7 +71,7 @@ class RecordFetcher:
     ) -> None:
         self._table = context.table
         self._timer = context.timer
-        self._choose = pick_neighbors
+        self._pick_neighbors = pick_neighbors
         self._sources: dict[NodeId, _Source] = {}
         # The deadline of the outstanding request for each key.
         self._in_flight: dict[MemberKey, float] = {}
@@ -160,7 +160,7 @@ class RecordFetcher:
     def fetch_neighbors(self, peer: NodeId, now: float) -> None:
         """Request from `peer` the records of unknown members that are likely neighbors."""
         if self._unknown:
-            for key in self._choose([*self._unknown, *self._in_flight]):
+            for key in self._pick_neighbors([*self._unknown, *self._in_flight]):
                 if self._unknown.pop(key, None) is not None:
                     self.request(peer, key, now)
             self._timer.set(now)
@@ -224,7 +224,7 @@ class RecordFetcher:
     def mark_stale(self, key: MemberKey) -> None:
         """Mark a member's record as older than its latest update."""
         self._stale[key] = None
-        if len(self._stale) > MAX_STALE:
+        if len(self._stale) > MAX_STALE_RECORDS:
             del self._stale[next(iter(self._stale))]
 
     def clear_stale(self, key: MemberKey) -> None:
@@ -313,7 +313,7 @@ class RecordFetcher:
         neighbors = [source for source in self._sources.values() if not source.is_join_link]
         for source in neighbors:
             keys: list[MemberKey] = []
-            while self._unknown and len(source.outstanding) < UNKNOWN_PER_LINK:
+            while self._unknown and len(source.outstanding) < MAX_SPECULATIVE_PER_LINK:
                 key, mentioned_by = self._unknown.popitem()
                 if self._table.get(key) is None and self._in_flight.get(key, now) <= now:
                     deadline = self._timer.set(now + SPECULATIVE_TIMEOUT_S)

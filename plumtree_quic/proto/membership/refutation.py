@@ -166,7 +166,7 @@ class LocalMember:
     def _sign_update(self, state: MemberState) -> StateUpdate:
         local = self._table.local_member
         update = self._make_update(local.key, local.epoch, local.incarnation, state)
-        local.self_update, local.relayed = update, local.rank
+        local.self_update, local.relayed_rank = update, local.rank
         return update
 
     def _schedule_renewal(self, now: float) -> None:

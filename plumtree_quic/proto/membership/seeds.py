@@ -16,17 +16,17 @@ from plumtree_quic.proto.membership.context import Timer
 from plumtree_quic.proto.membership.directory import Directory
 
 # Backoff between dials of a seed while the node knows no member. The maximum is a heuristic.
-SEED_BACKOFF_MIN_S = 1.0
-SEED_BACKOFF_MAX_S = 30.0
+MIN_SEED_BACKOFF_S = 1.0
+MAX_SEED_BACKOFF_S = 30.0
 # After joining, the maximum backoff for redialing or re-resolving a seed grows with the cluster
 # size. This keeps the cluster's total dial rate constant, and a partition still heals within half a
 # minute. The factor is a heuristic.
 SEED_BACKOFF_PER_MEMBER_S = 3.0
-SEED_BACKOFF_JOINED_MAX_S = 300.0
+MAX_JOINED_BACKOFF_S = 300.0
 # A dial with no reported result is retried after this long, which exceeds any handshake timeout.
 DIAL_TIMEOUT_S = 30.0
-DEAD_BACKOFF_MIN_S = 5.0
-DEAD_BACKOFF_MAX_S = 300.0
+MIN_DEAD_BACKOFF_S = 5.0
+MAX_DEAD_BACKOFF_S = 300.0
 # A dead member is dialed mainly by the nodes that would be its neighbors. Those may have joined
 # later and not know it, so the other nodes dial it too, but rarely: there can be a thousand.
 DEAD_BACKOFF_NON_NEIGHBOR_S = 3_600.0
@@ -35,14 +35,14 @@ DIAL_INTERVAL_S = 1.0
 # The lifetime of a member's signed record, after which every node has removed the member.
 DEAD_TTL_S = 24 * 3600.0
 # Same as the capacity of the member table, so that no member is evicted early.
-MAX_DEAD = 10_000
+MAX_DEAD_MEMBERS = 10_000
 # Dead instances (processes that share a certificate identity) to keep per identity. Most never
 # return, and one is enough to heal a partition. Eviction is random, so the cluster as a whole keeps
 # more. The limit is a heuristic.
 MAX_DEAD_INSTANCES = 8
 # Backoff while following an overloaded seed's redirects. The values are heuristics.
 REDIRECT_BACKOFF_S = (0.1, 0.4)
-REDIRECT_BACKOFF_MAX_S = 5.0
+MAX_REDIRECT_BACKOFF_S = 5.0
 REDIRECT_BACKOFF_FACTOR = 1.3
 MAX_REDIRECTS = 64  # addresses to remember
 # This many members from the previous run are dialed immediately, like seeds.
@@ -71,10 +71,10 @@ class _DeadMember:
     """A dead member, dialed at `due` by would-be neighbors and at `non_neighbor_due` by others."""
 
     addresses: tuple[str, ...]
-    since: float
+    died_at: float
     due: float
     non_neighbor_due: float
-    attempts: int = 0
+    backoff_steps: int = 0
     dials: int = 0
 
 
@@ -116,7 +116,7 @@ class _Redirects:
         growth = REDIRECT_BACKOFF_FACTOR ** min(self._tries, 16)
         wait_s = self._rng.uniform(*REDIRECT_BACKOFF_S) * growth
         self._tries += 1
-        self.due = self._timer.set(now + min(wait_s, REDIRECT_BACKOFF_MAX_S))
+        self.due = self._timer.set(now + min(wait_s, MAX_REDIRECT_BACKOFF_S))
 
     def advance(self, now: float) -> list[DialSeed]:
         """Dial the least recently tried address if an attempt is due."""
@@ -154,11 +154,14 @@ class Seeds:
         self._timer = Timer()
         self._seeds: dict[str, _Seed] = {}
         # The addresses of each live member, and the number of live members at each address.
-        self._alive: dict[NodeId, tuple[str, ...]] = {}
+        self._live_addresses: dict[NodeId, tuple[str, ...]] = {}
         self._address_counts: dict[str, int] = {}
         self._is_shared = directory is not None
         if directory is not None:
-            self._alive, self._address_counts = directory.addresses, directory.address_counts
+            self._live_addresses, self._address_counts = (
+                directory.addresses,
+                directory.address_counts,
+            )
         self._dead: dict[NodeId, _DeadMember] = {}
         # The dead members that have an instance name, by identity.
         self._instances: dict[NodeId, list[NodeId]] = {}
@@ -200,17 +203,17 @@ class Seeds:
         seed.due = None
         if address not in self._address_counts:
             # The seed may be a DNS name, which can also resolve to nodes across a partition.
-            seed.due = self._timer.set(now + SEED_BACKOFF_JOINED_MAX_S * self._rng.uniform(0.5, 1))
+            seed.due = self._timer.set(now + MAX_JOINED_BACKOFF_S * self._rng.uniform(0.5, 1))
 
     def on_failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
         """Back off after a failed dial to a seed, by at least `min_wait_s`."""
         seed = self._seeds.get(address)
         if seed is None or address in self._address_counts:
             return
-        max_s = max(SEED_BACKOFF_MAX_S, SEED_BACKOFF_PER_MEMBER_S * len(self._alive))
-        max_s = min(max_s, SEED_BACKOFF_JOINED_MAX_S)
-        backoff_s = min(max_s, SEED_BACKOFF_MIN_S * 2.0 ** min(seed.attempts, 16))
-        wait_s = self._rng.uniform(SEED_BACKOFF_MIN_S, backoff_s)
+        max_s = max(MAX_SEED_BACKOFF_S, SEED_BACKOFF_PER_MEMBER_S * len(self._live_addresses))
+        max_s = min(max_s, MAX_JOINED_BACKOFF_S)
+        backoff_s = min(max_s, MIN_SEED_BACKOFF_S * 2.0 ** min(seed.attempts, 16))
+        wait_s = self._rng.uniform(MIN_SEED_BACKOFF_S, backoff_s)
         # Many nodes may have been rejected at the same time, so add jitter to the minimum too.
         seed.due = self._timer.set(now + (wait_s if wait_s > min_wait_s else min_wait_s + wait_s))
 
@@ -219,7 +222,7 @@ class Seeds:
         if address in self._seeds:
             self._seeds[address].rejected = True
 
-    def on_shed(self, address: str, others: Sequence[str], now: float) -> None:
+    def on_redirect(self, address: str, others: Sequence[str], now: float) -> None:
         """Handle a redirect from an overloaded seed: retry `address`, and try `others` as well."""
         suggested = [other for other in dict.fromkeys(others) if other not in self._local_addresses]
         self._redirects.add(address, suggested, now)
@@ -241,12 +244,14 @@ class Seeds:
         unknown = [
             (node_id, tuple(addresses))
             for node_id, addresses in peers
-            if addresses and node_id not in self._alive and node_id not in self._dead
+            if addresses and node_id not in self._live_addresses and node_id not in self._dead
         ]
         # Avoid every node starting with the same member.
         self._rng.shuffle(unknown)
         effects: list[DialSeed] = []
-        for number, (node_id, addresses) in enumerate(unknown[: MAX_DEAD - len(self._dead)]):
+        for number, (node_id, addresses) in enumerate(
+            unknown[: MAX_DEAD_MEMBERS - len(self._dead)]
+        ):
             delay_steps = max(0, number + 1 - KNOWN_PEERS_BURST)
             dead = self._add_dead(node_id, addresses, now, now + delay_steps * DIAL_INTERVAL_S)
             if not delay_steps:
@@ -256,10 +261,10 @@ class Seeds:
     def member_alive(self, node_id: NodeId, addresses: Sequence[str]) -> None:
         """Record a live member's addresses, and stop dialing any seeds among them."""
         self._remove_dead(node_id)
-        if self._alive.get(node_id) == tuple(addresses):
+        if self._live_addresses.get(node_id) == tuple(addresses):
             return
         self._remove_alive(node_id)
-        self._alive[node_id] = tuple(addresses)
+        self._live_addresses[node_id] = tuple(addresses)
         for address in addresses:
             self._address_counts[address] = self._address_counts.get(address, 0) + 1
             seed = self._seeds.get(address)
@@ -270,18 +275,18 @@ class Seeds:
 
     def link_up(self, node_id: NodeId) -> None:
         """Clear `rejected` for the seeds at a member's addresses once a link to it is up."""
-        for address in self._alive.get(node_id, ()):
+        for address in self._live_addresses.get(node_id, ()):
             if address in self._seeds:
                 self._seeds[address].rejected = False
 
     def member_dead(self, node_id: NodeId, now: float) -> None:
         """Start redialing a dead member, which may come back at the same addresses."""
-        addresses = self._alive.get(node_id, ())
+        addresses = self._live_addresses.get(node_id, ())
         self._remove_alive(node_id)
         if addresses:
-            if len(self._dead) >= MAX_DEAD:
+            if len(self._dead) >= MAX_DEAD_MEMBERS:
                 self._remove_dead(next(iter(self._dead)))
-            wait_s = self._rng.uniform(DEAD_BACKOFF_MIN_S / 2, DEAD_BACKOFF_MIN_S)
+            wait_s = self._rng.uniform(MIN_DEAD_BACKOFF_S / 2, MIN_DEAD_BACKOFF_S)
             self._add_dead(node_id, addresses, now, now + wait_s)
         self._resume_seeds(now)
 
@@ -335,7 +340,7 @@ class Seeds:
 
     def _dial_due(self, now: float) -> list[DialSeed]:
         for node_id, dead in list(self._dead.items()):
-            if now - dead.since > DEAD_TTL_S:
+            if now - dead.died_at > DEAD_TTL_S:
                 self._remove_dead(node_id)
         due: list[tuple[float, str, bool]] = [
             (seed.due, address, False)
@@ -397,16 +402,19 @@ class Seeds:
         return [DialSeed(address)]
 
     def _back_off(self, dead: _DeadMember, now: float) -> None:
-        dead.attempts += 1
-        backoff_s = min(DEAD_BACKOFF_MAX_S, DEAD_BACKOFF_MIN_S * 2.0 ** min(dead.attempts, 16))
+        dead.backoff_steps += 1
+        backoff_s = min(MAX_DEAD_BACKOFF_S, MIN_DEAD_BACKOFF_S * 2.0 ** min(dead.backoff_steps, 16))
         dead.due = self._timer.set(now + self._rng.uniform(backoff_s / 2, backoff_s))
 
     def _remove_alive(self, node_id: NodeId) -> None:
         """Remove a live member's addresses, first copying the tables if they are shared."""
         if self._is_shared:
-            self._alive, self._address_counts = self._alive.copy(), self._address_counts.copy()
+            self._live_addresses, self._address_counts = (
+                self._live_addresses.copy(),
+                self._address_counts.copy(),
+            )
             self._is_shared = False
-        for address in self._alive.pop(node_id, ()):
+        for address in self._live_addresses.pop(node_id, ()):
             self._address_counts[address] -= 1
             if not self._address_counts[address]:
                 del self._address_counts[address]
@@ -421,8 +429,10 @@ class Seeds:
         for address, seed in self._seeds.items():
             if address in self._address_counts:
                 continue
-            if self._alive and (seed.due is not None or (seed.responded and not seed.had_member)):
+            if self._live_addresses and (
+                seed.due is not None or (seed.responded and not seed.had_member)
+            ):
                 continue
-            soon = now + self._rng.uniform(1.0, 2.0) * SEED_BACKOFF_MIN_S
+            soon = now + self._rng.uniform(1.0, 2.0) * MIN_SEED_BACKOFF_S
             if seed.due is None or seed.due > soon:
                 seed.due = self._timer.set(soon)

@@ -103,11 +103,11 @@ class StateMachine:
                 continue
             if not is_authorized(update):
                 effects.append(self._reject(peer))
-            elif update.subject == self._table.me:
+            elif update.target == self._table.local_key:
                 effects += self._local.on_left(update)
                 refutation = self._local.on_update(update, now)
                 if refutation is not None:
-                    corrections[update.subject] = refutation
+                    corrections[update.target] = refutation
             else:
                 effects += self._on_update(peer, update, corrections, now)
         if corrections:
@@ -125,7 +125,7 @@ class StateMachine:
         corrections: dict[MemberKey, StateUpdate],
         now: float,
     ) -> list[Effect]:
-        member = self._table.get(update.subject)
+        member = self._table.get(update.target)
         if member is None or update.epoch > member.epoch:
             return self._on_update_without_record(peer, member, update, now)
         if member.state is _LEFT and update.state is _LEFT:
@@ -147,9 +147,9 @@ class StateMachine:
                 return []
             self._on_left(peer, member, update, now)
             return self.report(member)
-        if self._fetcher.request_from_holder(peer, update.subject, now) and update.state is _ALIVE:
-            self._buffered.pop(update.subject, None)
-            self._buffered[update.subject] = (update, peer)
+        if self._fetcher.request_from_holder(peer, update.target, now) and update.state is _ALIVE:
+            self._buffered.pop(update.target, None)
+            self._buffered[update.target] = (update, peer)
             if len(self._buffered) > MAX_BUFFERED_UPDATES:
                 del self._buffered[next(iter(self._buffered))]
         return []
@@ -183,7 +183,7 @@ class StateMachine:
         ):
             self._counters.facts_refused += 1
             return []
-        voters = self._voters(member, exclude=self._table.me)
+        voters = self._voters(member, exclude=self._table.local_key)
         if count_votes(member.node_id, [*voters, signer.node_id]) == len(voters):
             # The signer's identity has reached its vote limit.
             return []
@@ -218,8 +218,8 @@ class StateMachine:
             if peer == member.node_id:
                 # Other peers may not have its new record yet.
                 self._fetcher.request(peer, member.key, now)
-        if member.relayed < rank and (is_newer or not pulled):
-            member.relayed = rank
+        if member.relayed_rank < rank and (is_newer or not pulled):
+            member.relayed_rank = rank
             self._disseminator.add(update, peer, now, urgent=refutes)
         self._offer(member, now)
 
@@ -241,11 +241,11 @@ class StateMachine:
         for update in updates:
             if not is_authorized(update):
                 effects.append(self._reject(peer))
-            elif update.subject == self._table.me:
+            elif update.target == self._table.local_key:
                 effects += self._local.on_left(update)
                 self._local.on_update(update, now)
             else:
-                by_target.setdefault(update.subject, []).append(update)
+                by_target.setdefault(update.target, []).append(update)
         for record in records:
             key = member_key(record.node_id)
             self._fetcher.on_reply(peer, key, now)
@@ -266,7 +266,7 @@ class StateMachine:
     ) -> list[Effect]:
         """Apply a verified record and then `updates`, and report the result to the application."""
         key = member_key(record.node_id)
-        if key == self._table.me:
+        if key == self._table.local_key:
             return self._local.on_record(record, now)
         self._fetcher.on_record(key, now)
         reason = self._table.rejection_reason(record)
@@ -330,7 +330,7 @@ class StateMachine:
     def suspect(self, key: MemberKey, now: float) -> list[Effect]:
         """Vote to suspect a member, once per incarnation, unless it refuted a recent vote."""
         member = self._table.get(key)
-        if member is None or not member.is_live or self._table.me in member.votes:
+        if member is None or not member.is_live or self._table.local_key in member.votes:
             return []
         if not self._is_monitor(self._table.local_record.node_id, member.node_id):
             # Other nodes would ignore the vote. The member's monitors probe it themselves.
@@ -347,10 +347,10 @@ class StateMachine:
         For a dead member, this node adds its own vote, because the receiver may consider the other
         signers dead as well.
         """
-        if member.state is _DEAD and self._table.me not in member.votes:
+        if member.state is _DEAD and self._table.local_key not in member.votes:
             if len(member.votes) >= MAX_VOTES:
                 del member.votes[next(iter(member.votes))]
-            member.votes[self._table.me] = self._make_update(
+            member.votes[self._table.local_key] = self._make_update(
                 member.key, member.epoch, member.incarnation, _SUSPECT
             )
         return list(member.votes.values())
@@ -430,7 +430,7 @@ class StateMachine:
         multiplier = self._health.multiplier
         if multiplier == 1:
             return True
-        min_s, votes, members = self._timeout_args(member, exclude=self._table.me)
+        min_s, votes, members = self._timeout_args(member, exclude=self._table.local_key)
         expires_at = suspicion.counted_from + suspicion_timeout_s(min_s, votes, members, multiplier)
         # Check again sooner, in case local health recovers.
         suspicion.deadline = min(expires_at, now + self._interval_s)
@@ -455,22 +455,22 @@ class StateMachine:
         return effects if excess is member else effects + self._report(member, renewed=renewed)
 
     def _report(self, member: MemberInfo, *, renewed: bool = False) -> list[Effect]:
-        reported, state = member.reported, member.state
+        reported, state = member.reported_state, member.state
         was_live = reported in (_ALIVE, _SUSPECT)
         match state:
             case MemberState.ALIVE:
-                member.reported = _ALIVE
+                member.reported_state = _ALIVE
                 if not was_live:
                     return [MemberJoined(member.record)]
                 return [MemberUpdated(member.record)] if renewed or reported is _SUSPECT else []
             case MemberState.SUSPECT if reported is _ALIVE and not self._is_report_delayed(member):
-                member.reported = _SUSPECT
+                member.reported_state = _SUSPECT
                 return [MemberSuspected(member.node_id)]
             case MemberState.DEAD if was_live:
-                member.reported = _DEAD
+                member.reported_state = _DEAD
                 return [MemberFailed(member.node_id)]
             case MemberState.LEFT if was_live or reported is _DEAD:
-                member.reported = _LEFT
+                member.reported_state = _LEFT
                 # A dead member was already reported as failed.
                 return [MemberLeft(member.node_id)] if was_live else []
             case _:
@@ -508,7 +508,7 @@ class StateMachine:
 
     def _on_refutation(self, member: MemberInfo, epoch: int, now: float) -> None:
         """Start a backoff if the member has just refuted this node's vote in the same epoch."""
-        if epoch == member.epoch and self._table.me in member.votes:
+        if epoch == member.epoch and self._table.local_key in member.votes:
             self._backoff.on_refutation(member.key, now)
 
     # --- local stalls and leaving -----------------------------------------------------------------
@@ -544,8 +544,8 @@ def is_authorized(update: StateUpdate) -> bool:
     A member may declare itself alive or left, and may suspect others. DEAD is never valid.
     """
     if update.state is _SUSPECT:
-        return update.signer != update.subject
-    return update.signer == update.subject and update.state is not _DEAD
+        return update.signer != update.target
+    return update.signer == update.target and update.state is not _DEAD
 
 
 def _rank(update: StateUpdate) -> tuple[int, int]:

@@ -30,7 +30,7 @@ MAX_REPORT_DELAY_FRACTION = 0.5  # of the minimum suspicion timeout
 REPORT_DELAY_TTL_S = 60.0
 # Each refutation lengthens the wait before this node suspects the same member again.
 BACKOFF_FACTOR = 2.0
-BACKOFF_MAX_S = 60.0
+MAX_BACKOFF_S = 60.0
 
 
 def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
@@ -167,10 +167,10 @@ class SuspicionBackoff:
     def on_refutation(self, key: MemberKey, now: float) -> None:
         """Start a backoff, twice as long as the previous one if that was recent."""
         previous = self._backoffs.get(key)
-        if previous is None or now > previous.until + BACKOFF_MAX_S:
+        if previous is None or now > previous.until + MAX_BACKOFF_S:
             wait_s = self._initial_s
         else:
-            wait_s = min(BACKOFF_MAX_S, previous.wait_s * BACKOFF_FACTOR)
+            wait_s = min(MAX_BACKOFF_S, previous.wait_s * BACKOFF_FACTOR)
         self._backoffs[key] = _Backoff(wait_s, now + wait_s)
 
     def extend(self, seconds: float) -> None:
@@ -181,5 +181,5 @@ class SuspicionBackoff:
     def expire(self, now: float) -> None:
         """Drop entries that are too old to affect the next backoff."""
         for key, backoff in list(self._backoffs.items()):
-            if backoff.until + BACKOFF_MAX_S < now:
+            if backoff.until + MAX_BACKOFF_S < now:
                 del self._backoffs[key]

@@ -101,7 +101,7 @@ class Swim:
 
     def on_hello(self, peer: NodeId, hello: Hello, now: float) -> list[Effect]:
         """Apply the records in a Hello: the peer's own, and its copy of this node's."""
-        effects = self._local.on_record(hello.yours, now)
+        effects = self._local.on_record(hello.receiver_record, now)
         return effects + self._states.apply_record(peer, hello.record, now)
 
     def link_up(
@@ -131,13 +131,13 @@ class Swim:
         effects.append(Send(peer, StateUpdates(tuple(updates))))
         return effects + self._push_pull.link_up(peer, now, initiate=initiate, is_known=is_known)
 
-    def link_down(self, peer: NodeId, now: float, *, wanted: bool = True) -> None:
+    def link_down(self, peer: NodeId, now: float, *, expect_reconnect: bool = True) -> None:
         """Handle the loss of the last link to `peer`. If `expect_reconnect`, start a timeout."""
         if self._prober.links.pop(peer, None) is None:
             return
         self.fetcher.link_down(peer, now)
         self._push_pull.link_down(peer)
-        if wanted and not self._local.has_left:
+        if expect_reconnect and not self._local.has_left:
             self._prober.watch_unlinked(member_key(peer), now)
 
     def unreachable(self, peer: NodeId, now: float) -> None:
@@ -252,7 +252,7 @@ class Swim:
         effects: list[Effect] = []
         if not self._local.has_left:
             for link in self._prober.links.values():
-                if link.due <= now:
+                if link.check_at <= now:
                     effects += self._check_link(link, now)
             effects += self._states.advance(now)
             for key in self._prober.pop_overdue_unlinked(now):
@@ -284,7 +284,7 @@ class Swim:
         """Probe a link that is due, and suspect its member if the probe has failed."""
         member = self._table.get(link.key)
         if member is not None and not member.is_live:
-            if self._prober.check_dead(link, now):
+            if self._prober.poll_revived(link, now):
                 # The member resumed on its old link. Send it the votes so that it can refute.
                 return update_frames(link.peer, self._states.evidence(member))
             return []

@@ -48,7 +48,7 @@ class Overlay:
         rng: Random,
         directory: Directory | None = None,
     ) -> None:
-        self.me = local_id
+        self.local_id = local_id
         self._config = config
         ring_count = -(-(config.eager_fanout + config.lazy_fanout) // 2)
         self.rings = Rings(local_id, config.zone, ring_count, directory)
@@ -58,24 +58,24 @@ class Overlay:
         self._shares_addresses = directory is not None
         if directory is not None:
             self._addresses = directory.addresses
-        self._mesh = True
-        self._mesh_max = config.max_peers or MAX_MESH_MEMBERS
+        self._is_mesh = True
+        self._max_mesh_size = config.max_peers or MAX_MESH_MEMBERS
         # Two neighbors per ring, and four on the first.
         degree = 2 * ring_count + 2
-        self.links_max = max(LINK_LIMIT_FACTOR * degree, 2 * self._mesh_max)
-        self._neighbors_max = min(degree, config.max_peers or degree)
-        self._mesh_links_max: int | None = None
+        self.max_links = max(LINK_LIMIT_FACTOR * degree, 2 * self._max_mesh_size)
+        self._max_neighbors = min(degree, config.max_peers or degree)
+        self._max_mesh_links: int | None = None
         if config.max_lazy_peers is not None:
-            self._mesh_links_max = config.eager_fanout + config.max_lazy_peers
-            self._neighbors_max = min(self._neighbors_max, self._mesh_links_max)
+            self._max_mesh_links = config.eager_fanout + config.max_lazy_peers
+            self._max_neighbors = min(self._max_neighbors, self._max_mesh_links)
         # The limit including random peers.
         degree += RANDOM_PEERS
-        self._desired_max = min(config.max_peers or degree, self._mesh_links_max or degree)
+        self._max_desired = min(config.max_peers or degree, self._max_mesh_links or degree)
         self._linked: dict[NodeId, None] = {}
         # `_desired` is the target set of neighbors. `_retained` also includes `_surplus`: former
         # neighbors that are kept until their replacements are connected.
         self._desired: dict[NodeId, None] = {}
-        self._wanted: dict[NodeId, None] = {}
+        self._retained: dict[NodeId, None] = {}
         self._surplus: dict[NodeId, None] = {}
         self._drop_at: float | None = None
         # Dialed members that have no link yet, each with its Hello deadline.
@@ -112,7 +112,7 @@ class Overlay:
         self, node_id: NodeId, addresses: Sequence[str], now: float, *, zone: str = ""
     ) -> list[Effect]:
         """Handle a member that joined, changed its addresses or zone, or refuted a suspicion."""
-        if node_id == self.me:
+        if node_id == self.local_id:
             return []
         effects: list[Effect] = []
         old, new = self._addresses.get(node_id), tuple(addresses)
@@ -123,9 +123,9 @@ class Overlay:
         else:
             self.rings.move(node_id, zone)
             if old != new:
-                if node_id in self._wanted:
+                if node_id in self._retained:
                     effects.append(Connect(node_id, new))
-                self.rings.unmark(self.rings.failed, node_id)
+                self.rings.unmark(self.rings.unreachable, node_id)
         self.rings.unmark(self.rings.suspects, node_id)
         self._random_peers.on_candidate(node_id)
         return effects + self._reconcile(now)
@@ -139,7 +139,7 @@ class Overlay:
 
     def member_gone(self, node_id: NodeId, now: float) -> list[Effect]:
         """Remove a member that is dead or has left."""
-        if node_id not in self._addresses or node_id == self.me:
+        if node_id not in self._addresses or node_id == self.local_id:
             return []
         del self._mutable_addresses()[node_id]
         self.rings.remove(node_id)
@@ -157,14 +157,14 @@ class Overlay:
         """Handle a completed Hello exchange with `peer`."""
         self._linked[peer] = None
         self._hello_deadlines.pop(peer, None)
-        self.rings.unmark(self.rings.failed, peer)
+        self.rings.unmark(self.rings.unreachable, peer)
         self._random_peers.on_candidate(peer)
         return self._reconcile(now)
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
         """Handle a closed link. If it is wanted, the driver is already redialing."""
         self._linked.pop(peer, None)
-        if peer in self._wanted:
+        if peer in self._retained:
             self._hello_deadlines[peer] = now + HELLO_TIMEOUT_S
         return self._reconcile(now)
 
@@ -173,7 +173,7 @@ class Overlay:
         if peer not in self._addresses or peer in self._linked:
             return []
         self._hello_deadlines.pop(peer, None)
-        self.rings.mark(self.rings.failed, peer)
+        self.rings.mark(self.rings.unreachable, peer)
         return self._reconcile(now)
 
     def on_shed(self, peer: NodeId, now: float) -> list[Effect]:
@@ -207,7 +207,7 @@ class Overlay:
             if deadline > now:
                 break
             del self._hello_deadlines[peer]
-            self.rings.mark(self.rings.failed, peer)
+            self.rings.mark(self.rings.unreachable, peer)
         effects = self._reconcile(now)
         if self._drop_at is not None and self._drop_at <= now:
             effects += self._on_drop_due(now)
@@ -217,34 +217,34 @@ class Overlay:
 
     def wants(self, peer: NodeId) -> bool:
         """Whether `peer` is a desired neighbor, or a former one that is awaiting replacement."""
-        return peer in self._wanted
+        return peer in self._retained
 
-    def is_up(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether this node has a link to every desired neighbor that is available."""
         return not self._is_paused and bool(self._desired) and self._is_fully_linked()
 
     def _is_fully_linked(self) -> bool:
         return all(peer in self._linked for peer in self._desired if self.rings.is_available(peer))
 
-    def missing(self) -> list[NodeId]:
+    def missing_neighbors(self) -> list[NodeId]:
         """Return the desired neighbors that have no link, excluding suspects.
 
         On the rings, unreachable members are also excluded because they have substitutes.
         """
         absent = [peer for peer in self._desired if peer not in self._linked]
-        if self._mesh:
+        if self._is_mesh:
             return [peer for peer in absent if peer not in self.rings.suspects]
         return [peer for peer in absent if self.rings.is_available(peer)]
 
     def is_mesh(self) -> bool:
         """Whether the overlay is currently a full mesh."""
-        return self._mesh
+        return self._is_mesh
 
-    def choose(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
+    def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
         """Return the likely neighbors among these unknown members, based on their keys."""
-        if len(self._addresses) + len(keys) <= self._mesh_max:
+        if len(self._addresses) + len(keys) <= self._max_mesh_size:
             return list(keys)
-        return self.rings.choose(keys)
+        return self.rings.likely_neighbors(keys)
 
     def is_monitor(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether `voter` is close enough to `suspect` for its SUSPECT votes to count.
@@ -252,15 +252,15 @@ class Overlay:
         If one identity has eclipsed the suspect, those neighbors could conceal its failure, so
         every member may vote.
         """
-        if self._mesh or self.rings.is_near(voter, suspect):
+        if self._is_mesh or self.rings.is_near(voter, suspect):
             return True
         return dominant_identity(suspect, self.rings.adjacent_to(suspect)) is not None
 
     def would_be_neighbor(self, node_id: NodeId) -> bool:
         """Whether a non-member would be a neighbor if it joined."""
-        return self._mesh or self.rings.would_be_neighbor(node_id)
+        return self._is_mesh or self.rings.would_be_neighbor(node_id)
 
-    def protected(self) -> tuple[NodeId, ...]:
+    def protected_neighbors(self) -> tuple[NodeId, ...]:
         """Return the neighbors on the first ring, if the settings protect them from eviction."""
         config = self._config
         if not (config.use_hash_ring and config.protect_ring_neighbors):
@@ -275,9 +275,11 @@ class Overlay:
             return []
         changed = self._choose_mode()
         # A mesh includes every new member, even one that no ring walk would reach.
-        changed = changed or (self._mesh and len(self._desired) != len(self._addresses) - 1)
-        changed = self.rings.walk(self._wanted) or changed
-        changed = changed or (not self._mesh and self._random_peers.needs_update(self._addresses))
+        changed = changed or (self._is_mesh and len(self._desired) != len(self._addresses) - 1)
+        changed = self.rings.walk(self._retained) or changed
+        changed = changed or (
+            not self._is_mesh and self._random_peers.needs_update(self._addresses)
+        )
         if not changed:
             self._schedule_drop(now)
             return []
@@ -285,12 +287,12 @@ class Overlay:
         effects: list[Effect] = []
         for node_id in self._desired:
             self._surplus.pop(node_id, None)
-            if node_id not in self._wanted:
-                self._wanted[node_id] = None
+            if node_id not in self._retained:
+                self._retained[node_id] = None
                 effects.append(Connect(node_id, self._addresses[node_id]))
                 if node_id not in self._linked:
                     self._hello_deadlines[node_id] = now + HELLO_TIMEOUT_S
-        for node_id in [peer for peer in self._wanted if peer not in self._desired]:
+        for node_id in [peer for peer in self._retained if peer not in self._desired]:
             if node_id in self._linked:
                 self._surplus[node_id] = None
             else:
@@ -301,23 +303,23 @@ class Overlay:
     def _choose_mode(self) -> bool:
         """Choose between mesh and rings, and return whether the mode changed."""
         members = max(len(self._addresses), self._size_estimate)
-        too_many = self._mesh_links_max is not None and members - 1 > self._mesh_links_max
-        was_mesh = self._mesh
-        if self._mesh:
-            self._mesh = members <= self._mesh_max and not too_many
+        too_many = self._max_mesh_links is not None and members - 1 > self._max_mesh_links
+        was_mesh = self._is_mesh
+        if self._is_mesh:
+            self._is_mesh = members <= self._max_mesh_size and not too_many
         else:
             # Hysteresis, so that one flapping member does not toggle the mode.
-            self._mesh = members < self._mesh_max * 3 // 4 and not too_many
-        return self._mesh != was_mesh
+            self._is_mesh = members < self._max_mesh_size * 3 // 4 and not too_many
+        return self._is_mesh != was_mesh
 
     def _find_desired(self) -> dict[NodeId, None]:
-        if self._mesh:
-            return {peer: None for peer in self._addresses if peer != self.me}
-        neighbors = self._find_neighbors(self._neighbors_max)
+        if self._is_mesh:
+            return {peer: None for peer in self._addresses if peer != self.local_id}
+        neighbors = self._find_neighbors(self._max_neighbors)
         random_peers = self._random_peers.choose(neighbors, self._addresses)
         if not random_peers:
             return neighbors
-        limit = min(self._neighbors_max, self._desired_max - len(random_peers))
+        limit = min(self._max_neighbors, self._max_desired - len(random_peers))
         return dict.fromkeys(random_peers) | self._find_neighbors(limit)
 
     def _find_neighbors(self, limit: int) -> dict[NodeId, None]:
@@ -341,7 +343,7 @@ class Overlay:
             effects += self._drop(node_id)
         if self._is_fully_linked():
             # In a growing cluster, neighbors change more often than once per second.
-            excess = len(self._linked) - LINK_LIMIT_FACTOR * self._neighbors_max // 2
+            excess = len(self._linked) - LINK_LIMIT_FACTOR * self._max_neighbors // 2
             for oldest in list(self._surplus)[: max(1, excess)]:
                 effects += self._drop(oldest)
         self._schedule_drop(now)
@@ -350,7 +352,7 @@ class Overlay:
     def _drop(self, node_id: NodeId) -> list[Effect]:
         self._surplus.pop(node_id, None)
         self._hello_deadlines.pop(node_id, None)
-        if node_id not in self._wanted:
+        if node_id not in self._retained:
             return []
-        del self._wanted[node_id]
+        del self._retained[node_id]
         return [Disconnect(node_id)]

@@ -60,12 +60,12 @@ class _Ring:
     by_zone: RingMembers
     successors: tuple[_Slot, ...] = ()
     predecessors: tuple[_Slot, ...] = ()
-    walked: dict[NodeId, None] = attrs.field(factory=dict)
-    lowest: int = 0
-    highest: int = 0
+    visited: dict[NodeId, None] = attrs.field(factory=dict)
+    arc_start: int = 0
+    arc_end: int = 0
     is_full_circle: bool = True
     is_dirty: bool = True
-    shared: dict[str, None] = attrs.field(factory=dict)
+    shared_zones: dict[str, None] = attrs.field(factory=dict)
 
     @property
     def members(self) -> list[tuple[int, NodeId]]:
@@ -87,12 +87,12 @@ class _Ring:
         del members[bisect_left(members, (position, node_id))]
         if not members:
             del self.by_zone[zone if self.is_zoned else ""]
-        self.is_dirty = self.is_dirty or node_id in self.walked
+        self.is_dirty = self.is_dirty or node_id in self.visited
 
     def _mutable_members(self, zone: str) -> list[tuple[int, NodeId]]:
         name = zone if self.is_zoned else ""
-        if name in self.shared:
-            del self.shared[name]
+        if name in self.shared_zones:
+            del self.shared_zones[name]
             self.by_zone[name] = self.by_zone[name].copy()
         return self.by_zone.setdefault(name, [])
 
@@ -100,14 +100,14 @@ class _Ring:
         """Mark the ring dirty if the last walk covered `position`."""
         if self.is_zoned and zone != self.zone:
             return
-        span = (self.highest - self.lowest) % _RING_SIZE
-        if self.is_full_circle or (position - self.lowest) % _RING_SIZE <= span:
+        span = (self.arc_end - self.arc_start) % _RING_SIZE
+        if self.is_full_circle or (position - self.arc_start) % _RING_SIZE <= span:
             self.is_dirty = True
 
     def clear_slots(self) -> None:
         """Clear the slots until the next change to this ring."""
         self.successors = self.predecessors = ()
-        self.walked = {}
+        self.visited = {}
         self.is_full_circle = True
 
 
@@ -123,9 +123,9 @@ class Rings:
     def __init__(
         self, local_id: NodeId, zone: str, ring_count: int, directory: Directory | None = None
     ) -> None:
-        self.me = local_id
+        self.local_id = local_id
         self.suspects: dict[NodeId, None] = {}
-        self.failed: dict[NodeId, None] = {}
+        self.unreachable: dict[NodeId, None] = {}
         self.is_partial = False
         self._rings: list[_Ring] = []
         for number, position in enumerate(ring_positions(local_id, ring_count)):
@@ -139,7 +139,7 @@ class Rings:
         if directory is not None:
             self._zones = directory.zones
             for ring, shared in zip(self._rings, directory.ring_members(ring_count), strict=True):
-                ring.by_zone, ring.shared = shared.copy(), dict.fromkeys(shared)
+                ring.by_zone, ring.shared_zones = shared.copy(), dict.fromkeys(shared)
 
     def __len__(self) -> int:
         """Return the number of members, including this node."""
@@ -163,7 +163,7 @@ class Rings:
         for ring, position in self._positions(node_id):
             ring.remove(zone, position, node_id)
         self.suspects.pop(node_id, None)
-        self.failed.pop(node_id, None)
+        self.unreachable.pop(node_id, None)
 
     def move(self, node_id: NodeId, zone: str) -> None:
         """Move a member to the rings of `zone`."""
@@ -195,7 +195,7 @@ class Rings:
 
     def is_available(self, node_id: NodeId) -> bool:
         """Whether this member is neither suspect nor unreachable."""
-        return node_id not in self.suspects and node_id not in self.failed
+        return node_id not in self.suspects and node_id not in self.unreachable
 
     # --- zones ----------------------------------------------------------------------------------
 
@@ -238,9 +238,11 @@ class Rings:
             if self.is_partial and ring.is_zoned and len(ring.members) < len(self):
                 ring.clear_slots()
                 continue
-            ring.walked = {}
-            ring.successors, ring.highest, after_steps = self._walk_side(ring, 1, current_peers)
-            ring.predecessors, ring.lowest, before_steps = self._walk_side(ring, -1, current_peers)
+            ring.visited = {}
+            ring.successors, ring.arc_end, after_steps = self._walk_side(ring, 1, current_peers)
+            ring.predecessors, ring.arc_start, before_steps = self._walk_side(
+                ring, -1, current_peers
+            )
             ring.is_full_circle = after_steps + before_steps >= len(ring.members) - 1
         return bool(dirty)
 
@@ -266,16 +268,16 @@ class Rings:
         skipped: list[NodeId] = []
         spare = 0
         members = ring.members
-        local_index = bisect_left(members, (ring.position, self.me))
+        local_index = bisect_left(members, (ring.position, self.local_id))
         position, steps = ring.position, 0
         while steps < min(len(members) - 1, MAX_WALK_STEPS) and len(slots) < ring.slots_per_side:
             steps += 1
             position, member = members[(local_index + direction * steps) % len(members)]
-            ring.walked[member] = None
+            ring.visited[member] = None
             if member in self.suspects:
                 if member in current_peers:
                     skipped.append(member)
-            elif member in self.failed:
+            elif member in self.unreachable:
                 if spare < MAX_SPARE_DIALS:
                     skipped.append(member)
                     spare += 1
@@ -344,7 +346,7 @@ class Rings:
                 continue
             members = ring.members
             index = bisect_left(members, (position, node_id))
-            local_index = bisect_left(members, (ring.position, self.me))
+            local_index = bisect_left(members, (ring.position, self.local_id))
             # Count the members between this node and the insertion point, in each direction.
             after = (local_index - index) % len(members)
             before = (index - 1 - local_index) % len(members)
@@ -352,7 +354,7 @@ class Rings:
                 return True
         return False
 
-    def choose(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
+    def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
         """Return the likely neighbors among these members, of which only the keys are known.
 
         The result holds the nearest in each direction on each ring, plus one spare, unless known
@@ -366,7 +368,7 @@ class Rings:
                 for key in keys
             ]
             members = ring.members
-            local_index = bisect_left(members, (ring.position, self.me))
+            local_index = bisect_left(members, (ring.position, self.local_id))
             steps = range(1, min(ring.slots_per_side + 1, len(members) - 1) + 1)
             for direction, nearest in ((1, heapq.nsmallest), (-1, heapq.nlargest)):
                 indexes = ((local_index + direction * step) % len(members) for step in steps)

@@ -38,10 +38,10 @@ class BootstrapResult:
     seconds: float | None
     sizes: int
     seed_bytes_per_joiner: float
-    seed_bytes_max: int
+    max_seed_bytes: int
     bytes_per_node: float
-    overlay_links_max: int
-    join_links_max: int
+    max_overlay_links: int
+    max_join_links: int
     shed: int
     suspected: int
 
@@ -87,10 +87,10 @@ def bootstrap(
         seconds=seconds,
         sizes=len(sizes),
         seed_bytes_per_joiner=busiest_seed_bytes / max(1, nodes - seeds),
-        seed_bytes_max=max(join_link_bytes.values(), default=0),
+        max_seed_bytes=max(join_link_bytes.values(), default=0),
         bytes_per_node=sum(bytes_sent.values()) / nodes,
-        overlay_links_max=max(host.peak_overlay_links for host in hosts),
-        join_links_max=max(host.peak_join_links for host in hosts),
+        max_overlay_links=max(host.peak_overlay_links for host in hosts),
+        max_join_links=max(host.peak_join_links for host in hosts),
         shed=sum(host.core.links_shed for host in hosts),
         suspected=sum(type(event) in (MemberSuspected, MemberFailed) for event in events),
     )

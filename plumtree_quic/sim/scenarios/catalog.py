@@ -164,7 +164,7 @@ def stable(run: ScenarioRun) -> ScenarioResult:
     max_latencies: list[float] = []
     for number in range(WARM_UP_MESSAGES + MEASURED_MESSAGES):
         if number == WARM_UP_MESSAGES:
-            first_index = cluster.journal.published()
+            first_index = cluster.journal.published_count()
             run.on_progress("warm-up done")
         bundle = host.publish(PAYLOAD)
         cluster.run(1.0)
@@ -176,7 +176,7 @@ def stable(run: ScenarioRun) -> ScenarioResult:
     # Wait for the last announcements, and longer if deliveries are missing.
     cluster.run(1.0)
     cluster.run(4.0, cluster.all_delivered, poll_s=1.0)
-    flood = Graph.of(cluster).flood(host.name)
+    flood = Graph.from_cluster(cluster).flood(host.name)
     report = cluster.report(first_index)
     result.curves["redundancy of each message"] = redundancy
     result.curves["fraction of nodes reached, by milliseconds"] = _latency_cdf(cluster, first_index)
@@ -205,7 +205,7 @@ def origins(run: ScenarioRun) -> ScenarioResult:
     cluster.run(2.0)
     run.on_progress("all broadcast trees are built")
     first_report = cluster.report()
-    first_index = cluster.journal.published()
+    first_index = cluster.journal.published_count()
     for _ in range(10):
         for host in hosts:
             host.publish(PAYLOAD)
@@ -240,7 +240,7 @@ def crash(run: ScenarioRun) -> ScenarioResult:
     started_at = cluster.time.now
     for name in victims:
         cluster.crash(name)
-    first_index = cluster.journal.published()
+    first_index = cluster.journal.published_count()
     curve: list[tuple[float, float]] = []
     initial = 0.0  # the fraction delivered within the first second
     limit_s = 30.0 if run.fraction <= 0.5 else 60.0
@@ -252,7 +252,7 @@ def crash(run: ScenarioRun) -> ScenarioResult:
         cluster.run(1.0)
         elapsed = cluster.time.now - started_at
         missing = len(cluster.journal.missing(first_index))
-        expected = (cluster.journal.published() - first_index) * (len(survivors) - 1)
+        expected = (cluster.journal.published_count() - first_index) * (len(survivors) - 1)
         fraction = 1 - missing / expected
         curve.append((elapsed, fraction))
         if not initial:
@@ -289,7 +289,7 @@ def partition(run: ScenarioRun) -> ScenarioResult:
     cluster.run(120.0, cluster.views_agree, poll_s=1.0)
     converged_s = cluster.time.now - healed_at if cluster.views_agree() else float("inf")
     run.on_progress(f"converged {converged_s:.0f} s after the partition healed")
-    first_index = cluster.journal.published()
+    first_index = cluster.journal.published_count()
     for host in (left, right):
         host.publish(PAYLOAD)
     cluster.run(10.0)
@@ -401,10 +401,10 @@ def cold_start(run: ScenarioRun) -> ScenarioResult:
         Metric("time to converge", seconds, "s", bound=BOOTSTRAP_TIMEOUT_S),
         Metric("distinct sizes seen", stats.sizes),
         Metric("seed traffic per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
-        Metric("seed traffic to one joiner, max", stats.seed_bytes_max / 1e3, "KB", bound=200.0),
+        Metric("seed traffic to one joiner, max", stats.max_seed_bytes / 1e3, "KB", bound=200.0),
         Metric("traffic per node", stats.bytes_per_node / 1e3, "KB"),
-        Metric("overlay links, max", stats.overlay_links_max, bound=3 * (2 * rings + 2)),
-        Metric("join links, max", stats.join_links_max, bound=MAX_JOINERS),
+        Metric("overlay links, max", stats.max_overlay_links, bound=3 * (2 * rings + 2)),
+        Metric("join links, max", stats.max_join_links, bound=MAX_JOINERS),
         Metric("links shed", stats.shed),
         Metric("suspected or declared failed", stats.suspected, bound=0),
     ]
@@ -419,7 +419,7 @@ def _detection_result(stats: detection.DetectionStats) -> ScenarioResult:
         Metric("suspicions raised", stats.suspicions),
         Metric("probes failed", stats.probes_failed),
         Metric("pings", stats.pings),
-        Metric("max local health multiplier", stats.health_multiplier_max),
+        Metric("max local health multiplier", stats.max_health_multiplier),
     ]
     return ScenarioResult(metrics)
 
@@ -430,7 +430,7 @@ class Scenario:
 
     run: Callable[[ScenarioRun], ScenarioResult]
     nodes: int
-    nodes_min: int
+    min_nodes: int
     description: str
 
 
@@ -477,7 +477,7 @@ def _reliability(delivered: int, expected: int) -> Metric:
 
 
 def _link_metrics(cluster: Cluster) -> list[Metric]:
-    graph = Graph.of(cluster)
+    graph = Graph.from_cluster(cluster)
     degrees = graph.degrees() or [0]
     return [
         Metric("links per node, median", median(degrees)),

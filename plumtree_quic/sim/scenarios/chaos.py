@@ -245,10 +245,10 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
     time = 0.0
     while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
         slow = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
-        faults.append(Fault(time, "weather", conditions=slow))
+        faults.append(Fault(time, "conditions", conditions=slow))
         time += rng.uniform(*SLOW_LINKS_S)
         if time < CHAOS_S:  # the network is restored at CHAOS_S anyway
-            faults.append(Fault(time, "weather", conditions=CHAOS_CONDITIONS))
+            faults.append(Fault(time, "conditions", conditions=CHAOS_CONDITIONS))
     return FaultSchedule(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
@@ -290,7 +290,7 @@ def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
         cluster.run(rng.expovariate(rate))
         host = cluster.hosts.get(rng.choice(names))
         if host is not None and host.is_running():
-            host.queue(*[rng.randbytes(rng.randrange(500)) for _ in range(rng.choice((1, 3)))])
+            host.enqueue(*[rng.randbytes(rng.randrange(500)) for _ in range(rng.choice((1, 3)))])
             if rng.random() < LARGE_PROBABILITY:
                 host.publish_large(rng.randbytes(rng.randrange(*LARGE_BYTES)))
             if rng.random() < BURST_PROBABILITY:
@@ -314,7 +314,7 @@ def _burst(host: Host, rng: Random) -> None:
     for _ in range(BURST_MESSAGES):
         if not host.driver.publisher.is_writable:
             return
-        host.queue(rng.randbytes(BURST_BYTES))
+        host.enqueue(rng.randbytes(BURST_BYTES))
 
 
 def _message_ids(bundles: Sequence[Bundle]) -> Iterator[_MessageId]:

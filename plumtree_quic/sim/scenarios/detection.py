@@ -61,7 +61,7 @@ class DetectionStats:
     probes_failed: int
     pings: int
     refutations: int
-    health_multiplier_max: int
+    max_health_multiplier: int
 
 
 @attrs.frozen
@@ -87,13 +87,13 @@ def stalls(
     nodes: int = 100,
     degraded: int = 4,
     seconds: float = 3600.0,
-    gap_s_max: float = MAX_STALL_GAP_S,
+    max_gap_s: float = MAX_STALL_GAP_S,
     config: PlumtreeConfig | None = None,
 ) -> DetectionStats:
     """Stall some nodes at random."""
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.start_converged(nodes)
-    degraded_keys = _degrade_nodes(cluster, hosts, degraded, gap_s_max, Random(f"{seed} stalls"))
+    degraded_keys = _degrade_nodes(cluster, hosts, degraded, max_gap_s, Random(f"{seed} stalls"))
     return _observe(cluster, degraded_keys, seconds)
 
 
@@ -256,7 +256,7 @@ def _observe(
         probes_failed=counts["probes_failed"],
         pings=counts["pings_sent"],
         refutations=counts["refutations"],
-        health_multiplier_max=max_multiplier,
+        max_health_multiplier=max_multiplier,
     )
 
 

@@ -54,7 +54,7 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
     from matplotlib import pyplot
     from matplotlib.collections import LineCollection
 
-    graph = Graph.of(cluster)
+    graph = Graph.from_cluster(cluster)
     position = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
     edges = list(graph.edges())[:_MAX_LINKS_DRAWN]

@@ -119,7 +119,7 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
     cluster.heal_network()
     cluster.run(RECOVERY_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
     if not cluster.views_agree():
-        views = {name: sorted(host.view()) for name, host in cluster.hosts.items()}
+        views = {name: sorted(host.alive_names()) for name, host in cluster.hosts.items()}
         raise Violation(f"not converged {RECOVERY_S:g} s after the faults ended: {views}")
     missing = cluster.journal.missing()
     if missing:
@@ -129,6 +129,8 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
             f"at {process.name}: {bundle.first}..{bundle.last} of epoch {bundle.epoch}"
         )
     # FIFO subscriptions skip missing messages within this time.
-    cluster.run(2 * HOLD_S, lambda: not fifo_checker.held(), poll_s=1.0)
-    if fifo_checker.held():
-        raise Violation(f"FIFO: {fifo_checker.held()} messages are still held back after recovery")
+    cluster.run(2 * HOLD_S, lambda: not fifo_checker.held_count(), poll_s=1.0)
+    if fifo_checker.held_count():
+        raise Violation(
+            f"FIFO: {fifo_checker.held_count()} messages are still held back after recovery"
+        )

@@ -92,14 +92,14 @@ def measure_crossings(
             victims[host.name] = None
     for name in victims:
         cluster.crash(name)
-    first_after_kill, killed_at = cluster.journal.published(), cluster.time.now
+    first_after_kill, killed_at = cluster.journal.published_count(), cluster.time.now
     for name in publishers:
         cluster.hosts[name].publish()
     healed = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
     healed_s = cluster.time.now - killed_at if healed else None
     cluster.run(SETTLE_S)
 
-    first_after_recovery = cluster.journal.published()
+    first_after_recovery = cluster.journal.published_count()
     _broadcast_round_robin(cluster, publishers, broadcasts // 2)
     return Crossings(
         crossed=crossed,

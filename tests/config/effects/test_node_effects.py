@@ -191,8 +191,8 @@ async def test_health_uses_the_node_counters_and_configured_thresholds(pki, monk
     async with node(pki, "a", health=HealthConfig(pending_grafts_degraded=6)) as a:
         assert a.health().status is HealthStatus.HEALTHY
         broadcasts, driver = inside.core(a).broadcasts, inside.driver(a)
-        monkeypatch.setattr(broadcasts, "missing_count", lambda: 7)
-        monkeypatch.setattr(broadcasts, "cache_messages", lambda: 9_900)
+        monkeypatch.setattr(broadcasts, "grafted_range_count", lambda: 7)
+        monkeypatch.setattr(broadcasts, "cached_message_count", lambda: 9_900)
         driver.counters.bundles_delivered = 100
         broadcasts.counters.tree_repaired = 60
         driver.measures.pauses.observe(2.5, time.monotonic())

@@ -35,7 +35,7 @@ class Scene:
         b = member_key(self.b.id)
         epoch = inside.signer(self.b).epoch
         return wire.build_update(
-            subject=b, epoch=epoch, incarnation=0, state=state, signer=b, **signed
+            target=b, epoch=epoch, incarnation=0, state=state, signer=b, **signed
         )
 
     def rejections(self):

@@ -86,7 +86,7 @@ async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
 async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     monkeypatch.setattr("plumtree_quic.driver.dialer.MIN_REJECTED_BACKOFF_S", 0.0)
-    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch, stolen = RecordingDelegate(), pki.node("api")
     async with node(pki, "a", delegate=watch) as a:

@@ -86,7 +86,7 @@ def test_pieces_are_sent_once_and_only_on_request(rig):
     rig.advance()
     assert rig.links[A].sent == [(1, 0), (1, 1), (1, 2)]
     assert rig.ended == [1]
-    assert not rig.sender.busy
+    assert not rig.sender.active_queues
 
 
 def test_transfers_are_round_robin_per_peer_and_peers_are_independent(rig):
@@ -132,7 +132,7 @@ def test_canceled_transfer_sends_no_more_pieces(rig):
     rig.advance()
     assert rig.links[A].sent == [(1, 0)]
     assert not first.is_complete
-    assert not rig.sender.busy
+    assert not rig.sender.active_queues
 
 
 async def test_reply_can_be_canceled_just_as_its_last_piece_is_sent(rig):
@@ -147,4 +147,4 @@ async def test_reply_can_be_canceled_just_as_its_last_piece_is_sent(rig):
     with pytest.raises(asyncio.CancelledError):
         await replying
     assert rig.links[A].sent == [(1, 0), (1, 1)]
-    assert not rig.sender.busy
+    assert not rig.sender.active_queues

@@ -57,7 +57,7 @@ def retried(net, target):
 def rejected(net, target):
     cid, token = obtain_token(net, target, UNKNOWN_ADDRESS)
     peer = UnauthenticatedPeer(net, target, token=token, cid=cid)
-    inside.acceptor(target.endpoint)._settings = attrs.evolve(target.settings, links_max=0)
+    inside.acceptor(target.endpoint)._settings = attrs.evolve(target.settings, max_links=0)
     return peer, 0
 
 
@@ -131,7 +131,7 @@ def test_token_rejected_by_a_limit_is_not_spent(live):
 def test_one_address_holds_at_most_half_of_the_half_open_connections():
     net = Net(3)
     b = net.node("b", settings=NetSettings(rate_limits=False))
-    half = b.settings.half_open_max // 2
+    half = b.settings.max_half_open // 2
     for number in range(half + 5):
         source = ("198.51.100.7", 1000 + number)
         cid, token = obtain_token(net, b, source)
@@ -181,8 +181,8 @@ def test_closing_endpoint_sends_no_replies():
 def test_per_address_half_open_limit_does_not_apply_on_loopback():
     net = Net(3)
     b = net.node("b", settings=NetSettings(loopback=True))
-    for number in range(b.settings.half_open_max):
+    for number in range(b.settings.max_half_open):
         source = ("127.0.0.1", 1000 + number)
         cid, token = obtain_token(net, b, source)
         send_initial(b, token, source=source, cid=cid)
-    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.half_open_max
+    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.max_half_open

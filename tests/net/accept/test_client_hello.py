@@ -118,7 +118,7 @@ def test_second_retry_does_not_make_a_long_path_look_short():
 
 def test_fragments_over_the_half_open_limit_spend_no_handshake_budget():
     net = Net()
-    b = net.node("b", settings=NetSettings(half_open_max=2))
+    b = net.node("b", settings=NetSettings(max_half_open=2))
     first, second = (Dialer(b, (UNKNOWN_ADDRESS[0], port)) for port in (1, 2))
     first.send(first.exchange())
     hello = second.exchange()
@@ -217,7 +217,7 @@ STALLS = {
 def test_stalled_handshakes_count_as_half_open_and_expire(stall):
     arm, part = STALLS[stall]
     net = Net()
-    b = net.node("b", settings=NetSettings(half_open_max=8))
+    b = net.node("b", settings=NetSettings(max_half_open=8))
     for host, expected in (("198.51.100.1", 4), ("198.51.100.2", 8), ("198.51.100.3", 8)):
         for port in range(1, 7):
             dialer = Dialer(b, (host, port), arm=arm)

@@ -105,7 +105,7 @@ class EvilNode:
             features=0,
             cluster="default",
             record=record,
-            datagram_bytes_max=1200,
+            max_datagram_bytes=1200,
             link_id=os.urandom(16),
             wanted=True,
         )
@@ -187,9 +187,9 @@ def test_half_open_connections_are_limited_to_64_and_expire_in_5_s(live):
         source = (f"198.51.100.{number % 10}", 1000 + number)
         cid, token = obtain_token(net, b, source)
         send_initial(b, token, source=source, cid=cid)
-    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.half_open_max
-    assert b.endpoint.counters.over_budget == 100 - b.settings.half_open_max
-    assert len(b.endpoint._links) <= b.settings.half_open_max + 1
+    assert len(inside.acceptor(b.endpoint)._half_open) == b.settings.max_half_open
+    assert b.endpoint.counters.over_budget == 100 - b.settings.max_half_open
+    assert len(b.endpoint._links) <= b.settings.max_half_open + 1
     b.pump()
     assert_link_works(net, a, b)
     net.run(b.settings.handshake_s + b.settings.close_s + 0.5)

@@ -29,10 +29,10 @@ def dial_from_one_host(net, target, count, *, host="10.9.9.9", at_once=False):
 @pytest.mark.parametrize(
     ("limits", "what"),
     [
-        ({"links_per_address_max": 2}, "links per address"),
-        ({"links_max": 2}, "links"),
-        ({"half_open_max": 2}, "half-open connections per address"),
-        ({"half_open_max": 2, "loopback": True}, "half-open connections"),
+        ({"max_links_per_address": 2}, "links per address"),
+        ({"max_links": 2}, "links"),
+        ({"max_half_open": 2}, "half-open connections per address"),
+        ({"max_half_open": 2, "loopback": True}, "half-open connections"),
     ],
 )
 def test_exceeded_limit_is_logged_with_the_address(limits, what):
@@ -58,7 +58,7 @@ def test_handshake_rate_limit_is_logged(monkeypatch):
 
 def test_limit_flood_is_counted_and_logged_ten_times_per_minute():
     net = Net()
-    b = net.node("b", settings=attrs.evolve(UNLIMITED, links_max=0))
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, max_links=0))
     dial_from_one_host(net, b, 12)
     assert b.endpoint.counters.over_budget >= 12
     assert len(b.security("limit.hit")) == LINES_PER_MINUTE
@@ -66,7 +66,7 @@ def test_limit_flood_is_counted_and_logged_ten_times_per_minute():
 
 def test_per_address_limit_does_not_apply_on_loopback():
     net = Net()
-    settings = attrs.evolve(UNLIMITED, loopback=True, links_per_address_max=2)
+    settings = attrs.evolve(UNLIMITED, loopback=True, max_links_per_address=2)
     b = net.node("b", host="127.0.0.1", settings=settings)
     nodes = dial_from_one_host(net, b, 5, host="127.0.0.1")
     assert all(each.ups for each in nodes)
@@ -75,7 +75,7 @@ def test_per_address_limit_does_not_apply_on_loopback():
 
 def test_outgoing_links_do_not_count_toward_the_per_address_limit():
     net = Net()
-    b = net.node("b", settings=attrs.evolve(UNLIMITED, links_per_address_max=1))
+    b = net.node("b", settings=attrs.evolve(UNLIMITED, max_links_per_address=1))
     one = net.node("c", host="10.9.9.9", settings=UNLIMITED)
     b.dial(one)
     net.run(0.5)

@@ -163,7 +163,7 @@ def test_spent_tokens_are_bounded_in_age_and_number(monkeypatch):
     for number in range(100):
         tokens.spend(b"%012d" % number, float(number))
     assert len(tokens._spent) == TOKEN_LIFETIME_S + 1
-    monkeypatch.setattr(retry_module, "MAX_SPENT", 5)
+    monkeypatch.setattr(retry_module, "MAX_SPENT_TOKENS", 5)
     for number in range(100, 120):
         tokens.spend(b"%012d" % number, 99.0)
     assert len(tokens._spent) == 5

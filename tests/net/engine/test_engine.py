@@ -218,7 +218,7 @@ def test_few_packets_wait_for_the_ack_delay():
 
 def small_windows(stream_bytes, link_bytes=1 << 20, **rest):
     """Return a pair whose acceptor has the given flow-control windows."""
-    settings = EngineSettings(stream_window_bytes=stream_bytes, link_window_bytes=link_bytes)
+    settings = EngineSettings(stream_window_bytes=stream_bytes, connection_window_bytes=link_bytes)
     pair = Pair(our_dialer(), our_acceptor(settings=settings), **rest)
     return pair.step(10)
 
@@ -466,7 +466,10 @@ def test_idle_connection_sends_nothing():
 @pytest.mark.aioquic
 def test_windows_and_limits_follow_the_settings():
     settings = EngineSettings(
-        stream_window_bytes=50_000, link_window_bytes=80_000, streams_max=3, idle_timeout_s=4.0
+        stream_window_bytes=50_000,
+        connection_window_bytes=80_000,
+        max_streams=3,
+        idle_timeout_s=4.0,
     )
     pair = Pair(our_dialer(), our_acceptor(settings=settings)).step(10)
     pair.dialer.send_stream_data(2, bytes(300_000))

@@ -20,8 +20,8 @@ from plumtree_quic.net.engine.aioquic import opening
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from plumtree_quic.security.identity import (
     CLOCK_IS_WRONG,
+    EARLIEST_VALID_TIME,
     MAX_CHAIN_BYTES,
-    MIN_CLOCK,
     OWN_IDENTITY,
     CheckFailed,
     check_chain,
@@ -241,7 +241,7 @@ def test_not_before_tolerates_one_minute_of_clock_skew(evil_is, early_s, up):
 @both_roles
 def test_clock_before_the_release_date_rejects_every_peer(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-3_650), not_after=utc(days=3_650))
-    early = MIN_CLOCK - datetime.timedelta(seconds=1)
+    early = EARLIEST_VALID_TIME - datetime.timedelta(seconds=1)
     outcome = handshake_with(cert, evil_is=evil_is, wall_clock=lambda: early)
     outcome.assert_rejected(EXPIRED, step=8)
     assert outcome.ours.failure.reason == CLOCK_IS_WRONG

@@ -50,7 +50,7 @@ def test_auto_selects_qh3_if_available():
 
 def test_without_qh3_auto_falls_back_and_an_explicit_choice_fails(missing):
     missing("qh3 is not installed")
-    assert choose_engine("auto") == selection.Choice("aioquic", "qh3 is not installed")
+    assert choose_engine("auto") == selection.EngineChoice("aioquic", "qh3 is not installed")
     with pytest.raises(ConfigError, match="qh3 is not installed"):
         choose_engine("qh3")
 
@@ -254,7 +254,7 @@ def test_link_that_recovers_from_a_black_hole_leaves_no_busy_timer(monkeypatch):
 
     def recheck_is_near():
         replacements[:] = [each for each in a.open_links() if black_holes.is_replacement(each)]
-        return any(each.recheck_at < net.now + 1.0 for each in replacements)
+        return any(each.resume_hello_at < net.now + 1.0 for each in replacements)
 
     assert net.until(recheck_is_near, 10.0, step_s=0.01)
     stuck.clear()

@@ -128,7 +128,7 @@ def test_bundle_lost_before_subscribing_does_not_fail_the_subscription(
         store.put(bundle(1, origin=origin), node(origin), 1, 0)
     # Simulate a corrupt bundle: the store still has the earlier ones.
     store.forget((bundle(1, origin=gone).origin, 1))
-    catch_up(store, subscription, Cursor(1, since_ms=0, new_from=store.head))[0].pull()
+    catch_up(store, subscription, Cursor(1, since_ms=0, first_new_offset=store.head))[0].pull()
     assert (subscription.delivered, subscription.errors) == (4, [])
 
 
@@ -137,7 +137,7 @@ def test_eviction_during_replay_fails_the_subscription():
     subscription.has_capacity = lambda *_: subscription.delivered < 2
     for seq in range(1, 5):
         store.put(bundle(seq), node("o"), 1, 0)
-    feeder, _ = catch_up(store, subscription, Cursor(1, since_ms=0, new_from=store.head))
+    feeder, _ = catch_up(store, subscription, Cursor(1, since_ms=0, first_new_offset=store.head))
     feeder.pull()
     for seq in range(5, 8):
         store.put(bundle(seq), node("o"), 1, 0)

@@ -15,7 +15,7 @@ class Rig:
     """A hold-back queue, and a fake core that knows which messages are seen or announced."""
 
     def __init__(self, items_max=100):
-        self.queue = HoldBackQueue(gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=items_max)
+        self.queue = HoldBackQueue(gap_timeout_s=HOLD_S, quiet_s=QUIET_S, max_items=items_max)
         self.now = 0.0
         self.seen = {}
         self.missing = {}
@@ -182,7 +182,7 @@ def test_item_limit_skips_the_first_gap_of_the_largest_origin():
 
 def test_byte_limit_skips_the_first_gap_of_the_largest_origin():
     queue = HoldBackQueue(
-        gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=100, bytes_max=1_000, size_of=len
+        gap_timeout_s=HOLD_S, quiet_s=QUIET_S, max_items=100, max_bytes=1_000, size_of=len
     )
     for origin in (A, B):
         assert queue.put(origin, 1, 1, 1, [b"x"], 0.0) == [b"x"]

@@ -37,7 +37,7 @@ async def test_blocked_publishers_do_not_overrun_the_window_when_it_opens(pki):
         send = window.on_sent
         window.on_sent = lambda *args: (
             send(*args),
-            overshoot.append(window.unconfirmed - window.limit),
+            overshoot.append(window.unconfirmed_bytes - window.limit),
         )
         await asyncio.wait_for(asyncio.gather(*waiting), 20.0)
         # Only the last message that was admitted can exceed the limit.
@@ -64,11 +64,11 @@ async def test_small_messages_overtake_a_blocked_large_message(pki):
 async def test_drain_waits_until_every_member_has_the_last_messages(pki):
     async with cluster(pki, "abc") as (a, _b, c):
         # A publisher normally waits only for members that it has known for 2 s.
-        inside.core(a).tracker.flow.receivers.required(0.0)
+        inside.core(a).tracker.flow.receivers.refresh_required(0.0)
         inside.core(a).tracker.flow.receivers._receivers.clear()
         coverage = inside.core(c).tracker._coverage
-        has, queries = coverage._has, []
-        coverage._has = lambda *run: queries.append(run) or (len(queries) > 5 and has(*run))
+        has, queries = coverage._has_range, []
+        coverage._has_range = lambda *run: queries.append(run) or (len(queries) > 5 and has(*run))
         await a.broadcast(b"the last one")
         assert await a.drain()
         assert len(queries) > 5

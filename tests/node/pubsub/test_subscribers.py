@@ -83,7 +83,7 @@ def options(**changes):
 
 async def finish(source, subscribers):
     source.end()
-    await until(lambda: not subscribers.busy())
+    await until(lambda: not subscribers.busy_labels())
     subscribers.cancel()
 
 
@@ -236,7 +236,7 @@ async def test_on_gap_is_called_after_the_join_and_when_a_failed_member_returns(
     for effect in effects:
         subscribers.on_event(effect, has_baseline=True)
         # No message is sent: a cache can be stale even when nothing arrives.
-        await until(lambda: not subscribers.busy())
+        await until(lambda: not subscribers.busy_labels())
     await finish(source, subscribers)
     assert len(called) == gaps
 
@@ -279,7 +279,7 @@ async def test_on_gap_is_called_after_a_long_process_stall(source, subscribers, 
     subscribers.add(options(), print, lambda: called.append(None))
     subscribers.start()
     subscribers.on_stall(seconds)
-    await until(lambda: not subscribers.busy())
+    await until(lambda: not subscribers.busy_labels())
     await finish(source, subscribers)
     assert len(called) == gaps
 

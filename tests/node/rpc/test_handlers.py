@@ -403,11 +403,11 @@ def test_health_reports_saturated_and_stuck_handlers(handlers, monkeypatch):
         assert handlers.health_issues(loop.time()) == []
         await asyncio.sleep(SATURATED_S + 1)
         (issue,) = handlers.health_issues(loop.time())
-        assert (issue.concurrency, issue.waiting, issue.is_stuck) == (1, 1, False)
+        assert (issue.concurrency, issue.queued_requests, issue.is_stuck) == (1, 1, False)
         assert "hangs" in issue.label
         await asyncio.sleep(10 + OVERDUE_S)
         (issue,) = handlers.health_issues(loop.time())
-        assert (issue.waiting, issue.is_stuck) == (0, True)
+        assert (issue.queued_requests, issue.is_stuck) == (0, True)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.get_coro().close()
 

@@ -26,7 +26,7 @@ def test_size_limit_counts_messages_and_evicts_the_oldest():
     cache, index = Cache(60, 10, 1.0), BundleIndex()
     for n in range(10):
         cache.put(index, held(1 + 2 * n, at=float(n * 5), count=2))
-    assert cache.messages == 10
+    assert cache.message_count == 10
     assert index.held.ranges() == [(11, 20)]
 
 
@@ -34,7 +34,7 @@ def test_recent_bundles_are_exempt_from_the_size_limit():
     cache, index = Cache(60, 4, 5.0), BundleIndex()
     for n in range(10):
         cache.put(index, held(n + 1, at=float(n) / 10))
-    assert cache.messages == 10
+    assert cache.message_count == 10
     cache.expire(5.5)
     # Bundles 1 to 6 arrived at 0.0 to 0.5 s and are now 5 s old or more.
     assert index.held.ranges() == [(7, 10)]
@@ -42,10 +42,10 @@ def test_recent_bundles_are_exempt_from_the_size_limit():
 
 def test_byte_limit_applies_to_recent_bundles_too():
     one = len(held(1, payload=b"y" * 1000).raw) + ENTRY_OVERHEAD_BYTES
-    cache, index = Cache(60, 1000, 100.0, bytes_max=5 * one), BundleIndex()
+    cache, index = Cache(60, 1000, 100.0, max_bytes=5 * one), BundleIndex()
     for n in range(20):
         cache.put(index, held(n + 1, payload=b"y" * 1000))
-    assert cache.bytes <= 5 * one
+    assert cache.size_bytes <= 5 * one
     assert len(cache) == 5
 
 
@@ -62,7 +62,7 @@ def test_accounted_bytes_cover_actual_memory_use():
         allocated, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.8 * cache.bytes < allocated < cache.bytes
+    assert 0.8 * cache.size_bytes < allocated < cache.size_bytes
 
 
 @given(st.permutations(list(range(1, 30))), st.integers(0, 29))

@@ -53,7 +53,7 @@ def test_bundle_that_arrives_in_time_is_not_grafted():
     me.receive(P[1], ihave(2), 1.0)
     me.receive(P[0], gossip(2), 1.1)
     assert grafts(me.advance(5.0)) == []
-    assert me.missing_count() == 0
+    assert me.grafted_range_count() == 0
 
 
 def test_silent_parent_shortens_the_wait():
@@ -229,7 +229,7 @@ def test_graft_fails_after_graft_max_retries(retries):
     assert attempts == 1 + retries
     # 1 + 2 + 4 + ... graft_timeouts: exponential backoff.
     assert now == pytest.approx(LAN.graft_timeout * (2 ** (retries + 1) - 1))
-    assert me.missing_count() == 0
+    assert me.grafted_range_count() == 0
     assert me.stats()["grafts_failed"] == 1
 
 
@@ -283,7 +283,7 @@ def test_cache_size_limit_is_suspended_while_a_peer_is_grafting():
     assert len(sent(me.receive(P[1], requested, 29.0), Repair)) == 1
     # After 15 s without grafts, the limit applies again.
     me.broadcast(bundle(51, origin="me"), 45.0)
-    assert me.cache_messages() == 10
+    assert me.cached_message_count() == 10
 
 
 def test_ranges_due_together_share_one_frame_per_peer():
@@ -327,7 +327,7 @@ def test_at_most_1000_announced_ids_are_outstanding_per_peer():
     me = up()
     for n in range(3000):
         me.receive(P[1], ihave(1 + 20 * n, 10 + 20 * n), n * 0.0001)
-    assert me._missing.announced_ids(P[1]) == 1000
+    assert me._missing.announced_id_count(P[1]) == 1000
     assert me.stats()["missing_ranges"] <= 1000
     assert me.stats()["announcements_clipped"] > 0
 
@@ -336,7 +336,7 @@ def test_huge_announcement_costs_one_range():
     me = up()
     me.receive(P[1], ihave(1, 1 << 61), 0.0)
     assert me.stats()["missing_ranges"] == 1
-    assert me._missing.announced_ids(P[1]) == 1000
+    assert me._missing.announced_id_count(P[1]) == 1000
 
 
 def test_announcements_of_nonexistent_origins_leave_no_state():

@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.proto.broadcast.lost import LostMessages
+from plumtree_quic.proto.broadcast.lost import LostMessageCounter
 from tests.rigs.broadcast import Net, key
 
 TTL_S = PlumtreeConfig.lan().message_cache_ttl
@@ -126,7 +126,7 @@ def test_two_joiners_that_meet_first_count_nothing():
 
 def test_large_message_is_not_counted_while_chunks_arrive():
     stream = SimpleNamespace(seen=Intervals.of([(1, 10), (500, 510)]), history=Intervals())
-    lost, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
+    lost, streams = LostMessageCounter(TTL_S, is_joining=False), {(key("o"), 1): stream}
     for chunk in range(11, 20):
         lost.on_chunk((key("o"), 1))
         stream.seen.add(chunk, chunk)
@@ -136,7 +136,7 @@ def test_large_message_is_not_counted_while_chunks_arrive():
 
 def test_missed_message_that_arrives_later_is_not_counted_again():
     stream = SimpleNamespace(seen=Intervals.of([(1, 10), (21, 30)]), history=Intervals())
-    lost, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
+    lost, streams = LostMessageCounter(TTL_S, is_joining=False), {(key("o"), 1): stream}
     found = []
     for now, run in enumerate([(30, 30), (30, 30), (11, 15), (32, 40), (41, 41)]):
         stream.seen.add(*run)

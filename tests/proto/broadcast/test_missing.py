@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.proto.broadcast.missing import (
-    DIGEST,
+    DIGEST_HOP,
     MAX_ANNOUNCED_IDS,
     MAX_BACKOFF_S,
     MissingRanges,
@@ -35,12 +35,12 @@ def test_ranges_and_announcers_match_the_model(steps):
         now += 0.05
         ids = range(first, last + 1)
         if kind in ("ihave", "digest"):
-            hop = DIGEST if kind == "digest" else 1
+            hop = DIGEST_HOP if kind == "digest" else 1
             announce(missing, (first, last), peer, hop=hop, due=now, now=now)
             for n in ids:
                 model.setdefault(n, set()).add(peer)
         elif kind == "fill":
-            common = missing.fill(STREAM, first, last, now, peer)
+            common = missing.mark_received(STREAM, first, last, now, peer)
             expected = set(PEERS)
             for n in ids:
                 expected &= model.pop(n, set())
@@ -74,12 +74,14 @@ def check(missing, model):
     assert held == model
     assert bool(missing) == bool(model)
     for peer in PEERS:
-        ids = sum(g.last - g.first + 1 for g in gaps if g.announcers.get(peer, DIGEST) != DIGEST)
-        assert missing.announced_ids(peer) == ids
-        ranges = sum(1 for g in gaps if g.announcers.get(peer) == DIGEST)
-        assert missing.digest_ranges(peer) == ranges
-        ids = sum(g.last - g.first + 1 for g in gaps if g.announcers.get(peer) == DIGEST)
-        assert missing.digest_ids(peer) == ids
+        ids = sum(
+            g.last - g.first + 1 for g in gaps if g.announcers.get(peer, DIGEST_HOP) != DIGEST_HOP
+        )
+        assert missing.announced_id_count(peer) == ids
+        ranges = sum(1 for g in gaps if g.announcers.get(peer) == DIGEST_HOP)
+        assert missing.digest_range_count(peer) == ranges
+        ids = sum(g.last - g.first + 1 for g in gaps if g.announcers.get(peer) == DIGEST_HOP)
+        assert missing.digest_id_count(peer) == ids
     # Every gap has a deadline.
     assert not gaps or missing.next_deadline() is not None
 
@@ -88,18 +90,18 @@ def test_announced_ids_are_clipped_at_1000_per_peer():
     missing = MissingRanges(0.2)
     assert announce(missing, (1, 600), PEERS[0])
     assert not announce(missing, (601, 1200), PEERS[0])
-    assert missing.announced_ids(PEERS[0]) == MAX_ANNOUNCED_IDS
+    assert missing.announced_id_count(PEERS[0]) == MAX_ANNOUNCED_IDS
     assert announce(missing, (601, 1200), PEERS[1])
-    missing.fill(STREAM, 1, 500, 0.0)
+    missing.mark_received(STREAM, 1, 500, 0.0)
     assert announce(missing, (1001, 1200), PEERS[0])
 
 
 def test_digest_ranges_do_not_count_as_announced():
     missing = MissingRanges(0.2)
-    assert announce(missing, (1, 100_000), PEERS[0], hop=DIGEST)
-    assert missing.announced_ids(PEERS[0]) == 0
-    assert missing.digest_ranges(PEERS[0]) == 1
-    assert missing.digest_ids(PEERS[0]) == 100_000
+    assert announce(missing, (1, 100_000), PEERS[0], hop=DIGEST_HOP)
+    assert missing.announced_id_count(PEERS[0]) == 0
+    assert missing.digest_range_count(PEERS[0]) == 1
+    assert missing.digest_id_count(PEERS[0]) == 100_000
 
 
 def test_partial_repair_postpones_the_retry():
@@ -110,16 +112,16 @@ def test_partial_repair_postpones_the_retry():
     missing.schedule(gap, 0.2)
     for first in range(1, 300, 3):
         now = first / 100
-        missing.fill(STREAM, first, first + 2, now, PEERS[0])
+        missing.mark_received(STREAM, first, first + 2, now, PEERS[0])
         assert missing.pop_due(now + 0.19) == []
     # A repair from a peer other than the grafted one does not postpone it.
-    missing.fill(STREAM, 301, 303, 3.1, PEERS[1])
+    missing.mark_received(STREAM, 301, 303, 3.1, PEERS[1])
     assert missing.next_deadline() == 2.98 + 0.2
 
 
 def test_digest_ranges_of_a_peer_can_be_discarded():
     missing = MissingRanges(0.2)
-    announce(missing, (1, 9), PEERS[0], hop=DIGEST, due=5.0)
+    announce(missing, (1, 9), PEERS[0], hop=DIGEST_HOP, due=5.0)
     announce(missing, (5, 9), PEERS[1], due=5.0)
     announce(missing, (11, 12), PEERS[0], due=5.0)
     missing.discard_digest(PEERS[0], 1.0, STREAM)
@@ -128,7 +130,7 @@ def test_digest_ranges_of_a_peer_can_be_discarded():
         [PEERS[1]],
         [PEERS[0]],
     ]
-    assert missing.digest_ids(PEERS[0]) == missing.digest_ranges(PEERS[0]) == 0
+    assert missing.digest_id_count(PEERS[0]) == missing.digest_range_count(PEERS[0]) == 0
 
 
 def test_timeout_doubles_with_each_retry_up_to_a_limit():

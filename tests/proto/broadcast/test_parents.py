@@ -210,7 +210,7 @@ def test_late_link_is_synced_and_then_gets_every_ihave():
     me = up(2)
     grow(me, count=3)
     ((peer, hashes),) = sent(me.link_up(P[5], 1.0), DigestHashes)
-    assert (peer, hashes.answer, hashes.joins) == (P[5], False, False)
+    assert (peer, hashes.wants_reply, hashes.is_joining) == (P[5], False, False)
     effects = me.receive(P[5], DigestHashes(bytes(2048), round=9), 1.0)
     assert sent(effects, Digest) == [(P[5], Digest((DigestEntry(ORIGIN, 1, ((1, 3),)),), round=9))]
     assert P[5] not in pushed_to(me.receive(P[0], gossip(4), 1.0))

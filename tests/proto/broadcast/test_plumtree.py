@@ -12,7 +12,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.proto.broadcast.trees import Tree
+from plumtree_quic.proto.broadcast.trees import TreeSnapshot
 from plumtree_quic.proto.effects import Deliver, Push
 from tests.rigs.broadcast import bundle, key
 from tests.rigs.effects import shows_effect_of
@@ -120,7 +120,7 @@ def test_repair_is_delivered_and_forwarded_like_a_first_copy():
     assert pushed_to(effects) == [P[1]]
     # P[0] was the parent until the graft, and P[3] sent the repair.
     assert announced(me.advance(2.0)) == {P[0]: [(2, 2, 4)], P[2]: [(2, 2, 4)]}
-    assert me.missing_count() == 0
+    assert me.grafted_range_count() == 0
 
 
 def test_origin_first_seen_in_a_repair_is_announced_not_pushed():
@@ -234,12 +234,12 @@ def test_frame_from_an_unknown_link_is_ignored():
 
 def test_tree_reports_parent_children_and_hops():
     me = up()
-    assert me.trees.all() == []
+    assert me.trees.snapshots() == []
     me.receive(P[1], gossip(1, hop=4), 1.0)
-    (tree,) = me.trees.all()
-    assert tree == Tree(ORIGIN, P[1], (P[0], P[2], P[3]), 4, 1.0)
+    (tree,) = me.trees.snapshots()
+    assert tree == TreeSnapshot(ORIGIN, P[1], (P[0], P[2], P[3]), 4, 1.0)
     me.receive(P[2], Prune((ORIGIN,)), 2.0)
-    assert me.trees.all() == [Tree(ORIGIN, P[1], (P[0], P[3]), 4, 1.0)]
+    assert me.trees.snapshots() == [TreeSnapshot(ORIGIN, P[1], (P[0], P[3]), 4, 1.0)]
 
 
 def test_trees_are_sorted_by_most_recent_message():
@@ -247,17 +247,17 @@ def test_trees_are_sorted_by_most_recent_message():
     me.receive(P[1], gossip(1), 1.0)
     me.receive(P[1], gossip(1, origin="other"), 2.0)
     me.broadcast(bundle(1, origin="me"), 3.0)
-    assert [tree.origin for tree in me.trees.all()] == [key("me"), key("other"), ORIGIN]
+    assert [tree.origin for tree in me.trees.snapshots()] == [key("me"), key("other"), ORIGIN]
     me.trees.rebalance()
     me.receive(P[1], gossip(2), 4.0)
-    assert [tree.origin for tree in me.trees.all()] == [ORIGIN, key("me"), key("other")]
+    assert [tree.origin for tree in me.trees.snapshots()] == [ORIGIN, key("me"), key("other")]
 
 
 def test_duplicate_does_not_update_the_tree_report():
     me = up()
     me.receive(P[1], gossip(1, hop=2), 1.0)
     me.receive(P[2], gossip(1, hop=7), 5.0)
-    (tree,) = me.trees.all()
+    (tree,) = me.trees.snapshots()
     assert (tree.hops, tree.received_at) == (2, 1.0)
 
 

@@ -71,7 +71,7 @@ def test_random_churn_and_congestion_cause_no_loss_or_duplicates(seed):
         assert core.stats()["missing_ranges"] == 0
         for link in core.links.by_peer.values():
             pushed = sum(1 for tree in core.streams.origins.values() if tree.eager_links & link.bit)
-            assert link.origins_pushed == pushed
+            assert link.eager_origin_count == pushed
 
 
 def test_joiner_gets_exactly_the_messages_published_after_its_join():

@@ -26,7 +26,7 @@ def test_replay_is_detected_after_cache_eviction():
     me = up()
     grow(me)
     me.advance(1000.0)
-    assert me.cache_messages() == 0
+    assert me.cached_message_count() == 0
     assert delivered(me.receive(P[0], gossip(1), 1000.0)) == []
     assert has_seen(me, bundle(1))
 
@@ -49,7 +49,7 @@ def test_epochs_with_stored_messages_are_kept():
 
 
 def test_epochs_with_stored_messages_are_bounded(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.proto.broadcast.streams.MAX_EPOCHS_STORED", 10)
+    monkeypatch.setattr("plumtree_quic.proto.broadcast.streams.MAX_STORED_EPOCHS", 10)
     me = up()
     for epoch in range(1, 15):
         me.receive(P[0], gossip(1, epoch=epoch), 0.0)
@@ -85,7 +85,7 @@ def test_equivocation_reports_a_held_bundle_that_starts_later():
     me.receive(P[0], Gossip(1, first), 0.0)
     effects = me.receive(P[0], Gossip(1, bundle(2, count=2)), 0.0)
     (event,) = [each for each in effects if isinstance(each, Equivocated)]
-    assert event.held.raw == first.raw
+    assert event.original.raw == first.raw
 
 
 def test_foreign_bundles_with_the_local_key_and_epoch_are_rejected():
@@ -131,7 +131,7 @@ def test_rejected_bundle_is_dropped_and_never_requested_again():
     assert me.reject(P[0], gossip(1), 0.0) == [Skipped(ORIGIN, 1, 1, 1)]
     assert me.stats()["tree_refused"] == 1
     assert has_seen(me, bundle(1))
-    assert me.cache_messages() == 0
+    assert me.cached_message_count() == 0
     assert me.trees.parent(ORIGIN) == P[0]
     assert delivered(me.receive(P[1], gossip(1), 0.0)) == []
     assert grafts(me.receive(P[2], ihave(1), 0.0)) == []

@@ -52,7 +52,7 @@ class Rig:
 def replies(effects):
     """Return the replies as (peer, keys, last)."""
     return [
-        (each.peer.name, each.message.keys, each.message.last)
+        (each.peer.name, each.message.keys, each.message.is_last)
         for each in effects
         if isinstance(each, Send) and isinstance(each.message, CoverageReply)
     ]
@@ -157,7 +157,7 @@ def test_range_query_finishes_once_enough_members_reply():
     rig, tally = Rig(children=3), Tally(2)
     effects = rig.queries.query_range(tally, 1, (3, 9_000), 1.0, 0.0, wide=False)
     query = effects[0].message
-    assert (query.since, query.last) == (3, 9_000)
+    assert (query.start_seq, query.last) == (3, 9_000)
     # Version 1.1 rejects queries for more ids.
     assert query.last - query.seq == MAX_QUERY_IDS - 1
     for peer, name in (("a", "x"), ("b", "y")):
@@ -189,7 +189,7 @@ def test_finished_query_is_not_forwarded_again():
 
 def test_own_query_that_returns_late_is_not_forwarded():
     rig = Rig()
-    late = CoverageQuery(ME, 1, 5, 1, wide=True, timeout_s=1.0, last=5)
+    late = CoverageQuery(ME, 1, 5, 1, all_links=True, timeout_s=1.0, last=5)
     assert replies(rig.queries.on_query(node("a"), late, 0.0)) == [("a", b"", True)]
     assert not rig.queries._queries
 

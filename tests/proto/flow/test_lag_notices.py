@@ -29,9 +29,9 @@ def test_notice_travels_down_the_tree_until_a_node_links_to_the_member():
     origin, relay = Rig("o", "abcd", 2), Rig("a", "ojkx", 2)
     effects = origin.notices.notify(1, 5, [node("x")])
     assert recipients(effects) == ["a", "b"]
-    is_lagging, effects = relay.notices.on_behind(node("o"), effects[0].message)
+    is_lagging, effects = relay.notices.on_notice(node("o"), effects[0].message)
     assert (is_lagging, recipients(effects)) == (False, ["x"])
-    is_lagging, effects = Rig("x", "a", 0).notices.on_behind(node("a"), effects[0].message)
+    is_lagging, effects = Rig("x", "a", 0).notices.on_notice(node("a"), effects[0].message)
     assert (is_lagging, recipients(effects)) == (True, [])
 
 
@@ -40,7 +40,7 @@ def test_duplicate_and_older_notices_are_not_forwarded():
 
     def receive(epoch, number):
         message = Behind(key("o"), epoch, 5, number, key("x")[:8])
-        return recipients(rig.notices.on_behind(node("o"), message)[1])
+        return recipients(rig.notices.on_notice(node("o"), message)[1])
 
     assert receive(1, 2) == ["b", "c"]
     assert receive(1, 2) == receive(1, 1) == []
@@ -51,5 +51,5 @@ def test_tracked_origins_are_bounded():
     rig = Rig("a", "b", 0)
     for number in range(MAX_ORIGINS + 10):
         message = Behind(number.to_bytes(16, "big"), 1, 5, 1, key("x")[:8])
-        rig.notices.on_behind(node("b"), message)
-    assert len(rig.notices._newest) == MAX_ORIGINS
+        rig.notices.on_notice(node("b"), message)
+    assert len(rig.notices._latest_versions) == MAX_ORIGINS

@@ -18,11 +18,11 @@ class Rig:
     def __init__(self, *names, zone=""):
         self.members = {name: LiveMember(key(name), node(name), 1, zone, False) for name in names}
         self.receivers = Receivers(lambda: self.members.values(), 30.0)
-        self.receivers.required(0.0)
+        self.receivers.refresh_required(0.0)
 
     def required(self, sent_at=100.0):
         names = {prefix(name): name for name in self.members}
-        return {names[each] for each in self.receivers.required(sent_at)}
+        return {names[each] for each in self.receivers.refresh_required(sent_at)}
 
 
 def names(nodes):
@@ -96,19 +96,19 @@ def test_repeated_lag_doubles_the_probes_needed_to_recover():
 
 def test_member_ten_times_slower_than_its_zone_median_is_an_outlier():
     rig = Rig("a", "b", "c", zone="eu")
-    required = rig.receivers.required(100.0)
+    required = rig.receivers.refresh_required(100.0)
     times = {prefix("a"): 0.1, prefix("b"): 0.1}
-    assert rig.receivers.outliers({**times, prefix("c"): 0.9}, required) == set()
-    assert rig.receivers.outliers({**times, prefix("c"): 1.1}, required) == {prefix("c")}
-    assert rig.receivers.outliers(times, required) == {prefix("c")}
+    assert rig.receivers.find_outliers({**times, prefix("c"): 0.9}, required) == set()
+    assert rig.receivers.find_outliers({**times, prefix("c"): 1.1}, required) == {prefix("c")}
+    assert rig.receivers.find_outliers(times, required) == {prefix("c")}
     # If half of the zone is slow, that is the zone's normal speed.
-    assert rig.receivers.outliers({prefix("a"): 0.1}, required) == set()
+    assert rig.receivers.find_outliers({prefix("a"): 0.1}, required) == set()
 
 
 def test_no_outliers_without_zones_or_with_only_two_members():
     for rig in (Rig("a", "b", "c"), Rig("a", "b", zone="eu")):
-        required = rig.receivers.required(100.0)
-        assert rig.receivers.outliers({prefix("a"): 0.01}, required) == set()
+        required = rig.receivers.refresh_required(100.0)
+        assert rig.receivers.find_outliers({prefix("a"): 0.01}, required) == set()
 
 
 def test_outlier_is_reported_after_five_consecutive_seconds():

@@ -30,7 +30,7 @@ def saturate(window, bytes_per_s, seconds):
     now, seq = 0.0, 1
     while now < seconds:
         seq = fill(window, now, seq)
-        run, queried_at = window.oldest(1 << 20), now
+        run, queried_at = window.oldest_range(1 << 20), now
         now += (run.last - run.first + 1) * 10_000 / bytes_per_s
         window.confirm(run.last, queried_at, now)
 
@@ -38,9 +38,9 @@ def saturate(window, bytes_per_s, seconds):
 def test_window_starts_small_and_grows_only_with_confirmations():
     window = SendWindow(30.0)
     fill(window, 0.0)
-    assert INITIAL_BYTES <= window.unconfirmed < INITIAL_BYTES + 10_000
+    assert INITIAL_BYTES <= window.unconfirmed_bytes < INITIAL_BYTES + 10_000
     assert window.limit == INITIAL_BYTES
-    window.confirm(window.oldest(1 << 20).last, 0.0, 0.01)
+    window.confirm(window.oldest_range(1 << 20).last, 0.0, 0.01)
     assert window.limit == 2 * INITIAL_BYTES
 
 
@@ -65,11 +65,11 @@ def test_query_is_due_when_the_window_is_half_full_or_data_is_old():
     window = SendWindow(40.0)
     window.start(0.001)
     window.on_sent(1, 1, 100_000, 1.0)
-    assert window.query_at() == inf
+    assert window.next_query_at() == inf
     window.on_sent(2, 2, 100_000, 2.0)
-    assert window.query_at() == 11.0
+    assert window.next_query_at() == 11.0
     window.on_sent(3, 3, MAX_INITIAL_BYTES // 2, 3.0)
-    assert window.query_at() == -inf
+    assert window.next_query_at() == -inf
 
 
 def test_late_query_does_not_shrink_a_window_that_was_never_full():
@@ -123,8 +123,8 @@ def test_light_traffic_causes_no_query():
     window = SendWindow(30.0)
     for second in range(1_000):
         window.on_sent(second + 1, second + 1, 1_000, float(second))
-        assert window.query_at() == inf
-    assert window.unconfirmed <= 32 * 1_250
+        assert window.next_query_at() == inf
+    assert window.unconfirmed_bytes <= 32 * 1_250
     assert window.limit == INITIAL_BYTES
 
 
@@ -134,8 +134,8 @@ def test_query_range_excludes_chunks_on_the_bulk_lane():
     window.on_sent(3, 9, SIZE, 2.0)
     # Sequence numbers 10 to 50 are chunks of a large message.
     window.on_sent(51, 52, SIZE, 3.0)
-    run = window.oldest(1 << 20)
+    run = window.oldest_range(1 << 20)
     assert (run.first, run.last, run.sent_at) == (1, 9, 2.0)
-    assert window.oldest(4).last == 2
+    assert window.oldest_range(4).last == 2
     window.confirm(9, 3.0, 4.0)
-    assert window.oldest(1).last == 52
+    assert window.oldest_range(1).last == 52

@@ -23,7 +23,7 @@ def visibility_of(me, algorithm=SignatureAlgorithm.NONE):
 def test_legacy_member_cannot_link_with_an_instance_name():
     visibility = visibility_of(INSTANCE)
     assert not visibility.member_alive(OLD)
-    assert visibility.unaware == {member_key(OLD.node_id): OLD.node_id}
+    assert visibility.unaware_peers == {member_key(OLD.node_id): OLD.node_id}
 
 
 def test_legacy_member_cannot_link_with_an_unsupported_signature():
@@ -40,17 +40,17 @@ def test_legacy_member_cannot_link_with_an_unsupported_signature():
 def test_all_other_combinations_can_link(me, record):
     visibility = visibility_of(me)
     assert visibility.member_alive(record)
-    assert not visibility.unaware
+    assert not visibility.unaware_peers
 
 
 def test_legacy_member_stops_being_unaware_once_upgraded_or_gone():
     visibility = visibility_of(INSTANCE)
     visibility.member_alive(OLD)
     assert visibility.member_alive(NEW)
-    assert not visibility.unaware
+    assert not visibility.unaware_peers
     visibility.member_alive(OLD)
     visibility.member_gone(OLD.node_id)
-    assert not visibility.unaware
+    assert not visibility.unaware_peers
 
 
 def test_any_compatible_member_may_suspect_a_legacy_one_among_instances():

@@ -28,7 +28,7 @@ def discovered(records):
     table = MemberTable(records[0], lambda: WALL_MS)
     for each in records[1:]:
         member = table.add(each)
-        member.reported = MemberState.ALIVE
+        member.reported_state = MemberState.ALIVE
     return table
 
 

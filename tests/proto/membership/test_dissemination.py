@@ -27,7 +27,7 @@ def test_first_join_is_relayed_immediately_and_later_ones_are_batched():
     assert rig.swim.wake_at == rig.now + dissemination.FLUSH_INTERVAL_S
     effects = rig.run(dissemination.FLUSH_INTERVAL_S, alive="ab", step=0.01)
     (frame,) = sent(effects, StateUpdates, "b")
-    assert [one.subject for one in frame.updates] == [key("y"), key("z")]
+    assert [one.target for one in frame.updates] == [key("y"), key("z")]
 
 
 def test_join_link_gets_no_updates_and_catches_up_by_push_pull():
@@ -154,8 +154,8 @@ def test_least_sent_then_newest_updates_are_piggybacked_first():
         queue.add(state_update(f"n{i}", ALIVE))
     first = queue.select(10, UNRELATED)
     second = queue.select(10, UNRELATED)
-    assert first[0].subject == member_key(node_id("n59"))
-    assert not {f.subject for f in first} & {f.subject for f in second}
+    assert first[0].target == member_key(node_id("n59"))
+    assert not {f.target for f in first} & {f.target for f in second}
 
 
 def test_updates_about_the_receiver_are_piggybacked_first():
@@ -165,7 +165,7 @@ def test_updates_about_the_receiver_are_piggybacked_first():
         queue.add(state_update(f"n{i}", ALIVE))
     suspect = member_key(node_id("suspect"))
     for _ in range(3):
-        assert queue.select(10, suspect)[0].subject == suspect
+        assert queue.select(10, suspect)[0].target == suspect
 
 
 def test_probe_with_updates_fits_in_1100_bytes():

@@ -105,7 +105,7 @@ def test_updates_about_an_excess_instance_are_not_relayed(node):
         announce(node, shop(number))
     sent = [each.message for each in of(node.advance(2.0), Send) if each.peer == node_id("b")]
     subjects = {
-        one.subject for each in sent if isinstance(each, StateUpdates) for one in each.updates
+        one.target for each in sent if isinstance(each, StateUpdates) for one in each.updates
     }
     assert member_key(node_id("shop#5")) in subjects
     assert member_key(node_id("shop#9")) not in subjects

@@ -6,7 +6,7 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.membership import members as members_module
 from plumtree_quic.proto.membership.members import (
-    EPOCH_SKEW_MAX_MS,
+    MAX_EPOCH_SKEW_MS,
     MAX_INCARNATION_STEP,
     MemberTable,
 )
@@ -35,7 +35,7 @@ def add_member(table, name, **fields):
     new = record(name, **fields)
     assert table.rejection_reason(new) is None
     entry = table.add(new)
-    entry.reported = MemberState.ALIVE
+    entry.reported_state = MemberState.ALIVE
     return entry
 
 
@@ -66,7 +66,7 @@ def test_expired_record_is_rejected(table):
 
 
 def test_epoch_more_than_a_day_ahead_is_rejected(table):
-    ahead = WALL_MS + EPOCH_SKEW_MAX_MS
+    ahead = WALL_MS + MAX_EPOCH_SKEW_MS
     assert table.rejection_reason(record("a", epoch=ahead)) is None
     assert table.rejection_reason(record("a", epoch=ahead + 1)) == "epoch more than 24 h ahead"
 
@@ -131,7 +131,7 @@ def test_counts_follow_states(table):
         (MemberState.LEFT, 1, 1),
     ):
         table.set_state(entry, state)
-        entry.reported = state
+        entry.reported_state = state
         assert (table.alive_count(), table.known_count()) == (alive, known)
 
 

@@ -322,7 +322,7 @@ def test_local_health_does_not_stretch_a_confirmed_suspicion():
 
 def test_isolated_node_probes_all_neighbors_before_suspecting_one():
     rig = Rig("a", "b", "c")
-    rig.swim._prober.links[node_id("a")].due = rig.swim._timer.set(rig.now + 0.6)
+    rig.swim._prober.links[node_id("a")].check_at = rig.swim._timer.set(rig.now + 0.6)
     rig.swim._prober.links[node_id("a")].idle_s = 0.6
     # The other links are silent, too, but no probe is due on them.
     effects = rig.run(1.15)
@@ -370,7 +370,7 @@ def test_link_that_recovers_in_time_causes_no_suspicion():
 
 def test_closing_an_unwanted_link_causes_no_suspicion():
     rig = Rig("a", "b")
-    rig.swim.link_down(node_id("a"), rig.now, wanted=False)
+    rig.swim.link_down(node_id("a"), rig.now, expect_reconnect=False)
     assert not of(rig.run(30.0, alive=("b",)), MemberSuspected)
 
 

@@ -97,7 +97,7 @@ def test_differing_buckets_are_sent_and_requested():
     other.add(record("x"))
     (entries,) = sent(rig.receive("a", BucketHashes(other.bucket_hashes())), MemberEntries)
     assert entries.buckets == (key("x")[0],)
-    assert entries.answer
+    assert entries.wants_reply
 
 
 def test_entries_get_one_reply_and_unknown_members_are_fetched():

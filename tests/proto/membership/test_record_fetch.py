@@ -50,14 +50,16 @@ def test_joiner_fetches_neighbors_from_the_seed_and_the_rest_from_them():
         effects = rig.flush()
         for peer in requested:
             for message in sent(effects, RecordsRequest, peer):
-                assert len(message.keys) <= record_fetch.UNKNOWN_PER_LINK
+                assert len(message.keys) <= record_fetch.MAX_SPECULATIVE_PER_LINK
                 requested[peer] += message.keys
                 names = [name for name in UNKNOWN if key(name) in message.keys]
                 rig.receive(peer, Records(tuple(map(record, names))))
     assert requested["s"] == []
     every = [*requested["n03"], *requested["n05"]]
     assert len(every) == len(set(every)) == 58
-    assert abs(len(requested["n03"]) - len(requested["n05"])) <= record_fetch.UNKNOWN_PER_LINK
+    assert (
+        abs(len(requested["n03"]) - len(requested["n05"])) <= record_fetch.MAX_SPECULATIVE_PER_LINK
+    )
     assert rig.swim.fetcher.unknown_count() == 0
     assert rig.table.alive_count() == 62
 
@@ -127,7 +129,7 @@ def test_joiner_without_neighbors_fetches_from_the_seed():
 def test_members_listed_by_a_lost_seed_are_still_fetched():
     rig = joiner(*UNKNOWN, near=("n03", "n05"))
     rig.flush()
-    rig.swim.link_down(node_id("s"), rig.now, wanted=False)
+    rig.swim.link_down(node_id("s"), rig.now, expect_reconnect=False)
     assert rig.swim.fetcher.unknown_count() == 60
     rig.link("t")
     rig.receive("t", member_entries("n03", "n05"))

@@ -5,15 +5,15 @@ from random import Random
 
 from plumtree_quic.proto.effects import DialSeed
 from plumtree_quic.proto.membership.seeds import (
-    DEAD_BACKOFF_MAX_S,
     DEAD_BACKOFF_NON_NEIGHBOR_S,
     DEAD_TTL_S,
     KNOWN_PEERS_BURST,
+    MAX_DEAD_BACKOFF_S,
     MAX_DEAD_INSTANCES,
+    MAX_JOINED_BACKOFF_S,
+    MAX_REDIRECT_BACKOFF_S,
     MAX_REDIRECTS,
-    REDIRECT_BACKOFF_MAX_S,
-    SEED_BACKOFF_JOINED_MAX_S,
-    SEED_BACKOFF_MAX_S,
+    MAX_SEED_BACKOFF_S,
     Seeds,
 )
 from tests.rigs.membership import node_id
@@ -53,7 +53,7 @@ def test_dead_seed_is_retried_forever_with_backoff():
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert len(times) > 100
     assert min(gaps) >= 1.0
-    assert max(gaps) <= SEED_BACKOFF_MAX_S
+    assert max(gaps) <= MAX_SEED_BACKOFF_S
     assert max(gaps[:3]) < max(gaps)
 
 
@@ -136,7 +136,7 @@ def test_hostname_seed_is_resolved_at_least_every_five_minutes():
             due = dialer.wake_at
             effects = dialer.advance(due)
         assert effects == [DialSeed("seed.example:1")]
-        assert 149.0 < due - now <= SEED_BACKOFF_JOINED_MAX_S
+        assert 149.0 < due - now <= MAX_JOINED_BACKOFF_S
         dialer.on_connected("seed.example:1", due)
         now = due
 
@@ -149,8 +149,8 @@ def test_dead_seed_is_retried_less_often_in_a_large_cluster():
     dialer.on_failed("a:1", 0.0)
     times = [when for when, _ in run_timers(dialer, 36_000.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
-    assert SEED_BACKOFF_MAX_S < max(gaps) <= SEED_BACKOFF_JOINED_MAX_S
-    assert times[-1] > 36_000.0 - SEED_BACKOFF_JOINED_MAX_S
+    assert MAX_SEED_BACKOFF_S < max(gaps) <= MAX_JOINED_BACKOFF_S
+    assert times[-1] > 36_000.0 - MAX_JOINED_BACKOFF_S
 
 
 def test_many_dead_targets_share_one_dial_per_second_without_starvation():
@@ -208,8 +208,8 @@ def test_dead_member_is_redialed_with_backoff_up_to_five_minutes():
     times = [when for when, _ in run_timers(dialer, 7_200.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert times[0] <= 5.0
-    assert max(gaps) <= DEAD_BACKOFF_MAX_S
-    assert min(gaps[10:]) >= DEAD_BACKOFF_MAX_S / 2
+    assert max(gaps) <= MAX_DEAD_BACKOFF_S
+    assert min(gaps[10:]) >= MAX_DEAD_BACKOFF_S / 2
 
 
 def test_dead_member_is_dialed_at_its_addresses_round_robin():
@@ -242,7 +242,7 @@ def test_dead_members_expire_after_a_day():
     dialer.member_alive(node_id("a"), ("a:1",))
     dialer.member_dead(node_id("a"), 0.0)
     times = [when for when, _ in run_timers(dialer, 3 * DEAD_TTL_S)]
-    assert max(times) <= DEAD_TTL_S + DEAD_BACKOFF_MAX_S
+    assert max(times) <= DEAD_TTL_S + MAX_DEAD_BACKOFF_S
     assert dialer.wake_at is None
 
 
@@ -295,23 +295,23 @@ def test_seed_that_rejected_the_certificate_is_not_dialed_for_30_s():
 def test_shed_joiner_tries_all_addresses_with_backoff():
     dialer = seeds()
     dialer.member_alive(node_id("s"), ("s:1",))
-    dialer.on_shed("s:1", ("a:1", "b:1", "me:1"), 0.0)
+    dialer.on_redirect("s:1", ("a:1", "b:1", "me:1"), 0.0)
     dials = run_timers(dialer, 120.0)
     assert {address for _, address in dials[:4]} == {"s:1", "a:1", "b:1"}
     gaps = [b - a for (a, _), (b, _) in itertools.pairwise(dials)]
     assert min(gaps) >= 0.1
-    assert REDIRECT_BACKOFF_MAX_S - 1 < max(gaps) <= REDIRECT_BACKOFF_MAX_S
+    assert MAX_REDIRECT_BACKOFF_S - 1 < max(gaps) <= MAX_REDIRECT_BACKOFF_S
     dialer.on_joined()
     assert run_timers(dialer, 240.0, now=120.0) == []
 
 
 def test_redirects_are_bounded_and_alternate_with_own_seeds():
     dialer = seeds()
-    dialer.on_shed("s:1", [f"n0-{each}:1" for each in range(16)], 0.0)
+    dialer.on_redirect("s:1", [f"n0-{each}:1" for each in range(16)], 0.0)
     for number in range(1, 20):
         redirects = [f"n{number}-{each}:1" for each in range(16)]
-        dialer.on_shed("n0-0:1", redirects, 0.0)
-    dialer.on_shed("t:1", ("n20-0:1",), 0.0)
+        dialer.on_redirect("n0-0:1", redirects, 0.0)
+    dialer.on_redirect("t:1", ("n20-0:1",), 0.0)
     dials = [address for _, address in run_timers(dialer, 2_000.0)]
     assert len(set(dials)) == MAX_REDIRECTS + 2
     ours = [at for at, address in enumerate(dials) if address in ("s:1", "t:1")]
@@ -322,11 +322,11 @@ def test_redirects_are_bounded_and_alternate_with_own_seeds():
 def test_seeds_that_shed_the_joiner_are_bounded():
     dialer = seeds()
     for number in range(2 * MAX_REDIRECTS):
-        dialer.on_shed(f"s{number}:1", (), 0.0)
+        dialer.on_redirect(f"s{number}:1", (), 0.0)
     assert len({address for _, address in run_timers(dialer, 2_000.0)}) == MAX_REDIRECTS
 
 
 def test_seed_that_redirects_only_to_the_joiner_is_retried():
     dialer = seeds()
-    dialer.on_shed("s:1", ("me:1",), 0.0)
+    dialer.on_redirect("s:1", ("me:1",), 0.0)
     assert {address for _, address in run_timers(dialer, 10.0)} == {"s:1"}

@@ -23,7 +23,7 @@ from plumtree_quic.proto.effects import (
     Strike,
 )
 from plumtree_quic.proto.membership import members as members_module
-from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS, MAX_INCARNATION_STEP
+from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS, MAX_INCARNATION_STEP
 from tests.rigs.membership import WALL_MS, node_id, record, state_update
 from tests.rigs.swim import (
     ALIVE,
@@ -105,7 +105,7 @@ def test_member_has_one_vote_per_incarnation():
     members(rig, "x", "b", "c", "d")
     for stamp in range(10):
         again = wire.build_update(
-            subject=key("x"),
+            target=key("x"),
             epoch=1,
             incarnation=0,
             state=SUSPECT,
@@ -203,7 +203,7 @@ def test_third_party_cannot_refute_a_suspicion():
     rig.updates("a", state_update("x", SUSPECT, signer="a"))
     # "b" lists x as alive, but has no newer update from x.
     effects = rig.receive(
-        "b", MemberEntries((key("x")[0],), (MemberEntry(key("x"), 1, 0, ALIVE),), answer=False)
+        "b", MemberEntries((key("x")[0],), (MemberEntry(key("x"), 1, 0, ALIVE),), wants_reply=False)
     )
     effects += rig.updates("b", state_update("x", ALIVE))
     effects += rig.run(REPORT_DELAY_S, alive=("a", "b"))
@@ -273,7 +273,7 @@ def test_relaying_an_excessive_incarnation_earns_no_strike():
 def test_leave_from_far_in_the_future_is_rejected():
     """Otherwise no node could ever come back under that name."""
     rig = Rig("a", "b")
-    ahead = WALL_MS + EPOCH_SKEW_MAX_MS
+    ahead = WALL_MS + MAX_EPOCH_SKEW_MS
     effects = rig.updates("a", state_update("b", LEFT, epoch=ahead + 1))
     assert not of(effects, MemberLeft)
     assert rig.table.get(key("b")).rank == (1, 0)

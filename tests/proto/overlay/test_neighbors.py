@@ -221,12 +221,12 @@ def test_unreachable_member_is_missing_in_a_mesh_but_replaced_on_rings():
         converge(overlay)
         gone = node_id("n000" if count == 5 else ring_order(0, [*names(60), "me"], "me")[0])
         feed(overlay, overlay.link_down(gone, 5.0), 5.0, link=False)
-        assert overlay.missing() == [gone]
+        assert overlay.missing_neighbors() == [gone]
         feed(overlay, overlay.unreachable(gone, 5.1), 5.1)
-        assert overlay.missing() == missing
+        assert overlay.missing_neighbors() == missing
         # Suspects are reported separately.
         feed(overlay, overlay.member_suspect(gone, 5.2), 5.2)
-        assert overlay.missing() == []
+        assert overlay.missing_neighbors() == []
 
 
 def test_neighbor_without_a_hello_in_one_second_gets_a_substitute():
@@ -279,21 +279,21 @@ def test_nearest_neighbors_on_the_first_ring_are_protected():
     nearest = [node_id(order[at]) for at in (0, -1, 1, -2)]
     for count in (0, 2, 4):
         config = PlumtreeConfig(use_hash_ring=True, max_protected_neighbors=count)
-        assert list(overlay_of(60, config=config).protected()) == nearest[:count]
+        assert list(overlay_of(60, config=config).protected_neighbors()) == nearest[:count]
 
 
 @shows_effect_of("use_hash_ring", "protect_ring_neighbors")
 def test_ring_neighbors_are_protected_only_if_configured():
     for ring, protect in ((True, True), (True, False), (False, True)):
         config = PlumtreeConfig(use_hash_ring=ring, protect_ring_neighbors=protect)
-        assert bool(overlay_of(60, config=config).protected()) is (ring and protect)
+        assert bool(overlay_of(60, config=config).protected_neighbors()) is (ring and protect)
 
 
 def test_protection_moves_on_when_a_neighbor_is_suspected():
     overlay = overlay_of(60, config=PlumtreeConfig(use_hash_ring=True))
     order = ring_order(0, [*names(60), "me"], "me")
     overlay.member_suspect(node_id(order[0]), 1.0)
-    assert overlay.protected()[0] == node_id(order[1])
+    assert overlay.protected_neighbors()[0] == node_id(order[1])
 
 
 def test_ring_positions_are_stable_across_versions():
@@ -333,14 +333,14 @@ def test_ring_neighbors_monitor_each_other():
 def test_joiner_finds_its_neighbors_from_keys_alone():
     unknown = names(200)
     overlay = Overlay(node_id("me"), PlumtreeConfig(), Random(1))
-    chosen = overlay.choose([member_key(node_id(name)) for name in unknown])
+    chosen = overlay.likely_neighbors([member_key(node_id(name)) for name in unknown])
     assert {member_key(node_id(name)) for name in neighbors([*unknown, "me"], "me")} <= set(chosen)
     # One spare on each side of every ring.
     assert len(chosen) <= 4 * RINGS + 2
     # Unknown members that are farther away than known ones are not chosen.
     half = overlay_of(100)
     rest = [member_key(node_id(name)) for name in unknown[100:]]
-    more = half.choose(rest)
+    more = half.likely_neighbors(rest)
     near = neighbors([*unknown, "me"], "me") - set(names(100))
     assert {member_key(node_id(name)) for name in near} <= set(more)
     assert len(more) < len(chosen)
@@ -348,22 +348,22 @@ def test_joiner_finds_its_neighbors_from_keys_alone():
 
 def test_joiner_of_a_small_cluster_chooses_all_members():
     keys = [member_key(node_id(name)) for name in names(MAX_MESH_MEMBERS - 1)]
-    assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).choose(keys) == keys
-    assert len(overlay_of(5).choose(keys)) < len(keys)
+    assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).likely_neighbors(keys) == keys
+    assert len(overlay_of(5).likely_neighbors(keys)) < len(keys)
 
 
 def test_joiner_defers_links_and_skips_the_mesh_in_a_large_cluster():
     overlay = Overlay(node_id("me"), PlumtreeConfig(), Random(1))
     overlay.pause()
     assert [e for n in names(5) for e in overlay.member_alive(node_id(n), ("x:1",), 0.0)] == []
-    assert not overlay.is_up()
+    assert not overlay.is_connected()
     effects = overlay.resume(100, 1.0)
     assert {type(each) for each in effects} == {Connect}
     assert not overlay.is_mesh()
-    assert not overlay.is_up()
+    assert not overlay.is_connected()
     for effect in effects:
         overlay.link_up(effect.peer, 1.1)
-    assert overlay.is_up()
+    assert overlay.is_connected()
     # The size estimate turns out to be wrong.
     overlay.set_size_estimate(0, 2.0)
     assert overlay.is_mesh()
@@ -377,7 +377,7 @@ def test_shedding_member_stays_desired_and_gets_a_substitute():
     assert [each for each in effects if isinstance(each, Connect)]
     assert overlay.wants(node_id(first))
     feed(overlay, effects, 1.0)
-    assert overlay.is_up()
+    assert overlay.is_connected()
     # It accepts the link after all, so the substitute is dropped.
     overlay.link_up(node_id(first), 2.0)
     converge(overlay, 2.0)
@@ -394,9 +394,9 @@ def test_replaced_links_are_dropped_first():
 
 
 def test_link_limit_is_three_times_the_neighbors_or_two_meshes():
-    assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).links_max == 3 * (2 * RINGS + 2)
+    assert Overlay(node_id("me"), PlumtreeConfig(), Random(1)).max_links == 3 * (2 * RINGS + 2)
     small = PlumtreeConfig(eager_fanout=1, lazy_fanout=1)
-    assert Overlay(node_id("me"), small, Random(1)).links_max == 2 * MAX_MESH_MEMBERS
+    assert Overlay(node_id("me"), small, Random(1)).max_links == 2 * MAX_MESH_MEMBERS
 
 
 def test_large_link_surplus_closes_faster_than_one_per_second():

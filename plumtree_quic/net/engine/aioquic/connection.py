@@ -96,7 +96,7 @@ class GuardedConnection(quic.QuicConnection):
         super().__init__(configuration=configuration, **kwargs)
         silence(self)
         self._local_max_streams_bidi.value = self._local_max_streams_bidi.sent = 0
-        self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.streams_max
+        self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.max_streams
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
@@ -289,7 +289,7 @@ class GuardedConnection(quic.QuicConnection):
             if limit and delivered + window - limit >= window // 2:
                 stream.max_stream_data_local = delivered + window
                 self._limits_due = True
-        consumed, window = self._local_max_data_consumed, self._settings.link_window_bytes
+        consumed, window = self._local_max_data_consumed, self._settings.connection_window_bytes
         if consumed + window - self._local_max_data.value >= window // 2:
             self._local_max_data.value = consumed + window
             self._limits_due = True

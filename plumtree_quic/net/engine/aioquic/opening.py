@@ -70,7 +70,7 @@ def _configuration(
         connection_id_length=CONNECTION_ID_BYTES,
         idle_timeout=settings.idle_timeout_s,
         initial_rtt=settings.initial_rtt_s,
-        max_data=settings.link_window_bytes,
+        max_data=settings.connection_window_bytes,
         max_stream_data=settings.stream_window_bytes,
         max_datagram_size=HANDSHAKE_PACKET_BYTES,
         congestion_control_algorithm=congestion.NAME,

@@ -247,7 +247,7 @@ class MutualTlsContext(tls.Context):
             raise CheckFailed(11, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer)
         self._mark_passed(11)
         local_id = None if policy.allow_own_identity else credentials.node_id
-        check_expected_peer(peer, local_id, policy.expected)
+        check_expected_peer(peer, local_id, policy.expected_peer)
         key_id = key_id_of(leaf.public_bytes(Encoding.DER))
         if policy.admit is not None and not policy.admit(peer, key_id):
             raise CheckFailed(12, Alert.ACCESS_DENIED, "not admitted", peer)

@@ -64,12 +64,12 @@ def make_core(handover: Handover, path_settings: PathSettings, now: float) -> An
         peer_address_validated=True,
         active_connection_id_limit=_MAX_CONNECTION_IDS,
         max_datagram_size=path_settings.packet_bytes,
-        probe_datagram_size=path_settings.packet_bytes_max > path_settings.packet_bytes,
+        probe_datagram_size=path_settings.max_packet_bytes > path_settings.packet_bytes,
         idle_timeout=settings.idle_timeout_s,
         ack_delay_exponent=_ACK_DELAY_EXPONENT,
         max_datagram_frame_size=65_535,
         peer_max_datagram_frame_size=None,
-        connection_receive_window=settings.link_window_bytes,
+        connection_receive_window=settings.connection_window_bytes,
         connection_send_limit=0,
         stream_receive_window=settings.stream_window_bytes,
         stream_send_limit_bidi_local=0,
@@ -77,7 +77,7 @@ def make_core(handover: Handover, path_settings: PathSettings, now: float) -> An
         stream_send_limit_uni=0,
         max_stream_reassembly=settings.stream_window_bytes,
         local_max_streams_bidi=0,
-        local_max_streams_uni=settings.streams_max,
+        local_max_streams_uni=settings.max_streams,
         peer_max_streams_bidi=0,
         peer_max_streams_uni=0,
         initial_rtt=settings.initial_rtt_s,
@@ -87,20 +87,20 @@ def make_core(handover: Handover, path_settings: PathSettings, now: float) -> An
     _install_keys(core, handover)
     peer = handover.peer_limits
     core.apply_peer_transport_parameters(
-        peer.data,
+        peer.max_data,
         # We open no bidirectional streams, so their three limits are irrelevant.
         0,
         0,
-        peer.stream_data_uni,
+        peer.max_stream_data_uni,
         0,
-        peer.streams_uni,
+        peer.max_streams_uni,
         _ACK_DELAY_EXPONENT,
         peer.ack_delay_s,
         peer.idle_timeout_s,
         peer.datagram_frame_bytes,
         handover.reset_token or None,
-        peer.connection_ids,
-        max_udp_payload_size=path_settings.packet_bytes_max,
+        peer.max_connection_ids,
+        max_udp_payload_size=path_settings.max_packet_bytes,
     )
     core.handshake_complete()
     return core

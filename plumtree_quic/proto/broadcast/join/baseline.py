@@ -21,7 +21,7 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S, FirstSync
 from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
-from plumtree_quic.proto.broadcast.lost import LostMessages
+from plumtree_quic.proto.broadcast.lost import LostMessageCounter
 from plumtree_quic.proto.broadcast.missing import MAX_ANNOUNCED_IDS, MissingRanges
 from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Stream, Streams
 from plumtree_quic.proto.broadcast.sync.anti_entropy import MAX_DIGEST_RANGES_PER_ENTRY, AntiEntropy
@@ -43,7 +43,7 @@ class JoinBaseline:
     """
 
     recovery: RestartRecovery
-    _lost: LostMessages
+    _lost: LostMessageCounter
     _links: TreeLinks
     _streams: Streams
     _hashes: SeenHashes
@@ -119,28 +119,28 @@ class JoinBaseline:
     ) -> None:
         """Handle a sync request, which may come from a joining peer."""
         peer = link.peer
-        if frame.joins and not self._first_sync.is_done:
+        if frame.is_joining and not self._first_sync.is_done:
             # From now on this node counts as joined, even if it restarts before its baseline is
             # set.
             effects.append(BaselineSet())
             for other in self._first_sync.on_joiner(peer, self._links.by_peer, now):
                 self._sync.start_first_sync(other, now, effects, joins=True)
-        if frame.joins:
+        if frame.is_joining:
             self._sync.on_peer_restarted(peer, self.recovery.on_returned(peer, now))
         elif (synced_until := self.recovery.on_returned_elsewhere(peer, now)) is not None:
-            self._sync.send_missed(peer, synced_until, effects)
+            self._sync.send_outage_digest(peer, synced_until, effects)
         self._sync.on_hashes(peer, frame, now, effects)
 
     def on_digest(self, link: TreeLink, frame: Digest, now: float, effects: list[Effect]) -> None:
         """Handle a digest, which either offers messages or supplies the baseline."""
         self._counters.digests_received += 1
-        if frame.last and frame.round:
+        if frame.is_last and frame.round:
             self._sync.on_digest_complete(link.peer)
         if self._first_sync.is_done:
             self._pull_unseen(link, frame, now, effects)
         elif self._first_sync.on_digest(link.peer, frame, now):
             self._extend_baseline(frame, now, effects)
-            if frame.last:
+            if frame.is_last:
                 self.finish(now, effects, from_member=True)
 
     def _extend_baseline(self, frame: Digest, now: float, effects: list[Effect]) -> None:
@@ -162,8 +162,8 @@ class JoinBaseline:
                 continue
             ranges = list(entry.held[-MAX_DIGEST_RANGES_PER_ENTRY:])
             stream.origin.baseline_at = now
-            self._hashes.touch(stream.key)
-            if ranges[0][0] > 1 and not frame.past:
+            self._hashes.invalidate(stream.key)
+            if ranges[0][0] > 1 and not frame.seen_only:
                 ranges.insert(0, (1, ranges[0][0] - 1))
             for span in ranges:
                 if len(stream.seen) >= MAX_GAPS:
@@ -200,11 +200,11 @@ class JoinBaseline:
         self, link: TreeLink, frame: Digest, now: float, effects: list[Effect]
     ) -> None:
         """Pull the messages in a digest that this node has not seen."""
-        if frame.past:
+        if frame.seen_only:
             return
         # Round 0 marks an unsolicited digest of the messages that this node missed while down.
-        if frame.round == 0 and self._sync.supports_missed(link.peer):
-            self._recover_missed(link, frame, now, effects)
+        if frame.round == 0 and self._sync.supports_outage_digest(link.peer):
+            self._on_outage_digest(link, frame, now, effects)
             return
         is_source = link.peer == self._first_sync.source
         for entry in frame.entries:
@@ -221,7 +221,7 @@ class JoinBaseline:
             self._puller.add(link.peer, entry, now)
         self._pull(link, now, effects)
 
-    def _recover_missed(
+    def _on_outage_digest(
         self, link: TreeLink, frame: Digest, now: float, effects: list[Effect]
     ) -> None:
         """Remove the messages missed during a restart from the baseline, and fetch them."""
@@ -244,7 +244,7 @@ class JoinBaseline:
         Otherwise the first neighbor could suppress future messages. Even an honest digest can
         include messages that reached the neighbor after link-up.
         """
-        budget = MAX_ANNOUNCED_IDS - self._missing.announced_ids(link.peer)
+        budget = MAX_ANNOUNCED_IDS - self._missing.announced_id_count(link.peer)
         start = first
         for span in [*stream.baseline.missing(first, last), (last + 1, last + 1)]:
             end = min(span[0] - 1, start + budget - 1)
@@ -258,7 +258,7 @@ class JoinBaseline:
         for span in stream.baseline.within(first, last):
             stream.seen.remove(*span)
         stream.baseline.remove(first, last)
-        self._hashes.touch(stream.key)
+        self._hashes.invalidate(stream.key)
         effects.append(FloorMoved(*stream.key, tuple(stream.baseline.ranges())))
 
     def request_history(self, now: float) -> list[Effect]:

@@ -85,7 +85,7 @@ class FirstSync:
     def on_digest(self, peer: NodeId, page: Digest, now: float) -> bool:
         """Return whether `page` is part of the baseline. Other pages are buffered."""
         pages = self._joiners.get(peer)
-        if pages is not None and not (pages and pages[-1].last):
+        if pages is not None and not (pages and pages[-1].is_last):
             if len(pages) < MAX_BUFFERED_PAGES:
                 pages.append(page)
             return False

@@ -139,10 +139,10 @@ class AntiEntropy:
     _replying: dict[NodeId, None] = attrs.field(factory=dict, init=False)
     # Peers with a deferred request.
     _deferred: dict[NodeId, None] = attrs.field(factory=dict, init=False)
-    _digest_bucket: TokenBucket = attrs.field(
+    _digest_limiter: TokenBucket = attrs.field(
         factory=lambda: TokenBucket(DIGEST_BYTES_PER_S, DIGEST_BYTES_BURST), init=False
     )
-    _sync_at: float = attrs.field(default=inf, init=False)
+    _periodic_sync_at: float = attrs.field(default=inf, init=False)
     oldest_ms: int = attrs.field(default=0, init=False)
     has_baseline: bool = attrs.field(default=False, init=False)
 
@@ -154,7 +154,7 @@ class AntiEntropy:
         `supports_cutoff` is true if the peer speaks wire version 1.2 or later.
         """
         self._links[peer] = _SyncLink(peer, now, supports_cutoff)
-        if self._sync_at == inf:
+        if self._periodic_sync_at == inf:
             self._schedule_periodic(now)
 
     def link_down(self, peer: NodeId) -> None:
@@ -167,7 +167,7 @@ class AntiEntropy:
     def start_first_sync(
         self, peer: NodeId, now: float, effects: list[Effect], *, joins: bool
     ) -> None:
-        """Send a link's first request, once. Set `joins` if this node needs a baseline."""
+        """Send a link's first request, once. Set `is_joining` if this node needs a baseline."""
         link = self._links[peer]
         if not link.first_sync_started:
             link.first_sync_started = True
@@ -193,7 +193,7 @@ class AntiEntropy:
         """Return when the newest link came up, or -inf if there are no links."""
         return max((link.up_at for link in self._links.values()), default=-inf)
 
-    def joined_since(self, since: float) -> int:
+    def count_joined_since(self, since: float) -> int:
         """Count the peers that joined with no saved state at or after `since`."""
         return sum(link.joined_at >= since for link in self._links.values())
 
@@ -204,13 +204,13 @@ class AntiEntropy:
         """
         self._links[peer].synced_until = inf if synced_until is None else synced_until
 
-    def supports_missed(self, peer: NodeId) -> bool:
+    def supports_outage_digest(self, peer: NodeId) -> bool:
         """Return whether `peer` understands `send_outage_digest` (wire version 1.2)."""
         return self._links[peer].supports_cutoff
 
-    def send_missed(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
+    def send_outage_digest(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
         """Send a restarted `peer` a one-page digest of the messages received during its outage."""
-        if not self.supports_missed(peer):
+        if not self.supports_outage_digest(peer):
             return
         entries: list[DigestEntry] = []
         budget = DIGEST_PAGE_BYTES
@@ -247,13 +247,13 @@ class AntiEntropy:
         link.deferred = None
         self._deferred.pop(link.peer, None)
         # A joiner gets no cutoff, because its baseline must include idle origins.
-        link.oldest_ms, link.compared_at = 0 if frame.joins else frame.oldest_ms, now
-        differing = self._hashes.differing(frame.hashes, link.oldest_ms)
-        if frame.answer and differing:
+        link.oldest_ms, link.compared_at = 0 if frame.is_joining else frame.oldest_ms, now
+        differing = self._hashes.differing_buckets(frame.hashes, link.oldest_ms)
+        if frame.wants_reply and differing:
             self._send_hashes(link, now, effects)
         link.reply_round = frame.round
-        link.buckets, link.cursor, link.include_past = differing, None, frame.joins
-        if frame.joins:
+        link.buckets, link.cursor, link.include_past = differing, None, frame.is_joining
+        if frame.is_joining:
             link.joined_at = now
             if not differing and not self.has_baseline:
                 link.next_page_at = now + JOINER_REPLY_DELAY_S
@@ -263,15 +263,15 @@ class AntiEntropy:
 
     def _send_pages(self, now: float, effects: list[Effect]) -> None:
         """Send one page on each link with a reply in progress, subject to the rate limit."""
-        self._digest_bucket.refill(now)
+        self._digest_limiter.refill(now)
         for peer in tuple(self._replying):
-            if self._digest_bucket.level <= 0:
+            if self._digest_limiter.level <= 0:
                 return
             link = self._links[peer]
             if now < link.next_page_at:
                 continue
             del self._replying[peer]
-            self._digest_bucket.level -= self._send_page(link, effects)
+            self._digest_limiter.level -= self._send_page(link, effects)
             link.next_page_at = now + PAGE_INTERVAL_S
             if link.is_replying:
                 self._replying[peer] = None
@@ -285,7 +285,7 @@ class AntiEntropy:
         budget = DIGEST_PAGE_BYTES
         is_full = False
         while link.buckets and not is_full:
-            for key in self._hashes.streams_of(link.buckets[0], link.cursor, link.oldest_ms):
+            for key in self._hashes.streams_in_bucket(link.buckets[0], link.cursor, link.oldest_ms):
                 entries = self._entries_for(key, link)
                 size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
                 if size > budget or len(held) + len(past) + 2 > MAX_DIGEST_ENTRIES:
@@ -302,10 +302,12 @@ class AntiEntropy:
         last = not link.buckets
         link.is_replying = not last
         if past:
-            digest = Digest(tuple(past), last=last and not held, past=True, round=link.reply_round)
+            digest = Digest(
+                tuple(past), is_last=last and not held, seen_only=True, round=link.reply_round
+            )
             self._send_digest(link.peer, digest, effects)
         if held or not past:
-            digest = Digest(tuple(held), last=last, round=link.reply_round)
+            digest = Digest(tuple(held), is_last=last, round=link.reply_round)
             self._send_digest(link.peer, digest, effects)
         return DIGEST_PAGE_BYTES - budget + FRAME_OVERHEAD_BYTES
 
@@ -382,7 +384,7 @@ class AntiEntropy:
             # A peer with a shorter retention may have expired more origins.
             elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
             oldest_ms = max(self.oldest_ms, floor_to_minute(link.oldest_ms + elapsed_ms))
-        hashes = self._hashes.all(oldest_ms)
+        hashes = self._hashes.encode(oldest_ms)
         frame = DigestHashes(hashes, link.round, answer, joins, oldest_ms)
         effects.append(Send(link.peer, frame))
 
@@ -390,7 +392,7 @@ class AntiEntropy:
         for peer, due in list(self._scheduled.items()):
             if due > now:
                 continue
-            if self._missing.announced_ids(peer) > MAX_ANNOUNCED_IDS // 2:
+            if self._missing.announced_id_count(peer) > MAX_ANNOUNCED_IDS // 2:
                 self._scheduled[peer] = now + delay_s
                 continue
             del self._scheduled[peer]
@@ -404,13 +406,15 @@ class AntiEntropy:
     def _schedule_periodic(self, now: float) -> None:
         if self._config.enabled:
             # Jitter keeps nodes that started together from syncing in lockstep.
-            self._sync_at = now + self._config.sync_interval * self._rng.uniform(0.75, 1.25)
+            self._periodic_sync_at = now + self._config.sync_interval * self._rng.uniform(
+                0.75, 1.25
+            )
 
     # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""
-        deadline = self._sync_at
+        deadline = self._periodic_sync_at
         if self._scheduled:
             deadline = min(deadline, *self._scheduled.values())
         for peer in self._deferred:
@@ -420,7 +424,7 @@ class AntiEntropy:
                 deadline = min(deadline, link.compared_at + REPLY_INTERVAL_S)
         if self._replying:
             soonest = min(self._links[peer].next_page_at for peer in self._replying)
-            limiter = self._digest_bucket
+            limiter = self._digest_limiter
             if limiter.updated_at is not None and limiter.level <= 0:
                 # Wait until the level reaches one token rather than zero, to allow for rounding.
                 soonest = max(soonest, limiter.updated_at + (1.0 - limiter.level) / limiter.rate)
@@ -442,7 +446,7 @@ class AntiEntropy:
             self._send_pages(now, effects)
         if self._scheduled:
             self._start_scheduled(now, delay_s, effects)
-        if self._sync_at <= now:
+        if self._periodic_sync_at <= now:
             self._schedule_periodic(now)
             if self._links:
                 link = self._rng.choice(list(self._links.values()))

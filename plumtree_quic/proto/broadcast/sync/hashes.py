@@ -24,7 +24,7 @@ _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 
 class _Origin(Protocol):
     @property
-    def signed_ms(self) -> int: ...
+    def last_signed_ms(self) -> int: ...
 
 
 class _Stream(Protocol):
@@ -57,20 +57,20 @@ class SeenHashes:
         # Keyed by cutoff, in insertion order.
         self._hashes: dict[int, _Hashes] = {}
 
-    def open(self, key: StreamKey) -> None:
+    def add_stream(self, key: StreamKey) -> None:
         """Add a stream to its bucket."""
         self._buckets[key[0][0]][key] = None
 
-    def close(self, key: StreamKey) -> None:
+    def remove_stream(self, key: StreamKey) -> None:
         """Remove a stream from its bucket."""
         del self._buckets[key[0][0]][key]
-        self.touch(key)
+        self.invalidate(key)
 
-    def touch(self, key: StreamKey) -> None:
+    def invalidate(self, key: StreamKey) -> None:
         """Invalidate a stream's bucket after its seen set has changed."""
         self._dirty.add(key[0][0])
 
-    def all(self, oldest_ms: int = 0) -> bytes:
+    def encode(self, oldest_ms: int = 0) -> bytes:
         """Return the 256 hashes of 8 bytes each, concatenated."""
         if self._dirty:
             for cached in self._hashes.values():
@@ -86,15 +86,15 @@ class SeenHashes:
         if hashes.joined is None:
             for bucket, bucket_hash in enumerate(hashes.buckets):
                 if bucket_hash is None:
-                    hashes.buckets[bucket] = self._hash_of(bucket, oldest_ms)
+                    hashes.buckets[bucket] = self._hash_bucket(bucket, oldest_ms)
             hashes.joined = b"".join(cast(list[bytes], hashes.buckets))
         return hashes.joined
 
-    def _hash_of(self, bucket: int, oldest_ms: int) -> bytes:
+    def _hash_bucket(self, bucket: int, oldest_ms: int) -> bytes:
         if not self._buckets[bucket]:
             return _EMPTY
         digest = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
-        for key in self.streams_of(bucket, None, oldest_ms):
+        for key in self.streams_in_bucket(bucket, None, oldest_ms):
             ranges = self._streams[key].seen.ranges()
             if ranges:
                 numbers = (key[1], len(ranges), *(number for span in ranges for number in span))
@@ -102,19 +102,19 @@ class SeenHashes:
                 digest.update(b"".join([number.to_bytes(8, "big") for number in numbers]))
         return digest.digest()
 
-    def differing(self, hashes: bytes, oldest_ms: int = 0) -> list[int]:
+    def differing_buckets(self, hashes: bytes, oldest_ms: int = 0) -> list[int]:
         """Return the buckets that differ from a peer's `hashes`."""
-        local = self.all(oldest_ms)
+        local = self.encode(oldest_ms)
         if local == hashes:
             return []
         slices = (slice(start, start + HASH_BYTES) for start in range(0, len(local), HASH_BYTES))
         return [bucket for bucket, part in enumerate(slices) if local[part] != hashes[part]]
 
-    def streams_of(
+    def streams_in_bucket(
         self, bucket: int, after: StreamKey | None, oldest_ms: int = 0
     ) -> Iterator[StreamKey]:
         """Yield a bucket's streams in key order, starting after `after`."""
         for key in sorted(self._buckets[bucket]):
             is_next = after is None or key > after
-            if is_next and self._streams[key].origin.signed_ms >= oldest_ms:
+            if is_next and self._streams[key].origin.last_signed_ms >= oldest_ms:
                 yield key

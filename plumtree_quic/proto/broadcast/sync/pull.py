@@ -45,7 +45,7 @@ PAGE_BYTES = 28_672
 MIN_PAGE_IDS, MAX_PAGE_IDS = 4, 4_096
 # Messages per page until their size is known. If `max_message_size` exceeds MAX_UNCHUNKED_BYTES,
 # they may be chunks, so MIN_PAGE_IDS is used instead; two such pages queue 256 KiB at the peer.
-PAGE_IDS_INITIAL = 64
+INITIAL_PAGE_IDS = 64
 MAX_UNCHUNKED_BYTES = 65_536
 # After each page, the node pauses for this multiple of the page's processing time, so that catch-up
 # hogs neither a shared CPU nor the peers. The multiple decays to zero over PAUSE_DECAY_S.
@@ -54,7 +54,7 @@ PAUSE_DECAY_S = 20.0
 # Cap on each pause, because 100,000 individually signed messages already take half a minute.
 MAX_PAUSE_S = 0.1
 # Processing time is averaged over about this many pages.
-COST_PAGES = 8
+COST_AVERAGE_PAGES = 8
 # After MAX_FAILURES failed requests, back off for BACKOFF_S, doubling with each further failure.
 # Not tuned.
 MAX_FAILURES = 3
@@ -144,22 +144,22 @@ class PullPacer:
     spent_s: float = 0.0
     spent_pages: float = 0.0
     received_pages: float = 0.0
-    behind_since: float = 0.0
+    catch_up_started_at: float = 0.0
     requested_at: float = -inf
-    ids: int = 0
-    s_per_id: float = 0.0
+    last_page_ids: int = 0
+    delay_per_id_s: float = 0.0
 
     @property
     def resume_at(self) -> float:
         """When the next page may be requested."""
-        return self.requested_at + self.ids * self.s_per_id
+        return self.requested_at + self.last_page_ids * self.delay_per_id_s
 
     def record_work(self, spent_s: float) -> None:
         """Record the time spent processing the retransmissions received since the last call."""
         if self.received_pages:
             # Weight by pages rather than by calls, because the call that completes a page costs
             # more.
-            decay = max(0.0, 1 - self.received_pages / COST_PAGES)
+            decay = max(0.0, 1 - self.received_pages / COST_AVERAGE_PAGES)
             self.spent_s = decay * self.spent_s + spent_s
             self.spent_pages = decay * self.spent_pages + self.received_pages
             self.cost_s = self.spent_s / self.spent_pages
@@ -168,14 +168,14 @@ class PullPacer:
     def record_request(self, ids: int, full_page_ids: int, now: float) -> float:
         """Record a request for `ids` messages, and return when the next one is allowed."""
         if now - self.requested_at > PAGE_TIMEOUT_S:
-            self.behind_since = now
-        pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.behind_since) / PAUSE_DECAY_S)
+            self.catch_up_started_at = now
+        pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.catch_up_started_at) / PAUSE_DECAY_S)
         self.requested_at = now
-        self.ids = ids
+        self.last_page_ids = ids
         # An enlarged page (see `_PullLink.page_ids`) costs no more than a normal one.
         cost_s = self.cost_s * min(1.0, ids / full_page_ids)
         interval_s = cost_s + min(pause_factor * cost_s, MAX_PAUSE_S)
-        self.s_per_id = interval_s / ids
+        self.delay_per_id_s = interval_s / ids
         return now + interval_s
 
 
@@ -200,7 +200,7 @@ class Puller:
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
         may_be_chunked = self._config.max_message_size > MAX_UNCHUNKED_BYTES
-        page_ids = MIN_PAGE_IDS if may_be_chunked else PAGE_IDS_INITIAL
+        page_ids = MIN_PAGE_IDS if may_be_chunked else INITIAL_PAGE_IDS
         self._links[peer] = _PullLink(peer, page_ids, page_ids)
 
     def link_down(self, peer: NodeId) -> None:
@@ -265,8 +265,8 @@ class Puller:
             return []
         link = self._links[peer]
         max_ranges = self._config.sync.max_batch_size
-        range_budget = max_ranges - self._missing.digest_ranges(peer)
-        id_budget = 2 * link.page_ids - self._missing.digest_ids(peer)
+        range_budget = max_ranges - self._missing.digest_range_count(peer)
+        id_budget = 2 * link.page_ids - self._missing.digest_id_count(peer)
         if range_budget * 2 < max_ranges or id_budget < link.page_ids:
             return []
         if pacer.cost_s:
@@ -275,7 +275,7 @@ class Puller:
         if requests and pacer.cost_s:
             link.requested_at = now
             self.pull_at = pacer.record_request(link.page_ids - unused_ids, link.full_page_ids, now)
-        if not (requests or link.backlog or self._missing.digest_ranges(peer)):
+        if not (requests or link.backlog or self._missing.digest_range_count(peer)):
             if link.truncated and self._sync.made_progress(peer):
                 self._sync.schedule(peer, now, 0.0)
             link.truncated = False
@@ -360,7 +360,7 @@ class Puller:
         self.on_reply(peer, now)
         link = self._links[peer]
         # Such replies are cheap, so do not pause for them, and enlarge pages until messages arrive.
-        self.pacer.ids = max(0, self.pacer.ids - (span[1] - span[0] + 1))
+        self.pacer.last_page_ids = max(0, self.pacer.last_page_ids - (span[1] - span[0] + 1))
         link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
         state = self._entry_state(link, key)
         state.backoff.reset()

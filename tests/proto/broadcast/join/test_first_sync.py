@@ -150,7 +150,7 @@ def test_baseline_far_above_other_digests_is_lowered():
 
 
 def joiners_hashes(answer=False):
-    return DigestHashes(bytes(2048), 1, answer=answer, joins=True)
+    return DigestHashes(bytes(2048), 1, wants_reply=answer, is_joining=True)
 
 
 def test_another_joiner_sets_the_baseline_if_no_member_connects():
@@ -171,7 +171,7 @@ def test_member_baseline_takes_precedence_over_another_joiner():
     me.receive(P[0], joiners_hashes(), 0.01)
     me.receive(P[0], digest(("o", 1, ((4, 5),))), 0.01)
     (hashes,) = [e.message for e in me.link_up(P[1], 0.3) if isinstance(e, Send)]
-    assert hashes.joins
+    assert hashes.is_joining
     assert grafts(me.receive(P[1], digest(("o", 1, ((1, 90),)), ("a", 1, ((1, 7),))), 0.7)) == []
     assert has_seen(me, bundle(90))
     assert has_seen(me, bundle(7, origin="a"))
@@ -196,7 +196,7 @@ def test_reconnect_between_two_joiners_does_not_raise_the_baseline():
     me.link_down(P[0], 0.2)
     assert me.link_up(P[0], 0.3) == []
     (hashes,) = [e.message for e in me.advance(MEMBER_WAIT_S + 0.01) if isinstance(e, Send)]
-    assert not hashes.joins
+    assert not hashes.is_joining
     received = digest(("o", 1, ((1, 9),)))
     assert grafts(me.receive(P[0], received, 0.6)) == [(P[0], ((6, 9),), False)]
 
@@ -206,7 +206,7 @@ def test_reply_to_another_joiner_has_the_join_flag():
     me.link_up(P[0], 0.0)
     assert me.link_up(P[1], 0.0) == []
     replies = [e.message for e in me.receive(P[1], joiners_hashes(), 0.01) if isinstance(e, Send)]
-    assert [each.joins for each in replies if isinstance(each, DigestHashes)] == [True]
+    assert [each.is_joining for each in replies if isinstance(each, DigestHashes)] == [True]
 
 
 def test_unfinished_first_digest_times_out():
@@ -270,7 +270,9 @@ def test_sync_interval_sets_how_often_a_random_link_is_synced(interval):
     requested = []
     while me.next_deadline() < 1000.0:
         now = me.next_deadline()
-        requested += [(now, peer) for peer, d in sent(me.advance(now), DigestHashes) if d.answer]
+        requested += [
+            (now, peer) for peer, d in sent(me.advance(now), DigestHashes) if d.wants_reply
+        ]
         me.trees.rebalance()
     assert 1000 / interval * 0.8 <= len(requested) <= 1000 / interval * 1.25
     assert len({peer for _, peer in requested}) > 1

@@ -42,7 +42,7 @@ def join_after_ten_messages(peer, *, ended_at=None):
 
 def baseline_for(me, peer):
     me.link_up(peer, 11.0)
-    effects = me.receive(peer, DigestHashes(bytes(2_048), 1, joins=True), 11.0)
+    effects = me.receive(peer, DigestHashes(bytes(2_048), 1, is_joining=True), 11.0)
     pages = [each.message for each in effects if isinstance(each, Send) and each.peer == peer]
     entries = [entry for page in pages if isinstance(page, Digest) for entry in page.entries]
     return [run for entry in entries for run in entry.held]
@@ -93,7 +93,7 @@ def test_restarted_node_is_asked_to_sync():
             and each.peer == node("back")
             and isinstance(each.message, DigestHashes)
         ]
-    assert effects[0].answer
+    assert effects[0].wants_reply
 
 
 def test_stop_time_of_a_failed_member_is_backdated():

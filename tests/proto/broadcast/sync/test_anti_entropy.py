@@ -33,12 +33,12 @@ from plumtree_quic.proto.broadcast.sync.anti_entropy import (
 )
 from plumtree_quic.proto.broadcast.sync.pull import (
     BACKOFF_S,
+    INITIAL_PAGE_IDS,
     MAX_AHEAD_IDS,
     MAX_BACKOFF_S,
     MAX_PAGE_IDS,
     MAX_PAUSE_S,
     MIN_PAGE_IDS,
-    PAGE_IDS_INITIAL,
     PAUSE_DECAY_S,
     PAUSE_FACTOR,
 )
@@ -119,7 +119,7 @@ def test_eviction_does_not_change_the_hashes():
     for me in (one, two):
         publish(me, 40)
     one.advance(10 * LAN.message_cache_ttl)
-    assert one.cache_messages() == 0 < two.cache_messages()
+    assert one.cached_message_count() == 0 < two.cached_message_count()
     (hashes,) = sent(one.link_up(P[5], 100.0), DigestHashes)
     assert sent(two.receive(P[1], hashes, 100.0), Digest) == [Digest((), round=hashes.round)]
 
@@ -155,20 +155,20 @@ def test_incremental_hashes_match_recomputed_ones():
                 me.receive(P[2], digest_of((1, 9), origin=origin), step / 10)
             case _:
                 me.broadcast(bundle(step + 1, origin="me"), step / 10)
-        incremental = me._hashes.all()
+        incremental = me._hashes.encode()
         for stream in me.streams.by_key:
-            me._hashes.touch(stream)
-        assert me._hashes.all() == incremental
+            me._hashes.invalidate(stream)
+        assert me._hashes.encode() == incremental
 
 
 def test_differing_node_sends_its_own_hashes_on_request():
     me = up()
     publish(me, 1)
-    effects = me.receive(P[1], DigestHashes(EMPTY_HASHES, round=4, answer=True), 1.0)
+    effects = me.receive(P[1], DigestHashes(EMPTY_HASHES, round=4, wants_reply=True), 1.0)
     (hashes,) = sent(effects, DigestHashes)
-    assert not hashes.answer
+    assert not hashes.wants_reply
     assert [d.round for d in sent(effects, Digest)] == [4]
-    assert sent(me.receive(P[1], attrs.evolve(hashes, answer=True), 2.0), DigestHashes) == []
+    assert sent(me.receive(P[1], attrs.evolve(hashes, wants_reply=True), 2.0), DigestHashes) == []
 
 
 def test_rapid_sync_requests_are_coalesced_into_one_later_reply():
@@ -185,11 +185,11 @@ def test_rapid_sync_requests_are_coalesced_into_one_later_reply():
 def test_joiner_syncs_with_its_first_link_only_until_it_has_a_baseline():
     me = core(config=LAN)
     (first,) = sent(me.link_up(P[0], 0.0), DigestHashes)
-    assert first.joins
+    assert first.is_joining
     assert sent(me.link_up(P[1], 0.0), DigestHashes) == []
     effects = me.receive(P[0], digest_of((1, 9), round=first.round), 0.1)
     (second,) = sent(effects, DigestHashes, to=P[1])
-    assert not second.joins
+    assert not second.is_joining
 
 
 def test_joiner_learns_of_evicted_messages_and_converges():
@@ -200,11 +200,11 @@ def test_joiner_learns_of_evicted_messages_and_converges():
     joiner = core(config=LAN)
     (hashes,) = sent(joiner.link_up(P[0], 700.0), DigestHashes)
     pages = sent(old.receive(P[1], hashes, 700.0), Digest)
-    assert [page.past for page in pages] == [True, False]
+    assert [page.seen_only for page in pages] == [True, False]
     assert sum(len(page.entries) for page in pages) == 31
     effects = [e for page in pages for e in joiner.receive(P[0], page, 700.0)]
     assert requested(effects) == []
-    assert joiner._hashes.all() == old._hashes.all()
+    assert joiner._hashes.encode() == old._hashes.encode()
 
 
 def test_evicted_messages_are_neither_offered_nor_requested():
@@ -240,7 +240,7 @@ def test_digests_are_paged_and_rate_limited_across_all_links(monkeypatch):
         # Repeating the request gains them nothing.
         record(1.0, me.receive(peer, DigestHashes(EMPTY_HASHES, round=2), 1.0))
     assert sum(size for _, size in spent) <= burst + DIGEST_PAGE_BYTES
-    while not all(any(d.last for d in got) for got in frames.values()):
+    while not all(any(d.is_last for d in got) for got in frames.values()):
         now = me.next_deadline()
         assert now < 60.0
         record(now, me.advance(now))
@@ -251,7 +251,7 @@ def test_digests_are_paged_and_rate_limited_across_all_links(monkeypatch):
         assert sum(sizes) <= limit + (burst if second == 1 else 0)
         assert len(sizes) <= 30
     for got in frames.values():
-        first = got[: [d.last for d in got].index(True) + 1]
+        first = got[: [d.is_last for d in got].index(True) + 1]
         assert sum(len(d.entries) for d in first) == 4_000
 
 
@@ -260,7 +260,7 @@ def test_two_pages_of_about_28_kib_are_in_flight_per_peer():
     effects = me.receive(P[1], digest_of((1, 50_000)), 1.0)
     requested_ids = sum(last - first + 1 for first, last in requested(effects))
     # Sizes are not known yet, except that there are no chunks.
-    assert requested_ids == 2 * PAGE_IDS_INITIAL
+    assert requested_ids == 2 * INITIAL_PAGE_IDS
     in_flight, got = requested_ids, 0
     while got < 3_000:
         effects = me.receive(P[1], Repair(1, bundle(got + 1, payload=bytes(1_000))), 1.0)
@@ -386,7 +386,7 @@ def test_two_nodes_exchange_all_missing_messages_in_few_frames(one, two):
             seen = net.cores[name].streams.by_key[key(origin), 1].seen
             assert all(seen.covers(seq, seq) for seq in seqs)
             assert sum(last - first + 1 for first, last in seen.ranges()) == len(seqs)
-    assert net.cores["a"]._hashes.all() == net.cores["b"]._hashes.all()
+    assert net.cores["a"]._hashes.encode() == net.cores["b"]._hashes.encode()
     repairs = [each for each in frames if isinstance(each, Repair)]
     assert len(repairs) <= 2 * sum(map(len, union.values()))
     assert sum(isinstance(each, Digest) for each in frames) <= 40
@@ -414,8 +414,8 @@ def test_digest_omits_messages_older_than_the_peers_cutoff():
     assert offered(10.0) == {"o", "p"}
     assert offered(20.0, oldest_ms=5_000) == {"p"}
     # Omitted streams do not affect the hashes, so a node that has expired them agrees.
-    hashes = me._hashes.all(9_001)
-    assert hashes == core()._hashes.all()
+    hashes = me._hashes.encode(9_001)
+    assert hashes == core()._hashes.encode()
     assert offered(30.0, oldest_ms=9_001) == set()
 
 
@@ -423,7 +423,9 @@ def test_reply_to_the_first_sync_request_echoes_its_cutoff():
     me, peer = core(config=LAN), P[0]
     me.link_up(peer, 0.0, supports_cutoff=True)
     me.receive(peer, Repair(1, bundle(1)), 0.0)
-    effects = me.receive(peer, DigestHashes(EMPTY_HASHES, 1, answer=True, oldest_ms=60_000), 10.0)
+    effects = me.receive(
+        peer, DigestHashes(EMPTY_HASHES, 1, wants_reply=True, oldest_ms=60_000), 10.0
+    )
     assert [each.oldest_ms for each in sent(effects, DigestHashes)] == [60_000]
 
 
@@ -618,7 +620,7 @@ def test_withheld_stream_is_backed_off_while_others_are_served():
         return [each for each in serve(graft, now) if each.bundle.origin == key("p")]
 
     out = run(me, 600.0, first=both, answer=claims(both, serve_the_other))
-    assert me.streams.has(key("p"), 1, 1, 5_000)
+    assert me.streams.has_range(key("p"), 1, 1, 5_000)
     withheld = [
         now
         for now, e in out
