@@ -99,7 +99,7 @@ class Causes:
     def __init__(self) -> None:
         self.of: dict[object, Counter[str]] = {}
         self._cause = "requested"
-        on_timer, on_datagrams, turn = Driver._on_timer, Driver._on_datagrams, Driver._turn
+        on_timer, on_datagrams, turn = Driver.on_timer, Driver._on_datagrams, Driver._turn
         enqueue, to_send = SendingLanes.add, AioquicEngine.datagrams_to_send
 
         causes = self
@@ -135,7 +135,7 @@ class Causes:
                 count(self, f"datagram, {kind}", len(datagrams))
             return datagrams
 
-        Driver._on_timer, Driver._on_datagrams, Driver._turn = _on_timer, _on_datagrams, _turn
+        Driver.on_timer, Driver._on_datagrams, Driver._turn = _on_timer, _on_datagrams, _turn
         SendingLanes.add, AioquicEngine.datagrams_to_send = _enqueue, datagrams_to_send
 
     def of_node(self, node: Node) -> Counter[str]:

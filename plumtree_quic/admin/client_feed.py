@@ -9,8 +9,8 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from plumtree_quic.client.feed import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.client.frames import FrameWriter, pack
+from plumtree_quic.client.subscription_queue import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.errors import ConfigError, LocalProtocolError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription

@@ -10,7 +10,7 @@ from typing import cast
 
 from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
-from plumtree_quic.client import hosts
+from plumtree_quic.client import workers
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
@@ -72,7 +72,7 @@ class SubscriberTask(SubscriberRunner):
                 except Exception:
                     text = "subscriber %s failed; restarting it"
                     logger.exception(text, self.label, extra={"event": "client.error"})
-                await asyncio.sleep(hosts.RETRY_DELAY_S)
+                await asyncio.sleep(workers.RETRY_DELAY_S)
         finally:
             self.is_stopped = True
             self._connection.close_subscription(self._queue)

@@ -15,17 +15,17 @@ from plumtree_quic.client import (
     DEFAULT_BUFFER,
     DEFAULT_BUFFER_BYTES,
     calls,
-    hosts,
     resolve_state_dir,
+    workers,
 )
 from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
 from plumtree_quic.client.async_subscribers import SubscriberTask
 from plumtree_quic.client.asyncio_driver import AsyncioDriver
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.feed import OnGap, SubscriptionQueue
 from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.client.receipts import ClientReceipt
 from plumtree_quic.client.subscribers import Subscriber
+from plumtree_quic.client.subscription_queue import OnGap, SubscriptionQueue
 from plumtree_quic.client.subscriptions import AsyncSubscription
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import check_decorated
@@ -108,7 +108,7 @@ class AsyncClient:
         pending = {runner.task: runner for runner in runners.values() if not runner.is_current}
         try:
             if pending:
-                for task in (await asyncio.wait(pending, timeout=hosts.JOIN_TIMEOUT_S))[1]:
+                for task in (await asyncio.wait(pending, timeout=workers.JOIN_TIMEOUT_S))[1]:
                     text = "subscriber %s did not finish in time; canceling it"
                     logger.info(text, pending[task].label, extra={"event": "subscriber.unfinished"})
             await connection.close()
@@ -398,4 +398,4 @@ async def _keep_connected(connection: Connection) -> None:
             await connection.keep_connected()
         except Exception:
             logger.exception("reconnecting failed; retrying", extra={"event": "client.error"})
-            await asyncio.sleep(hosts.RETRY_DELAY_S)
+            await asyncio.sleep(workers.RETRY_DELAY_S)

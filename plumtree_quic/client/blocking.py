@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from plumtree_quic.client import DEFAULT_BUFFER, DEFAULT_BUFFER_BYTES, hosts, resolve_state_dir
+from plumtree_quic.client import DEFAULT_BUFFER, DEFAULT_BUFFER_BYTES, resolve_state_dir, workers
 from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
 
 if TYPE_CHECKING:
@@ -81,8 +81,8 @@ class Client:
     def _get_connection(self) -> "ThreadConnection":
         """Return this process's connection, creating it if necessary."""
         connection = self._connections.get(os.getpid()) or self._connect()
-        if hosts.unstarted_workers:
-            hosts.retry_unstarted()
+        if workers.unstarted_workers:
+            workers.retry_unstarted()
         if not connection.driver.is_reentrant_call:
             return connection
         # A signal handler or finalizer interrupted this thread while it was using the connection.
@@ -98,7 +98,7 @@ class Client:
         timeout_s = parse_timeout(self._timeout_s)
         created = self._connection_class(self._directory, timeout_s, self._previous)
         connection = self._previous = self._connections.setdefault(pid, created)
-        hosts.reset_after_fork()
+        workers.reset_after_fork()
         return connection
 
     def _run(self, operation: "Operation[_T]", timeout: float | None = None) -> _T:
@@ -123,7 +123,7 @@ class Client:
         A subscriber call in progress gets 5 s to finish, during which it can still publish and
         acknowledge. No new calls start. This is safe to call from a subscriber or a signal handler.
         """
-        hosts.child_hooks.discard(self._start_subscribers)
+        workers.child_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
             stopping, connection.subscriber_workers = (
@@ -134,7 +134,7 @@ class Client:
                 worker.stop()
             try:
                 if not connection.driver.is_reentrant_call:
-                    hosts.join(stopping)
+                    workers.join(stopping)
                     connection.driver.run(connection.close())
             finally:
                 if self._connections.get(os.getpid()) is connection:
@@ -306,13 +306,13 @@ class Client:
 
         def add(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
-            hosts.check_thread_support()
+            workers.check_thread_support()
             # Gunicorn's master would lock its workers out of a durable subscription, and under
             # gevent it would never process the messages itself.
-            if ack != "manual" or not hosts.is_gunicorn_preloading():
+            if ack != "manual" or not workers.is_gunicorn_preloading():
                 self._start(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
-            hosts.child_hooks.add(self._start_subscribers)
+            workers.child_hooks.add(self._start_subscribers)
             return function
 
         return add if function is None else add(function)
@@ -325,7 +325,7 @@ class Client:
         from plumtree_quic.client.thread_subscribers import SubscriberThread
 
         connection = self._get_connection()
-        if not hosts.is_uwsgi_loading() and subscriber not in connection.subscriber_workers:
+        if not workers.is_uwsgi_loading() and subscriber not in connection.subscriber_workers:
             SubscriberThread(connection, subscriber).start(can_raise=can_raise)
 
     # --- requests and queries -------------------------------------------------------------------

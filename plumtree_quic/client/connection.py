@@ -21,7 +21,7 @@ from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
-    from plumtree_quic.client.feed import SubscriptionQueue
+    from plumtree_quic.client.subscription_queue import SubscriptionQueue
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.client.feed import OnGap, SubscriptionQueue
+from plumtree_quic.client.subscription_queue import OnGap, SubscriptionQueue
 from plumtree_quic.concurrency.user_code import check_subscriber, name_of
 from plumtree_quic.errors import PlumtreeError
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, Self
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.feed import OnGap, SubscriptionQueue
+from plumtree_quic.client.subscription_queue import OnGap, SubscriptionQueue
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.errors import NodeClosed, TimedOut
 

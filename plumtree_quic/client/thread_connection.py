@@ -4,12 +4,12 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.hosts import Worker
 from plumtree_quic.client.thread_driver import Interrupted, ThreadDriver
+from plumtree_quic.client.workers import Worker
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
-    from plumtree_quic.client.feed import SubscriptionQueue
+    from plumtree_quic.client.subscription_queue import SubscriptionQueue
 
 
 class ThreadConnection(Connection):

@@ -9,11 +9,11 @@ from functools import partial
 from typing import cast
 
 from plumtree_quic.api.message import Message
-from plumtree_quic.client import hosts
-from plumtree_quic.client.hosts import Worker
+from plumtree_quic.client import workers
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.client.thread_driver import Interrupted
+from plumtree_quic.client.workers import Worker
 from plumtree_quic.concurrency.user_code import is_awaitable, log_subscriber_error
 from plumtree_quic.errors import PlumtreeError
 
@@ -29,7 +29,7 @@ class SubscriberThread:
         name = f"subscriber {subscriber.label}"
         self._worker = Worker(name, self._step, connection.driver.wake_all)
         self._context = subscriber.context.copy()
-        self._context.run(hosts.current_worker.set, self._worker)
+        self._context.run(workers.current_worker.set, self._worker)
 
     def start(self, *, can_raise: bool) -> None:
         """Start the thread, unless this subscriber already has one.
@@ -62,7 +62,7 @@ class SubscriberThread:
             if not worker.is_interrupted():
                 self._subscriber.log_subscription_error(error)
                 self._queue = self._subscriber.new_queue()
-                self._retry_at = time.monotonic() + hosts.RETRY_DELAY_S
+                self._retry_at = time.monotonic() + workers.RETRY_DELAY_S
             return
         if has_item:
             self._context.copy().run(self._call, message)
@@ -107,7 +107,7 @@ def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
     def run() -> BaseException | None:
         return context.run(asyncio.run, capture_error())
 
-    if hosts.has_greenlets() and "gevent" in sys.modules:
+    if workers.has_greenlets() and "gevent" in sys.modules:
         # In a greenlet, the loop would appear to be running in all other greenlets too.
         return sys.modules["gevent"].get_hub().threadpool.apply(run)  # type: ignore[no-any-return]
     return run()

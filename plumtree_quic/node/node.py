@@ -76,7 +76,7 @@ from plumtree_quic.store.contract import MessageStore
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
-    from plumtree_quic.api.subscribe import SubscriberFunction as Listener
+    from plumtree_quic.api.subscribe import SubscriberFunction
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.net.engine.selection import EngineChoice
     from plumtree_quic.node.blocking import BlockingNode
@@ -89,7 +89,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 _F = TypeVar("_F", bound=HandlerFunction)
-_S = TypeVar("_S", bound="Listener")
+_S = TypeVar("_S", bound="SubscriberFunction")
 
 # Not every readiness change triggers a wakeup, so `ready` also polls.
 READY_POLL_S = 0.5

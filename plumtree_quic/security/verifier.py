@@ -214,7 +214,7 @@ class MessageVerifier:
     ) -> tuple[Hello, SignatureVerdict]:
         """Check the record in a Hello. The endpoint has already matched it to the TLS identity.
 
-        The peer may include an older record of this node (`receiver_record`). That record is removed from the
+        The peer may include an older record of this node. That record is removed from the
         returned Hello unless it has a valid signature from this node.
         """
         verdict = self._check(self._checker.check_record, hello.record, now)

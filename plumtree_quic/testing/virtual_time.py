@@ -20,8 +20,8 @@ from plumtree_quic.config.arguments import check_timeout, invalid_argument
 from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.sim.faults import NetworkConditions
+from plumtree_quic.testing.executor_jobs import STUCK_AFTER_S, Job, JobTracker, thread_state
 from plumtree_quic.testing.sim_transport import World
-from plumtree_quic.testing.threads import STUCK_AFTER_S, Job, JobTracker, thread_state
 
 _T = TypeVar("_T")
 

@@ -47,8 +47,8 @@ from plumtree_quic.wire.frames import (
     read_failure,
 )
 from plumtree_quic.wire.headers import RUN_BYTES, HeaderRun, pack_headers, read_headers
+from plumtree_quic.wire.link_codec import LinkDecoder, LinkEncoder
 from plumtree_quic.wire.member_data import pack_data, read_data
-from plumtree_quic.wire.origins import LinkDecoder, LinkEncoder
 from plumtree_quic.wire.signed import SigningArgs, build_record, build_update, parse_record
 from plumtree_quic.wire.traces import (
     TRACE_BYTES,

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from plumtree_quic import AsyncClient, Client, MemoryStore
-from plumtree_quic.client import hosts
+from plumtree_quic.client import workers
 from plumtree_quic.client.connection import Connection
 from tests.rigs.clients import read, serving
 from tests.rigs.waiting import WAIT_S, until
@@ -135,7 +135,7 @@ async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_pat
 
 @pytest.mark.parametrize("shape", ["Client", "AsyncClient def", "AsyncClient child task"])
 async def test_close_inside_a_subscriber_does_not_wait_for_it(node, tmp_path, shape, monkeypatch):
-    monkeypatch.setattr(hosts, "JOIN_TIMEOUT_S", 2 * WAIT_S)
+    monkeypatch.setattr(workers, "JOIN_TIMEOUT_S", 2 * WAIT_S)
     client = (Client if shape == "Client" else AsyncClient)(tmp_path)
     loop, closed = asyncio.get_running_loop(), []
 
@@ -157,7 +157,7 @@ async def test_close_inside_a_subscriber_does_not_wait_for_it(node, tmp_path, sh
 
 
 async def test_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(workers, "RETRY_DELAY_S", 0.01)
     seen, failures, start = [], [RuntimeError("can't start new thread")] * 2, threading.Thread.start
 
     def start_late(thread):
@@ -178,7 +178,7 @@ async def test_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, m
 async def test_background_failure_is_logged_and_retried(
     node, tmp_path, kind, method, monkeypatch, caplog
 ):
-    monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(workers, "RETRY_DELAY_S", 0.01)
     seen, calls, original = [], [], getattr(Connection, method)
 
     def fail_once(*arguments):

@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, LocalProtocolError, MemoryStore
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.client import feed, hosts
+from plumtree_quic.client import subscription_queue, workers
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, serving
 from tests.rigs.waiting import until
@@ -29,7 +29,7 @@ async def test_since_replays_earlier_messages(node, tmp_path):
 async def test_resubscribing_after_falling_behind_does_not_replay_again(
     node, tmp_path, caplog, monkeypatch
 ):
-    monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(workers, "RETRY_DELAY_S", 0.01)
     seen = []
     await node.broadcast(b"old")
     with Client(tmp_path) as client:
@@ -110,7 +110,7 @@ async def test_own_messages_are_not_redelivered_to_the_next_client(node, tmp_pat
 
 
 async def test_slow_store_backed_subscription_loses_nothing(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(feed, "WINDOW_BYTES", 1_000)
+    monkeypatch.setattr(subscription_queue, "WINDOW_BYTES", 1_000)
     async with (
         AsyncClient(tmp_path) as client,
         client.subscribe(since=0, buffer=1, buffer_bytes=1) as messages,

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, MemoryStore
-from plumtree_quic.client import hosts
+from plumtree_quic.client import workers
 from plumtree_quic.client.subscribers import Subscriber
 from tests.rigs.clients import run, serving
 from tests.rigs.waiting import WAIT_S, until
@@ -43,9 +43,9 @@ client.close()
 NEVER_RETURNS = """
 import asyncio, sys, threading
 from plumtree_quic import AsyncClient
-from plumtree_quic.client import hosts
+from plumtree_quic.client import workers
 
-hosts.JOIN_TIMEOUT_S = 0.1
+workers.JOIN_TIMEOUT_S = 0.1
 has_started, is_called = threading.Event(), threading.Event()
 
 async def main():
@@ -184,7 +184,7 @@ async def test_async_client_runs_subscribers_during_each_lifespan(node, tmp_path
 
 
 async def test_subscriber_is_not_called_after_its_client_closes(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(hosts, "JOIN_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(workers, "JOIN_TIMEOUT_S", 0.1)
     seen, is_closed = [], threading.Event()
     async with AsyncClient(tmp_path) as client:
 
@@ -287,7 +287,7 @@ async def test_subscriber_logs_a_name_conflict_once_and_then_takes_over(
         errors.append(error)
         log_error(subscriber, error)
 
-    monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(workers, "RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(Subscriber, "log_subscription_error", record_error)
     async with (
         serving(pki, tmp_path, store=MemoryStore()) as node,

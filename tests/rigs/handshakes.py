@@ -112,7 +112,7 @@ def handshake_with(cert, *, evil_is, ours=None, pair_options=None, **evil):
         pair.step(12)
         return Outcome(pair, pair.acceptor, pair.dialer)
     pair = Pair(
-        our_dialer(ours or A, expected=evil.pop("expected", None), **options),
+        our_dialer(ours or A, expected_peer=evil.pop("expected", None), **options),
         lambda cid: Evil(cert, dials=False, original_cid=cid, **evil),
         **(pair_options or {}),
     )

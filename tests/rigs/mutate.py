@@ -212,7 +212,7 @@ _ADMISSION = "plumtree_quic/driver/auth/admission.py"
 
 # (file, text, replacement). The text must occur exactly once in the file.
 ALSO = (
-    (_FIFO, "while self._entries > self._items_max:", "while False:"),
+    (_FIFO, "while self._entries > self._max_items:", "while False:"),
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
     (_PULL, "self._entry_state(link, key).backoff.record_failure(now, debounce_s)", "False"),
@@ -225,17 +225,17 @@ ALSO = (
         "del self._queries[query_id]",
     ),
     (_COVERAGE, "query is None or peer not in query.pending", "query is None"),
-    (_FIFO, "while self._bytes > self._bytes_max:", "while False:"),
-    (_CHUNKS, "self._bytes_by_origin.get(origin, 0) > origin_bytes_max", "False"),
-    (_CHUNKS, "self._bytes_by_link.get(link, 0) > link_bytes_max", "False"),
-    (_CHUNKS, "self.bytes > node_bytes_max", "False"),
+    (_FIFO, "while self._bytes > self._max_bytes:", "while False:"),
+    (_CHUNKS, "self._bytes_by_origin.get(origin, 0) > max_origin_bytes", "False"),
+    (_CHUNKS, "self._bytes_by_link.get(link, 0) > max_link_bytes", "False"),
+    (_CHUNKS, "self.bytes > max_node_bytes", "False"),
     (_CHUNKS, "max(self._bytes_by_origin, key=self._bytes_by_origin.__getitem__)", "origin"),
     (_CHUNKS, "if key in self._tombstones:", "if False:"),
     (_CHUNKS, "len(self._tombstones) > MAX_TOMBSTONES", "False"),
     (_CHUNKS, "if self._drop_overlapping(bundle.origin, bundle.epoch, first, last):", "if False:"),
     (
         "plumtree_quic/node/pubsub/reassembly.py",
-        "if bundle.chunk_bytes > self._message_bytes_max:",
+        "if bundle.chunk_bytes > self._max_message_bytes:",
         "if False:",
     ),
     ("plumtree_quic/node/pubsub/reassembly.py", "if must_validate and not", "if False and not"),
@@ -286,14 +286,22 @@ ALSO = (
     (_POLICY, " and not self.is_private(name):", ":"),
     (_AUTHORIZATION, "if policy.private_handlers and not policy.may_serve(", "if False and not ("),
     (_AUTHORIZATION, "if not policy.may_call(caller, handler):", "if False:"),
-    (_AUTHORIZATION, "elif not policy.may_serve(self._transport.me, handler):", "elif False:"),
+    (
+        _AUTHORIZATION,
+        "elif not policy.may_serve(self._transport.local_id, handler):",
+        "elif False:",
+    ),
     (_POLICY, "if denied and not denied.isdisjoint(", "if False and not denied.isdisjoint("),
     (_POLICY, "spki_sha256_of(certificate) in self.denied_keys", "False"),
     (_POLICY, "if not policy.may_join(own):", "if False:"),
     (_POLICY, "if len(self._answers) >= MAX_DECISIONS:", "if False:"),
     (_REVOCATION, "if certificate.serial_number in crl.serials and", "if False and"),
     (_REVOCATION, "return crl.is_signed_by(ca)\n", "return True\n"),
-    (_REVOCATION, "crl.names_issuer(ca) and crl.is_signed_by(ca) and", "crl.names_issuer(ca) and"),
+    (
+        _REVOCATION,
+        "crl.matches_issuer(ca) and crl.is_signed_by(ca) and",
+        "crl.matches_issuer(ca) and",
+    ),
     (_REVOCATION, " and not crl.unusable_reason(ca)", ""),
     (_REVOCATION, " if crl.covers(certificate)]", "]"),
     (_REVOCATION, "return min(reasons)", 'return ""'),
@@ -308,10 +316,10 @@ ALSO = (
     (_POLICY, "in self.denied_serials:", "in ():"),
     (
         "plumtree_quic/node/reload.py",
-        "self._stale = stale\n            driver.revalidate()",
-        "self._stale = stale",
+        "self._stale_crls = stale\n            driver.revalidate()",
+        "self._stale_crls = stale",
     ),
-    ("plumtree_quic/node/reload.py", "elif self._seen == before:", "else:"),
+    ("plumtree_quic/node/reload.py", "elif self._file_state == before:", "else:"),
     (
         "plumtree_quic/security/credentials.py",
         "if contents != previous and other._is_regression_from(self):",
@@ -351,16 +359,16 @@ ALSO = (
     ),
     (
         _REVALIDATION,
-        "if self._is_revoked is not None and self._is_revoked(self._cert_path(link), peer):",
+        "if self._delegate.is_revoked(self._cert_path(link), peer):",
         "if False:",
     ),
     (
         _REVALIDATION,
-        "if self._admit is not None and not self._admit(peer, link.key_id):",
+        "if not self._delegate.admit(peer, link.key_id):",
         "if False:",
     ),
     (_HELLO, "if (hello.features ^ self._features) & Feature.UNSIGNED:", "if False:"),
-    (_HELLO, "            if rejection:", "            if False:"),
+    (_HELLO, "if rejection:", "if False:"),
     (_REVALIDATION, "elif is_expired:", "elif False:"),
     (_ENDPOINT, "            link.close_if_expired(now)\n", ""),
     (_REVALIDATION, "if abs(jumped_s) <= CLOCK_JUMP_S:", "if True:"),
@@ -396,7 +404,7 @@ ALSO = (
     (_MEMBERSHIP + "push_pull.py", "if not link.record_budget.take(now):", "if False:"),
     (_MEMBERSHIP + "record_fetch.py", "elif len(self._unknown) < MAX_QUEUED and key", "elif key"),
     (_CORE, "return joiners if len(joiners) >= MAX_JOINERS else None", "return None"),
-    (_CORE, "if len(self._links) - len(self._unwanted) < self.overlay.links_max:", "if True:"),
+    (_CORE, "if len(self._links) - len(self._unwanted) < self.overlay.max_links:", "if True:"),
     (_CORE, "if self.overlay.wants(peer) or peer in self._links:", "if False:"),
     (
         _CORE,
@@ -405,7 +413,7 @@ ALSO = (
     ),
     (
         _CORE,
-        "if self._joining and link.seed_address is not None:",
+        "if self._is_joining and link.seed_address is not None:",
         "if link.seed_address is not None:",
     ),
     (_HEALTH, "if now - self._refuted_at >= self._interval_s:", "if True:"),
@@ -450,10 +458,10 @@ ALSO = (
         "if self._policy.denies(complete_path(path, credentials.anchors), node_id):",
         "if False:",
     ),
-    (_DRIVER, "self.endpoint.revalidate_links(self._loop.time())", "pass"),
+    (_DRIVER, "self.endpoint.revalidate_links(self.loop.time())", "pass"),
     (
         _ADMISSION,
-        "and self._penalties.accounts.may_connect(\n            peer, key_id, now\n        )",
+        "and accounts.may_connect(peer, key_id, now)",
         "",
     ),
     (_ADMISSION, "if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:", "if False:"),
@@ -464,7 +472,7 @@ ALSO = (
     ),
     (
         "plumtree_quic/node/pubsub/broadcaster.py",
-        "if not policy.may_publish(self.me, (topic,)):",
+        "if not policy.may_publish(self._state.node_id, (topic,)):",
         "if False:",
     ),
     (
@@ -478,7 +486,11 @@ ALSO = (
         "",
     ),
     ("plumtree_quic/security/identity.py", "(*_ALLOWED_HASHES, NoneType)", "object"),
-    ("plumtree_quic/security/identity.py", "if not is_strong(public_key_of(anchor)):", "if False:"),
+    (
+        "plumtree_quic/security/identity.py",
+        "if not is_strong_key(public_key_of(anchor)):",
+        "if False:",
+    ),
     (
         "plumtree_quic/security/identity.py",
         "if all(map(may_issue_nodes, path[1:])) else",
@@ -533,7 +545,7 @@ ALSO = (
         "_local_max_streams_bidi.sent = 0",
         "_local_max_streams_bidi.sent = 9",
     ),
-    ("plumtree_quic/net/engine/aioquic/connection.py", "= settings.streams_max", "= 9999"),
+    ("plumtree_quic/net/engine/aioquic/connection.py", "= settings.max_streams", "= 9999"),
     ("plumtree_quic/net/engine/aioquic/connection.py", "silence(self)", "pass"),
     (
         "plumtree_quic/net/accept/retry.py",
@@ -606,7 +618,7 @@ ALSO = (
 EQUIVALENT = {
     "_classify_long: source_end > size [or]": "the next read is out of bounds and drops the packet",
     "_classify_long: cursor + token_bytes > size [or]": "the length field is out of bounds too",
-    "self.overlay.links_max": "the eviction check after each new link sheds the same link",
+    "self.overlay.max_links": "the eviction check after each new link sheds the same link",
     "handshake was tampered with": "aioquic also compares Finished, but not in constant time",
 }
 

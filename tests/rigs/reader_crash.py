@@ -84,12 +84,12 @@ class Run(StoreSource):
         certificates = SimpleNamespace(chain=lambda key_id: ())
         driver = SimpleNamespace(
             core=SimpleNamespace(broadcasts=self.core),
+            loop=SimpleNamespace(call_soon_threadsafe=self.posted.put),
             listener=SimpleNamespace(deliver=self.on_delivered),
         )
         keys = SimpleNamespace(node_id=node(ME), verifier=certificates)
         self.persistence = Persistence(driver, self.store, keys, lambda: 0, penalties=None)
-        self.store.attach(self.posted.put, self.persistence.on_committed)
-        self.persistence.recover(recovered)
+        self.persistence.attach(recovered, self.persistence.on_committed)
         for stream in recovered.streams:
             if stream.key[0] == key(ME):
                 self.find_own(stream)

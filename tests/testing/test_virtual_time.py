@@ -122,12 +122,12 @@ def test_writing_the_peers_file_takes_no_virtual_time(tmp_path):
 
 
 def test_thread_can_run_longer_than_the_slow_threshold(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.testing.executor_jobs.SLOW_AFTER_S", 0.01)
     assert run_in_virtual_time(asyncio.to_thread(lambda: threading.Event().wait(0.1) or "done"))
 
 
 def test_loop_keeps_running_while_a_thread_blocks_on_it(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.testing.executor_jobs.SLOW_AFTER_S", 0.01)
 
     async def scenario():
         started, resume = threading.Event(), threading.Event()
@@ -228,7 +228,7 @@ def test_time_advances_while_a_test_polls():
 
 @pytest.mark.parametrize("is_subscriber", [False, True])
 def test_stuck_thread_is_named_in_the_error(monkeypatch, is_subscriber):
-    monkeypatch.setattr("plumtree_quic.testing.threads.STUCK_AFTER_S", 0.05)
+    monkeypatch.setattr("plumtree_quic.testing.executor_jobs.STUCK_AFTER_S", 0.05)
     end = threading.Event()
 
     def stuck(message=None):

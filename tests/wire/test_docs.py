@@ -5,7 +5,7 @@ from pathlib import Path
 
 from plumtree_quic import messages
 from plumtree_quic.net.link import CloseCode
-from plumtree_quic.wire import bundles, calls, frames, headers, origins, signed, values
+from plumtree_quic.wire import bundles, calls, frames, headers, link_codec, signed, values
 from tests.rigs import wire_examples
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS
 
@@ -39,7 +39,7 @@ def test_limits_match_the_code():
     in_prose = ("MAX_SEQ", "MAX_EPOCH", "MAX_INCARNATION", "MAX_MILLISECONDS", "MAX_HOP")
     in_code = {
         name: value
-        for module in (bundles, calls, frames, headers, origins, signed, values)
+        for module in (bundles, calls, frames, headers, link_codec, signed, values)
         for name, value in vars(module).items()
         if re.fullmatch(r"MAX_[A-Z_]+", name)
     }

@@ -355,7 +355,7 @@ def test_call_round_trips(call):
 @given(st.lists(MESSAGES[IHave] | MESSAGES[Digest], max_size=20), st.integers(1, 8))
 def test_origin_indexes_round_trip_across_table_resets(messages, limit):
     # A small limit makes the table reset in the middle of frames.
-    with mock.patch("plumtree_quic.wire.origins.MAX_ORIGINS_PER_LINK", limit):
+    with mock.patch("plumtree_quic.wire.link_codec.MAX_ORIGINS_PER_LINK", limit):
         assert read(frames(tuple(messages))) == tuple(messages)
 
 

@@ -253,7 +253,7 @@ class Streams:
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
     def raise_max_signed(self, signed_ms: int) -> FloorMoved:
-        """Raise `max_signed_ms` past `last_signed_ms`. Persist the returned effect before the bundle.
+        """Raise `max_signed_ms` past `signed_ms`. Persist the returned effect before the bundle.
 
         The clock may be set back across a restart, so this is the only reliable bound on the
         signing times of recovered streams.

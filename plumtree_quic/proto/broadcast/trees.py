@@ -411,7 +411,7 @@ class Trees:
         return sorted(trees, key=lambda tree: tree.received_at, reverse=True)
 
     def count_publishers(self, now: float) -> int:
-        """Count the origins, including this node, that published in the last ACTIVITY_WINDOW_S seconds.
+        """Count the origins, including this node, that published within ACTIVITY_WINDOW_S.
 
         This scans every origin, so call it about once a second rather than per message.
         """

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import selftest
-from plumtree_quic.net.engine.aioquic import opening
+from plumtree_quic.net.engine.aioquic import factory
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from plumtree_quic.security.identity import (
     CLOCK_IS_WRONG,
@@ -918,14 +918,14 @@ def test_acceptor_that_answers_with_another_protocol_is_rejected(answer):
 
 @both_roles
 def test_foreign_alpn_is_rejected_even_if_the_engine_offers_it(evil_is, monkeypatch):
-    configure = opening._configuration
+    configure = factory._configuration
 
     def wider(*args, **kwargs):
         configuration = configure(*args, **kwargs)
         configuration.alpn_protocols.append("h3")
         return configuration
 
-    monkeypatch.setattr(opening, "_configuration", wider)
+    monkeypatch.setattr(factory, "_configuration", wider)
     outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, alpn=["h3"])
     outcome.assert_rejected(NO_ALPN, step=2)
 

@@ -170,7 +170,7 @@ async def test_full_bulk_lane_does_not_block_the_gossip_lane(pki):
         await until(lambda: (b.id, Lane.BULK) in inside.backpressure(a)._congested)
         assert (b.id, Lane.GOSSIP) not in inside.backpressure(a)._congested
         assert inside.publisher(a).is_writable
-        assert not inside.link(a, c.id)._receiving._held.get(Lane.GOSSIP)
+        assert Lane.GOSSIP not in inside.link(a, c.id)._receiving._withheld
         await a.broadcast(b"small", "small")
         (message,) = await collect(messages, 1)
         assert message.payload == b"small"

@@ -8,8 +8,8 @@ received packet tracking (ack_ranges.py), stream reassembly (reassembly.py), los
 """
 
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
+from plumtree_quic.net.engine.aioquic.factory import accept, dial
 from plumtree_quic.net.engine.aioquic.handshake import take_over
-from plumtree_quic.net.engine.aioquic.opening import accept, dial
 
 __all__ = ["AioquicEngine", "accept", "dial", "take_over", "unavailable_reason"]
 

@@ -213,7 +213,7 @@ def test_evicted_messages_are_neither_offered_nor_requested():
     old.advance(10 * LAN.message_cache_ttl)
     assert sent(old.receive(P[1], DigestHashes(EMPTY_HASHES), 700.0), Digest) == [Digest(())]
     me = up()
-    assert me.receive(P[1], digest_of((1, 90), past=True), 1.0) == []
+    assert me.receive(P[1], digest_of((1, 90), seen_only=True), 1.0) == []
 
 
 # --- bounded work -------------------------------------------------------------------------------

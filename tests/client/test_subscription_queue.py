@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.client.feed import SubscriptionQueue
+from plumtree_quic.client.subscription_queue import SubscriptionQueue
 
 
 def messages(count):
