@@ -15,7 +15,7 @@ from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
 from plumtree_quic.concurrency.stepping import Stepper
-from plumtree_quic.concurrency.user_code import CallOutcome, is_awaitable
+from plumtree_quic.concurrency.user_code import CallOutcome, discard, is_awaitable
 from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
@@ -81,7 +81,7 @@ class SubscriberTask(SubscriberRunner):
 
     async def _step(self) -> None:
         queue, batch = self._queue, self.batch
-        while not batch and not queue.pending:
+        while not (batch or queue.pending or self.gap_pending.is_set()):
             if queue.check_closed():
                 self.is_stopped = True
                 return
@@ -94,7 +94,10 @@ class SubscriberTask(SubscriberRunner):
             batch.append(queue.pop())
         self._is_calling = True
         try:
-            await self.dispatch(self._base_context)
+            if batch:
+                await self.dispatch(self._base_context)
+            else:  # A retry, after the thread for `on_gap` failed to start.
+                await self.call_on_gap(self._base_context)
         finally:
             self._is_calling = False
 
@@ -104,6 +107,7 @@ class SubscriberTask(SubscriberRunner):
         if self.context is not None and is_awaitable(result):
             stepper = Stepper(cast("Awaitable[object]", result), self.context, self._on_blocked)
             task = asyncio.ensure_future(stepper)
+            task.add_done_callback(lambda _: discard(result))  # in case it never started
             try:
                 await asyncio.wait([task])
             finally:

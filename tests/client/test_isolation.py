@@ -156,7 +156,8 @@ async def test_close_inside_a_subscriber_does_not_wait_for_it(node, tmp_path, sh
     assert len(closed) == 1
 
 
-async def test_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_on_gap", [False, True])
+async def test_async_client_retries_at_the_thread_limit(node, tmp_path, monkeypatch, has_on_gap):
     monkeypatch.setattr(workers, "RETRY_DELAY_S", 0.01)
     seen, failures, start = [], [RuntimeError("can't start new thread")] * 2, threading.Thread.start
 
@@ -167,7 +168,11 @@ async def test_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, m
 
     monkeypatch.setattr(threading.Thread, "start", start_late)
     async with AsyncClient(tmp_path) as client:
-        client.subscriber("a", lambda message: seen.append(message.payload), own=True)
+        gaps = []
+        on_gap = (lambda: gaps.append(None)) if has_on_gap else None
+        client.subscriber("a", lambda each: seen.append(each.payload), own=True, on_gap=on_gap)
+        # The initial gap is retried even if no message follows it.
+        await until(lambda: gaps or not has_on_gap)
         await client.broadcast_many([b"1", b"2"], "a")
         await until(lambda: len(seen) == 2)
     assert (seen, failures) == ([b"1", b"2"], [])

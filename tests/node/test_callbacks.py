@@ -7,8 +7,9 @@ import unittest.mock
 
 import pytest
 
-from plumtree_quic import ConfigError, Delegate, RemoteError
+from plumtree_quic import ConfigError, Delegate, PlumtreeConfig, RemoteError, wire
 from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.callbacks import Callbacks
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
@@ -179,6 +180,18 @@ async def test_caller_gets_any_bytes_like_reply_or_a_remote_error(pki):
             assert isinstance(error, TimeoutError)
         assert b.stats()["delegate_errors"] == 4
         assert not inside.direct(a)._pending
+
+
+async def test_delegate_request_does_not_pull_a_large_reply(pki):
+    async with cluster(pki, "ab", config=PlumtreeConfig.lan(max_message_size=1 << 20)) as (a, b):
+
+        def offer_large_reply(peer, request):
+            offer = Direct(DirectKind.LARGE_REPLY, request.seq, wire.pack_large(100_000))
+            inside.send(b, peer, offer)
+
+        inside.driver(b).listener.on_direct = offer_large_reply
+        with pytest.raises(RemoteError, match="too large"):
+            await a.request(b.id, b"", timeout=5)
 
 
 async def test_older_caller_is_sent_no_error_reply(pki, caplog):

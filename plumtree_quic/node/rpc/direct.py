@@ -65,10 +65,12 @@ class DirectMessages:
         seq = await self.send(target, DirectKind.REQUEST, payload)
         future: asyncio.Future[Direct] = asyncio.get_running_loop().create_future()
         self._pending[target, seq] = future
+        self._pending.single_frame.add((target, seq))
         try:
             reply = await future
         finally:
             del self._pending[target, seq]
+            self._pending.single_frame.remove((target, seq))
         if reply.kind is DirectKind.REPLY:
             return reply.payload
         if reply.kind is DirectKind.FAILURE:

@@ -179,7 +179,8 @@ class Requests:
             self._goaway.mark_draining(peer)  # Older releases send no GOAWAY.
         if future.done():
             return
-        if response.kind is DirectKind.LARGE_REPLY:
+        is_large = response.kind is DirectKind.LARGE_REPLY
+        if is_large and (peer, response.seq) not in self._pending.single_frame:
             self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)
