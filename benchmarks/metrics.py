@@ -16,7 +16,7 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig, wire
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 ROUNDS = 20
 
@@ -39,7 +39,7 @@ def report(node):
         messages=[("orders", b"x" * 100)],
         signed_at=time.time_ns() // 1_000_000 + 1,
     )
-    stored = Kept(0, bundle, 2, origin)
+    stored = StoredBundle(0, bundle, 2, origin)
     driver = node._lifecycle.parts.driver
     endpoint, tree = driver.endpoint.counters, driver.core.broadcasts.counters
 

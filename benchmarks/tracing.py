@@ -22,7 +22,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, wire
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 ROUNDS = 15
 MESSAGES = 3_000
@@ -64,7 +64,7 @@ def deliver_us(node, span):
     bundle = wire.build_bundle(
         origin=member_key(SENDER), epoch=1, first=1, messages=[("t", b"x" * 100)], traces=traces
     )
-    stored = Kept(0, bundle, 1, SENDER)
+    stored = StoredBundle(0, bundle, 1, SENDER)
     deliver_now = node._lifecycle.parts.driver.persistence.deliver_now
     started = time.perf_counter()
     for _ in range(MESSAGES):

@@ -10,8 +10,8 @@ from plumtree_quic.config import (
     PRESETS,
     PROTOCOL_PATHS,
     NodeSettings,
+    RawValue,
     Settings,
-    Written,
     flag_name,
     parse_duration,
     unknown_name_error,
@@ -101,15 +101,15 @@ def read_settings(flags: dict[str, Any]) -> Settings:
     Raises:
         ConfigError: see `Settings.read`.
     """
-    # `Written` pairs a raw value with its source, which error messages name.
+    # `RawValue` pairs a raw value with its source, which error messages name.
     arguments = {
-        f"node.{name}": Written(flags[name], flag)
+        f"node.{name}": RawValue(flags[name], flag)
         for name, flag in _FLAGS.items()
         if flags.get(name) not in (None, ())
     }
     for name in ("config", "preset"):
         if flags[name] is not None:
-            arguments[name] = Written(flags[name], f"--{name}")
+            arguments[name] = RawValue(flags[name], f"--{name}")
     for assignment in flags["fields"]:
         name, separator, value = assignment.partition("=")
         # Do not echo the value before the name is validated: it could be a password.
@@ -120,5 +120,5 @@ def read_settings(flags: dict[str, Any]) -> Settings:
             protocol_names = {key: key for key in PROTOCOL_PATHS}
             raise unknown_name_error("--set: unknown field", path, _FLAGS | protocol_names)
         source = f"--set {quote(assignment)}"
-        arguments[path] = Written(value, source, f"{source}: {path}")
+        arguments[path] = RawValue(value, source, f"{source}: {path}")
     return Settings.read(arguments=arguments)

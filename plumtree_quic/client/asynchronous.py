@@ -223,7 +223,10 @@ class AsyncClient:
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> AsyncSubscription:
-        """Subscribe to `topic`. Takes the same arguments as `Client.subscribe`."""
+        """Subscribe to `topic`.
+
+        The arguments are those of `Client.subscribe`, but `on_gap` may also be async.
+        """
         check_on_gap(on_gap, in_thread=False)
         options = SubscribeOptions.parse(
             topic=topic,

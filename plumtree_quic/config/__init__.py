@@ -36,7 +36,7 @@ from plumtree_quic.config.protocol import (
     StorageConfig,
     SyncConfig,
 )
-from plumtree_quic.config.raw import Written, parse_duration, unknown_name_error
+from plumtree_quic.config.raw import RawValue, Written, parse_duration, unknown_name_error
 from plumtree_quic.config.settings import Setting, Settings
 from plumtree_quic.config.sources import NODE_ENVIRONMENT, PRESETS
 
@@ -48,6 +48,7 @@ __all__ = [
     "HealthConfig",
     "NodeSettings",
     "PlumtreeConfig",
+    "RawValue",
     "Setting",
     "Settings",
     "StorageConfig",

@@ -1,6 +1,6 @@
 """Raw setting values with their sources, and their conversion to typed values.
 
-`Written` is a value as the user wrote it. Its name and those of its members are public API.
+`RawValue` is a value as the user wrote it. The names of its members are public API.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ _TYPE_NAMES = {int: "an integer", float: "a number", bool: "true or false", str:
 
 
 @attrs.frozen
-class Written:
+class RawValue:
     """A raw setting value and its source.
 
     Attributes:
@@ -143,6 +143,9 @@ class Written:
         hint = number_hint(text.strip()) if target_type in (int, float) else ""
         type_name = _TYPE_NAMES[target_type]
         raise ConfigError(f"{self.subject} is {quote(text)}, which is not {type_name}{hint}")
+
+
+Written = RawValue  # Its name in 0.1.0 and 0.2.0.
 
 
 @functools.cache

@@ -1,6 +1,6 @@
 """A node's effective settings, each with its source: a flag, variable, file key or preset.
 
-The public API calls a source a `place`. A `Written` is a raw value together with its source.
+The public API calls a source a `place`. A `RawValue` is a raw value together with its source.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from plumtree_quic.config.groups import split_groups
 from plumtree_quic.config.node import NodeSettings
 from plumtree_quic.config.normalize import host_names, placeholder_problem, split_list
 from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
-from plumtree_quic.config.raw import Written
+from plumtree_quic.config.raw import RawValue
 from plumtree_quic.config.sources import (
     RawSettings,
     build_config,
@@ -61,7 +61,7 @@ class Settings:
     def read(
         cls,
         environ: Mapping[str, str] | None = None,
-        arguments: Mapping[str, Written] | None = None,
+        arguments: Mapping[str, RawValue] | None = None,
     ) -> Self:
         """Read the settings from arguments, environment, configuration file and preset.
 
@@ -70,7 +70,7 @@ class Settings:
 
         Args:
             environ: Defaults to `os.environ`.
-            arguments: Values by path, like ``{"node.listen": Written("127.0.0.1:0", "--listen")}``.
+            arguments: By path, like ``{"node.listen": RawValue("127.0.0.1:0", "--listen")}``.
 
         Raises:
             ConfigError: The file cannot be read, a name is unknown, or a value is invalid. The
@@ -143,7 +143,7 @@ def _build_node_settings(raw: RawSettings) -> NodeSettings:
 
 
 def _parse_list(
-    setting: Written, split: Callable[[str], tuple[str, ...]], example: str
+    setting: RawValue, split: Callable[[str], tuple[str, ...]], example: str
 ) -> tuple[str, ...]:
     """Return the unique entries of a string or list of strings, using `split` on each string."""
     items = [setting.value] if type(setting.value) is str else setting.value

@@ -1,7 +1,7 @@
 """Merges settings from arguments, environment, file and preset, in that order of precedence.
 
 A setting is identified by its dotted path, such as "linger", "sync.enabled" or "node.listen". Until
-it is parsed, its value is a `Written`: the raw value and its source (`place`), for error messages.
+it is parsed, its value is a `RawValue`: the raw value and its source (`place`), for error messages.
 
 `cls` is always `PlumtreeConfig` or a subclass. It is passed in to avoid a circular import.
 """
@@ -18,7 +18,12 @@ import attrs
 from plumtree_quic.config.fields import invalid_setting
 from plumtree_quic.config.node import NodeSettings, env_var_name, flag_name
 from plumtree_quic.config.normalize import clean
-from plumtree_quic.config.raw import ENV_PREFIX, Written, is_kubernetes_variable, unknown_name_error
+from plumtree_quic.config.raw import (
+    ENV_PREFIX,
+    RawValue,
+    is_kubernetes_variable,
+    unknown_name_error,
+)
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.errors import ConfigError, quote
 
@@ -26,7 +31,7 @@ PRESETS = ("default", "lan", "wan", "large_cluster")
 
 _Config = TypeVar("_Config")
 
-RawSettings = dict[str, Written]
+RawSettings = dict[str, RawValue]
 """Raw values by setting path. The path "config" holds the name of the configuration file."""
 
 _NODE_FIELDS = {f"node.{field.name}": field for field in attrs.fields(NodeSettings)}
@@ -39,7 +44,7 @@ _TEST_SUITE_ENV_VARS = ("PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_
 NODE_ENVIRONMENT = tuple(sorted((*_NODE_PATH_BY_ENV_VAR, *_TEST_SUITE_ENV_VARS)))
 """The valid PLUMTREE_ environment variables that do not set a field of PlumtreeConfig."""
 
-# How to normalize each setting that is not plain text: the `kind` for `Written.normalized`.
+# How to normalize each setting that is not plain text: the `kind` for `RawValue.normalized`.
 _VALUE_KIND_BY_PATH = {
     "config": "path",
     "node.key_password": "secret",
@@ -78,7 +83,7 @@ def _file_schema(cls: type[Any]) -> dict[str, dict[str, str]]:
 
 
 def read_all(
-    cls: type[Any], arguments: Mapping[str, Written], environ: Mapping[str, str]
+    cls: type[Any], arguments: Mapping[str, RawValue], environ: Mapping[str, str]
 ) -> RawSettings:
     """Return every explicitly set value, each from the source with the highest precedence."""
     overrides = normalize_all({**_read_environment(cls, environ), **arguments}, environ)
@@ -125,7 +130,7 @@ def _read_environment(cls: type[Any], environ: Any) -> RawSettings:
         if name in path_by_env_var:
             # An empty value is ignored, unless it sets a field of PlumtreeConfig.
             if clean(value) or name not in _NODE_PATH_BY_ENV_VAR:
-                raw[path_by_env_var[name]] = Written(value, name)
+                raw[path_by_env_var[name]] = RawValue(value, name)
         elif not is_kubernetes_variable(name, value):
             suggestions = {key: key for key in (*path_by_env_var, *_TEST_SUITE_ENV_VARS)}
             raise unknown_name_error("unknown environment variable", name, suggestions)
@@ -177,7 +182,7 @@ def read_table(
             suggestions |= {item: item for item in (*path_by_key, *sections)}
             raise unknown_name_error(f"{filename}: unknown key", key, suggestions)
         table, _, field_name = f"{name}.{key}".rpartition(".")
-        raw[path_by_key[key]] = Written(value, f"{filename} [{table}] {field_name}")
+        raw[path_by_key[key]] = RawValue(value, f"{filename} [{table}] {field_name}")
     return raw
 
 
@@ -188,7 +193,7 @@ def make_preset(cls: type[_Config], name: str) -> _Config:
 
 def build_config(cls: type[_Config], raw: RawSettings) -> _Config:
     """Return the selected preset, overridden by the values in `raw`."""
-    preset = raw.get("preset", Written("default", place="default"))
+    preset = raw.get("preset", RawValue("default", place="default"))
     if preset.value not in PRESETS:
         raise invalid_setting(preset.subject, preset.value, ", ".join(PRESETS))
     base: Any = make_preset(cls, str(preset.value))

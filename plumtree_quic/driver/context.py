@@ -12,13 +12,13 @@ from plumtree_quic.net.interface import EndpointProtocol
 from plumtree_quic.observe.measures import Measures
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Effect, Superseded
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 
 class DriverListener(Protocol):
     """Receives a driver's events. No method may block, and only `deliver` may raise."""
 
-    def deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: StoredBundle) -> None:
         """Deliver a bundle (a batch of messages) to the application. May raise WireError."""
 
     def on_core_event(self, effect: Effect) -> None:

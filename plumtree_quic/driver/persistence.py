@@ -5,7 +5,7 @@ broadcast counts as accepted only then. Without a store, every bundle is deliver
 Durable bundles are also retransmitted to peers that request them; these are called repairs.
 
 The store identifies each write by a ticket, an increasing number, and commits writes in order.
-`Kept` is a bundle together with its store offset.
+`StoredBundle` is a bundle together with its store offset.
 """
 
 import asyncio
@@ -31,7 +31,14 @@ from plumtree_quic.proto.effects import (
     RepairFromStore,
     Skipped,
 )
-from plumtree_quic.store.contract import Committed, Kept, MessageStore, Page, Recovered, StreamKey
+from plumtree_quic.store.contract import (
+    Committed,
+    MessageStore,
+    Page,
+    Recovered,
+    StoredBundle,
+    StreamKey,
+)
 
 PERSISTENCE_EFFECTS = (Skipped, FloorMoved, BaselineSet, EpochExpired, RepairFromStore)
 """Effects that the driver routes to `Persistence`."""
@@ -114,7 +121,7 @@ class Persistence:
         """Store a received bundle, and deliver it once it is durable."""
         bundle, hop, sender = effect.bundle, effect.hop, effect.peer
         if self._store is None:
-            self.deliver_now(Kept(0, bundle, hop, origin, link=sender))
+            self.deliver_now(StoredBundle(0, bundle, hop, origin, link=sender))
         else:
             self._put(bundle, origin, hop, history=effect.history, sender=sender)
 
@@ -123,7 +130,7 @@ class Persistence:
         node_id = self._keys.node_id
         if self._store is None:
             on_durable()
-            self.deliver_now(Kept(0, bundle, 0, node_id))
+            self.deliver_now(StoredBundle(0, bundle, 0, node_id))
         else:
             self.call_when_durable(self._put(bundle, node_id, 0, history=False), on_durable)
 
@@ -137,11 +144,11 @@ class Persistence:
         )
         key = (bundle.origin, bundle.epoch)
         self._pending.setdefault(key, Intervals()).add(bundle.first, bundle.last)
-        stored = Kept(offset, bundle, hop, origin, history, sender)
+        stored = StoredBundle(offset, bundle, hop, origin, history, sender)
         self.call_when_durable(ticket, lambda: self._on_durable(stored))
         return ticket
 
-    def _on_durable(self, stored: Kept) -> None:
+    def _on_durable(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
         key = (bundle.origin, bundle.epoch)
         pending = self._pending[key]
@@ -170,7 +177,7 @@ class Persistence:
             case RepairFromStore():
                 self._queue_repairs(effect)
 
-    def deliver_now(self, stored: Kept) -> None:
+    def deliver_now(self, stored: StoredBundle) -> None:
         """Pass a bundle to the application now, and report it if it is malformed."""
         try:
             self._driver.listener.deliver(stored)

@@ -62,7 +62,7 @@ from plumtree_quic.proto.effects import (
 )
 from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.store.contract import Kept, MessageStore, Recovered
+from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
 from plumtree_quic.store.factory import close_store, make_store, max_message_age_s, open_store
 
 if TYPE_CHECKING:
@@ -460,7 +460,7 @@ class Lifecycle:
 
     # --- driver events ----------------------------------------------------------------------------
 
-    def deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: StoredBundle) -> None:
         """Deliver a bundle (batch) of messages to the application. Raises WireError if invalid."""
         if self.parts is None or self.state.closed.is_set():
             return
@@ -470,7 +470,7 @@ class Lifecycle:
         else:
             delivery.deliver(stored)
 
-    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", stored: Kept) -> None:
+    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", stored: StoredBundle) -> None:
         with spans.deliver(stored):
             self._callbacks.context = copy_context()  # The delegate runs within the span.
             try:

@@ -35,7 +35,7 @@ from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -109,7 +109,7 @@ class Spans:
                 _set_error(span, error)
                 raise
 
-    def should_trace(self, stored: Kept) -> bool:
+    def should_trace(self, stored: StoredBundle) -> bool:
         """Return whether the bundle has a sampled message, and is neither replayed nor local."""
         bundle = stored.bundle
         if not bundle.traces or stored.history or stored.origin == self.node_id:
@@ -117,7 +117,7 @@ class Spans:
         return wire.is_sampled(bundle)
 
     @contextlib.contextmanager
-    def deliver(self, stored: Kept) -> Iterator[None]:
+    def deliver(self, stored: StoredBundle) -> Iterator[None]:
         """Open a span for each sampled message in a bundle, for the duration of its delivery.
 
         For a large message, only the first chunk gets a span.
@@ -141,7 +141,7 @@ class Spans:
             for span in spans:
                 span.end()
 
-    def _start_spans(self, stored: Kept, spans: list[Span]) -> None:
+    def _start_spans(self, stored: StoredBundle, spans: list[Span]) -> None:
         sampled = {
             seq: context
             for seq, context in wire.traces_of(stored.bundle).items()

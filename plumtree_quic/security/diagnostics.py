@@ -200,8 +200,9 @@ def _explain_chain(
             algorithm = current.signature_hash_algorithm
         except UnsupportedAlgorithm:
             return f"was signed with an unsupported algorithm; {REISSUE_HINT}"
-        subject = _format_name(current.subject)
-        prefix = "" if current is leaf else f"chains through {subject}, which "
+        prefix = ""
+        if current is not leaf:
+            prefix = f"chains through {_format_name(current.subject)}, which "
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
             return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
         candidates = [ca for ca in (*anchors, *remaining) if ca.subject == current.issuer]

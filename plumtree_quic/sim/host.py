@@ -41,7 +41,7 @@ from plumtree_quic.sim.keys import SimCertificateCache, SimKey
 from plumtree_quic.sim.loop import SimLoop
 from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.sim.world import World, sim_id
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.store.factory import max_message_age_s
 
 # Maximum number of announced messages that a node may be waiting for, per link.
@@ -163,7 +163,7 @@ class Host:
         self.rejections: list[tuple[NodeId, Rejection]] = []
         self.superseded_by_epoch: int | None = None
         self.peak_overlay_links = self.peak_join_links = 0
-        self.consumer: Callable[[Kept], None] | None = None
+        self.consumer: Callable[[StoredBundle], None] | None = None
         self.direct_handler: Callable[[NodeId, Direct], None] = lambda *_: None
         self.slept_s = 0.0
         self._clock_ahead_s = 0.0
@@ -482,7 +482,7 @@ class Host:
             rejection = Rejection(fields["what"], SignatureVerdict(fields["reason"]), key_id)
             self.rejections.append((fields["peer"], rejection))
 
-    def deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: StoredBundle) -> None:
         """Pass a bundle to `consumer`."""
         if stored.origin == self.id:
             self.world.accepted.append(stored.bundle)

@@ -36,6 +36,7 @@ __all__ = [
     "Page",
     "ReaderState",
     "Recovered",
+    "StoredBundle",
     "StoredStream",
     "StreamKey",
     "check_reader",
@@ -58,7 +59,7 @@ MAX_RETENTION_S = 100 * 365 * 86_400.0
 
 
 @attrs.frozen(eq=False)
-class Kept:
+class StoredBundle:
     """A stored bundle and its delivery metadata.
 
     Attributes:
@@ -93,6 +94,9 @@ class Kept:
         return self.at + self.bundle.count
 
 
+Kept = StoredBundle  # Its name in 0.1.0 and 0.2.0.
+
+
 @attrs.frozen
 class Page:
     """The result of a read.
@@ -103,7 +107,7 @@ class Page:
             the reason is logged, and the caller should retry later.
     """
 
-    kept: tuple[Kept, ...]
+    kept: tuple[StoredBundle, ...]
     more: bool
 
 
@@ -301,7 +305,7 @@ def check_retention(value: object) -> float:
 
 
 def check_reader(name: str, others: int) -> None:
-    """Validate a new reader's name, and check that the number of `others` is below the limit."""
+    """Raise StoreError if a new reader's name is invalid, or there are too many `others`."""
     # isprintable() also excludes lone surrogates, which cannot be encoded.
     if not name or not name.isprintable() or len(name.encode()) > READER_NAME_BYTES_MAX:
         raise StoreError(

@@ -2,7 +2,8 @@
 
 It retains more than the retransmission cache, so that members can fetch what they missed while
 offline and slow subscribers can catch up. contract.py documents the methods and their terms:
-bundles (`Kept` once stored, at offset `at`), streams, tickets and readers (durable subscriptions).
+bundles (`StoredBundle` once stored, at offset `at`), streams, tickets and readers (durable
+subscriptions).
 """
 
 from bisect import bisect_right
@@ -17,10 +18,10 @@ from plumtree_quic.store.contract import (
     ACKED_RUNS_MAX,
     Committed,
     Decode,
-    Kept,
     Page,
     ReaderState,
     Recovered,
+    StoredBundle,
     StoredStream,
     StreamKey,
     check_retention,
@@ -53,14 +54,14 @@ class MemoryStore:
         self.head = 1
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
-        self._order: deque[Kept] = deque()
+        self._order: deque[StoredBundle] = deque()
         # Sorted offsets, for bisection. The first `_evicted_prefix` belong to evicted bundles, and
         # the rest to the bundles in `_order`.
         self._offsets: list[int] = []
         self._evicted_prefix = 0
         # Offsets of bundles from expired streams that are still in `_order`.
         self._tombstones: dict[int, None] = {}
-        self._indexes: defaultdict[StreamKey, BundleIndex[Kept]] = defaultdict(BundleIndex)
+        self._indexes: defaultdict[StreamKey, BundleIndex[StoredBundle]] = defaultdict(BundleIndex)
         self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
         self._floors: dict[StreamKey, Intervals] = {}
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
@@ -115,7 +116,7 @@ class MemoryStore:
         floor = self._floors.get(key)
         if floor is not None:
             floor.remove(bundle.first, bundle.last)
-        stored = Kept(offset, bundle, hop, origin, history)
+        stored = StoredBundle(offset, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
         self._indexes[key].put(stored)
@@ -255,7 +256,7 @@ class MemoryStore:
         if evicted and self._on_commit is not None:
             self._on_commit(Committed(self._last_ticket, tuple(evicted)))
 
-    def _release(self, stored: Kept) -> None:
+    def _release(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
         self._messages -= bundle.count
         self._bytes -= len(bundle.raw) + ENTRY_OVERHEAD_BYTES
@@ -265,8 +266,8 @@ class MemoryStore:
             self._chains.pop(bundle.key_id, None)
 
 
-def _page(stored: Iterable[Kept], max_bytes: int) -> Page:
-    page: list[Kept] = []
+def _page(stored: Iterable[StoredBundle], max_bytes: int) -> Page:
+    page: list[StoredBundle] = []
     size = 0
     for item in stored:
         if page and size + len(item.bundle.raw) > max_bytes:

@@ -4,8 +4,8 @@ The writer thread uses group commit: it writes everything queued in one transact
 leads to larger transactions rather than a longer queue. The reader thread has its own connection.
 The event loop thread only enqueues work.
 
-contract.py documents the methods and their terms: bundles (`Kept` once stored), streams, tickets
-and readers (durable subscriptions, unrelated to the reader thread).
+contract.py documents the methods and their terms: bundles (`StoredBundle` once stored), streams,
+tickets and readers (durable subscriptions, unrelated to the reader thread).
 """
 
 import logging
@@ -31,10 +31,10 @@ from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import (
     Committed,
     Decode,
-    Kept,
     Page,
     ReaderState,
     Recovered,
+    StoredBundle,
     StreamKey,
     check_retention,
 )
@@ -304,7 +304,7 @@ class SqliteStore:
     ) -> tuple[int, int]:
         """Queue a bundle for writing."""
         offset, self.head = self.head, self.head + bundle.count
-        stored, certificates = Kept(offset, bundle, hop, origin, history), tuple(chain)
+        stored, certificates = StoredBundle(offset, bundle, hop, origin, history), tuple(chain)
         ticket = self._enqueue(
             lambda writer: writer.put(stored, certificates, now_ms), len(bundle.raw)
         )
@@ -595,7 +595,7 @@ class SqliteStore:
         db.close()
 
     def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _ReadRequest) -> Page:
-        bundles: list[Kept] = []
+        bundles: list[StoredBundle] = []
         size = 0
         # Always close the cursor: an unfinished read prevents the write-ahead log from resetting.
         with closing(db.execute(request.statement, request.arguments)) as rows:
@@ -622,7 +622,7 @@ def _inode(path: Path) -> tuple[int, int]:
     return (status.st_dev, status.st_ino)
 
 
-def _decode_row(columns: Sequence[object], node_id: object, decode: Decode) -> Kept | None:
+def _decode_row(columns: Sequence[object], node_id: object, decode: Decode) -> StoredBundle | None:
     """Decode a row into a stored bundle, or return None if it is corrupt."""
     row = BundleRow.from_columns(columns)
     if row is None:
@@ -637,4 +637,4 @@ def _decode_row(columns: Sequence[object], node_id: object, decode: Decode) -> K
     key = (MemberKey(row.origin), row.epoch)
     if (bundle.origin, bundle.epoch) != key or (bundle.first, bundle.last) != (row.first, row.last):
         return None
-    return Kept(row.offset, bundle, row.hop, origin, bool(row.history))
+    return StoredBundle(row.offset, bundle, row.hop, origin, bool(row.history))

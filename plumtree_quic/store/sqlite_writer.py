@@ -18,7 +18,13 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, Recovered, StoredStream, StreamKey
+from plumtree_quic.store.contract import (
+    ACKED_RUNS_MAX,
+    Recovered,
+    StoredBundle,
+    StoredStream,
+    StreamKey,
+)
 
 # Shared, so that `bytes_max` means the same in every store.
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
@@ -379,7 +385,7 @@ class SqliteWriter:
 
     # --- operations (only valid inside `apply`) -------------------------------------------------
 
-    def put(self, stored: Kept, chain: tuple[bytes, ...], now_ms: int) -> None:
+    def put(self, stored: StoredBundle, chain: tuple[bytes, ...], now_ms: int) -> None:
         """Store a bundle at its offset, `stored.at`, mark it as seen and enforce the limits."""
         bundle = stored.bundle
         if bundle.origin not in self._origins:

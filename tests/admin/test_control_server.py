@@ -16,7 +16,7 @@ from plumtree_quic.admin.control_client import send_request, socket_path, stream
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.ids import member_key
 from plumtree_quic.node import Message
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside, nodes
 from tests.rigs.waiting import WAIT_S, until
@@ -168,7 +168,7 @@ async def test_subscription_streams_messages_and_gaps(node, path):
     (reader,) = inside.subscriptions(node)
     message = Message(node.id, 1, 3, "t", b"hi", 1, 0.0)
     bundle = build_bundle(origin=member_key(node.id), epoch=1, first=3, messages=[("t", b"hi")])
-    reader.deliver(Kept(0, bundle, 1, node.id), [message], 0.0)
+    reader.deliver(StoredBundle(0, bundle, 1, node.id), [message], 0.0)
     reader.close()
     gap, got = await asyncio.wait_for(reading, WAIT_S)
     assert gap == {"gap": {"origin": node.id, "epoch": 1, "first": 1, "last": 2}}

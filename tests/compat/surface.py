@@ -60,7 +60,7 @@ INTERNAL = re.compile(
     r"|signal_gap|start_at|take|unread|wants)"
     r"|\w+Store\.knows_reader|QuicConfig\.(ca_fault|ca_problem|look|poll|reload_with|take)"
     r"|Client\.parts|Fault\.path"
-    r"|Written\.(meant|normalized|note)"
+    r"|(RawValue|Written)\.(meant|normalized|note)"
 )
 # Applications receive these from calls, and never construct them.
 RETURNED = re.compile("Blocking(Net|Receipt|Subscription)|Fault|Net")

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from plumtree_quic.config import NodeSettings, PlumtreeConfig, Settings, Written
+from plumtree_quic.config import NodeSettings, PlumtreeConfig, RawValue, Settings
 from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.normalize import clean, expand_path, host_names, split_list
 from plumtree_quic.errors import ConfigError
@@ -44,7 +44,7 @@ def error_for(**variables):
 def test_surrounding_whitespace_and_quotes_are_stripped(written):
     assert clean(written) == "orders"
     assert Settings.read({"PLUMTREE_CLUSTER": written}).node.cluster == "orders"
-    assert Settings.read({}, {"node.cluster": Written(written, "-")}).node.cluster == "orders"
+    assert Settings.read({}, {"node.cluster": RawValue(written, "-")}).node.cluster == "orders"
 
 
 def test_names_are_unicode_normalized():
@@ -150,7 +150,7 @@ def test_boolean_has_several_spellings(written):
 def test_list_accepts_any_common_separator(written):
     assert split_list(written) == ("a:1", "b:2")
     assert Settings.read({"PLUMTREE_SEEDS": written}).node.seeds == ("a:1", "b:2")
-    assert Settings.read({}, {"node.seeds": Written([written], "-")}).node.seeds == ("a:1", "b:2")
+    assert Settings.read({}, {"node.seeds": RawValue([written], "-")}).node.seeds == ("a:1", "b:2")
 
 
 def test_ipv6_brackets_are_not_list_brackets():

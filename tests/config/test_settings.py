@@ -12,8 +12,8 @@ from plumtree_quic.config import (
     PROTOCOL_PATHS,
     NodeSettings,
     PlumtreeConfig,
+    RawValue,
     Settings,
-    Written,
     env_var_name,
     flag_name,
 )
@@ -36,7 +36,7 @@ def file(tmp_path, monkeypatch):
 def read(environ=None, **arguments):
     """Read settings as the command line does. `__` in a name stands for a dot."""
     written = {
-        path.replace("__", "."): Written(value, f"--{path}") for path, value in arguments.items()
+        path.replace("__", "."): RawValue(value, f"--{path}") for path, value in arguments.items()
     }
     return Settings.read(environ or {}, written)
 

@@ -146,13 +146,17 @@ def test_every_loss_counter_is_exported_as_a_metric():
     assert losses - exported == set()
 
 
+def is_rated(value):
+    return isinstance(value, ast.Call) and ast.unparse(value.func) in ("_degraded", "_unhealthy")
+
+
 def reasons():
     """Yield every health and readiness reason, with NUL for each interpolated value."""
     for name in ("health.py", "readiness.py"):
         for statement in ast.walk(ast.parse((PACKAGE / "observe" / name).read_text())):
             if isinstance(statement, ast.Yield):
                 value = statement.value
-                text = string_value(value.elts[1] if isinstance(value, ast.Tuple) else value)
+                text = string_value(value.args[0] if is_rated(value) else value)
                 # This reason starts with the text from Partition.describe().
                 yield re.sub("^\0, so", "this node has lost \0 of \0 members \0, so", text)
 

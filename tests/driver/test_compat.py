@@ -37,7 +37,7 @@ ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, target=KEY_I, signer=KEY_I)
 
 
 def filtered(message):
-    core = SimpleNamespace(node_id_of=NAMES.get, legacy=SimpleNamespace(incompatible=set()))
+    core = SimpleNamespace(node_id_of=NAMES.get, legacy=SimpleNamespace(incompatible_ids=set()))
     return filter_for_legacy(core, message)
 
 

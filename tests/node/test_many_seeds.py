@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from plumtree_quic import ConfigError, JoinError
-from plumtree_quic.config import Settings, Written
+from plumtree_quic.config import RawValue, Settings
 from plumtree_quic.config.addresses import MAX_HOST_CHARACTERS, check_seeds
 from plumtree_quic.config.node import MAX_SEEDS
 from plumtree_quic.driver.dialer import DIAL_BURST
@@ -69,7 +69,7 @@ def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
     for source, environ, arguments in (
         ("PLUMTREE_SEEDS", {"PLUMTREE_SEEDS": ",".join(TOO_MANY)}, {}),
         (r"\[node\] seeds", {"PLUMTREE_CONFIG": str(path)}, {}),
-        ("--seed", {}, {"node.seeds": Written(tuple(TOO_MANY), "--seed")}),
+        ("--seed", {}, {"node.seeds": RawValue(tuple(TOO_MANY), "--seed")}),
     ):
         with pytest.raises(ConfigError, match=f"{source}: {LIMIT}"):
             Settings.read(environ, arguments)

@@ -28,7 +28,7 @@ def fail_once(monkeypatch, owner, name, error=MemoryError):
     return failed
 
 
-@pytest.mark.parametrize("step", ["check_clocks", "mark_fired", "set"])
+@pytest.mark.parametrize("step", ["check_clocks", "mark_fired", "arm"])
 def test_protocol_timer_survives_an_error(monkeypatch, step):
     async def idle():
         async with testing.cluster(1) as net:

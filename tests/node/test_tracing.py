@@ -13,7 +13,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from plumtree_quic import Delegate, MemoryStore, MessageTooLarge, PlumtreeConfig, WireError, wire
 from plumtree_quic.node import tracing
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 from tests.rigs.nodes import cluster, collect, joined, node
 from tests.rigs.waiting import until
 from tests.rigs.wire_examples import ALPHA, BETA, KEY_B
@@ -208,7 +208,7 @@ def test_failed_delivery_records_only_the_error_type(traced):
     traces = [(0, wire.pack_trace(SAMPLED))]
     bundle = wire.build_bundle(origin=KEY_B, epoch=1, first=1, messages=[("t", b"")], traces=traces)
     spans = tracing.Spans(traced.tracer, ALPHA)
-    with pytest.raises(WireError), spans.deliver(Kept(0, bundle, 1, BETA)):
+    with pytest.raises(WireError), spans.deliver(StoredBundle(0, bundle, 1, BETA)):
         raise WireError("mark")
     [span] = traced.spans()
     assert (span.status.status_code, span.attributes["error.type"]) == (
@@ -267,13 +267,13 @@ def test_spans_per_second_are_limited_and_drops_are_counted(traced):
         messages=[("t", b"x")] * count,
         traces=[(index, wire.pack_trace(SAMPLED)) for index in range(count)],
     )
-    with spans.deliver(Kept(0, bundle, 1, BETA)):
+    with spans.deliver(StoredBundle(0, bundle, 1, BETA)):
         pass
     assert len(traced.spans()) == tracing.MAX_SPANS_PER_SECOND
     reported = [each.attributes.get("plumtree.spans_left_out") for each in traced.spans()]
     assert [each for each in reported if each] == [20]
     now[0] = 2.0
-    with spans.deliver(Kept(0, bundle, 1, BETA)):
+    with spans.deliver(StoredBundle(0, bundle, 1, BETA)):
         pass
     assert len(traced.spans()) == 2 * tracing.MAX_SPANS_PER_SECOND
 

@@ -25,7 +25,7 @@ from plumtree_quic import (
     SqliteStore,
 )
 from plumtree_quic.cli.main import run
-from plumtree_quic.config import NodeSettings, Settings, Written, env_var_name, flag_name
+from plumtree_quic.config import NodeSettings, RawValue, Settings, env_var_name, flag_name
 from plumtree_quic.config.addresses import check_addresses, parse_address
 from plumtree_quic.errors import quote, redact
 from plumtree_quic.security.certs import DevCa
@@ -226,8 +226,8 @@ def test_password_of_any_type_or_encoding_is_hidden():
     files = DevCa.create(".").issue("a")
     for password in (SECRET, f"{SECRET}\udce4", [SECRET], bytearray(SECRET.encode())):
         rejected(QuicConfig, files.cert_path, files.key_path, "ca.crt", key_password=password)
-    assert "1234" not in rejected(Settings.read, {}, {"node.key_password": Written(1234, "-")})
-    assert_hidden(repr(Written(SECRET, "-")))
+    assert "1234" not in rejected(Settings.read, {}, {"node.key_password": RawValue(1234, "-")})
+    assert_hidden(repr(RawValue(SECRET, "-")))
 
 
 # --- arguments ----------------------------------------------------------------------------------

@@ -392,7 +392,7 @@ def test_index_is_rejected_after_a_table_reset():
 def test_full_origin_table_rejects_definitions_until_reset():
     decoder = wire.LinkDecoder()
     entry = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big") + b"\x01\x00\x00"
-    left = wire.origins.MAX_ORIGINS_PER_LINK
+    left = wire.link_codec.MAX_ORIGINS_PER_LINK
     while left:
         batch = min(left, 2_048)
         decoder.decode(Lane.IHAVE, b"\x21" + entry * batch)
@@ -408,7 +408,7 @@ def test_single_announcement_costs_at_most_20_bytes(seq):
     encoder = wire.LinkEncoder()
     many = tuple(
         Announcement(index.to_bytes(16, "big"), EPOCH, 1, 1, 1)
-        for index in range(wire.origins.MAX_ORIGINS_PER_LINK - 1)
+        for index in range(wire.link_codec.MAX_ORIGINS_PER_LINK - 1)
     )
     encoder.encode(IHave((*many, Announcement(KEY_A, EPOCH, 1, 1, 1))))
     (body,) = encoder.encode(IHave((Announcement(KEY_A, EPOCH, seq, seq, 255),)))

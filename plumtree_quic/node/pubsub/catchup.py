@@ -1,9 +1,9 @@
 """Catch-up: feeds a subscription from the store while it lags, and directly once it is current.
 
 The store numbers messages in order of arrival, and that number is a message's offset. It holds
-bundles (batches of one origin's messages) as `Kept` objects: `at` is the first message's offset,
-`next_at` follows the last one, and `history` marks a bundle that predates this node's membership. A
-durable subscription has a name, under which the store records its acknowledgments.
+bundles (batches of one origin's messages) as `StoredBundle` objects: `at` is the first message's
+offset, `next_at` follows the last one, and `history` marks a bundle that predates this node's
+membership. A durable subscription has a name, under which the store records its acknowledgments.
 """
 
 import math
@@ -20,7 +20,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason
 from plumtree_quic.node.pubsub.stored_signers import StoredSigners
 from plumtree_quic.node.pubsub.subscription import AnySubscription
-from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, MessageStore, Page
+from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
@@ -66,13 +66,13 @@ class MessageSource(Protocol):
     def now(self) -> float:
         """Return monotonic time in seconds."""
 
-    def decode_stored(self, stored: Kept) -> list[Message]:
+    def decode_stored(self, stored: StoredBundle) -> list[Message]:
         """Return the messages in a bundle, or none if it is malformed."""
 
-    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+    def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return the message that these chunks form, or none if it is invalid."""
 
-    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+    def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
         """Given the first chunk to arrive, load those stored before the last restart."""
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
@@ -99,7 +99,7 @@ class CatchUp:
     _cursor: Cursor
     _local_id: NodeId
     _source: MessageSource
-    chunks: ChunkBuffer[Kept]
+    chunks: ChunkBuffer[StoredBundle]
     _signers: StoredSigners
     next_offset: int = attrs.field(init=False)
     _has_started: bool = attrs.field(init=False)
@@ -156,7 +156,7 @@ class CatchUp:
             ratios.append(lag * mean_bytes / max_bytes)
         return min(1.0, max(ratios))
 
-    def offer(self, stored: Kept) -> None:
+    def offer(self, stored: StoredBundle) -> None:
         """Pass a newly delivered bundle to the subscription, or catch up if it is lagging."""
         subscription = self._subscription_ref()
         if subscription is None:
@@ -219,7 +219,7 @@ class CatchUp:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
 
-    def _must_wait(self, stored: Kept) -> bool:
+    def _must_wait(self, stored: StoredBundle) -> bool:
         """Return whether delivery must wait until the signer's revocation status is known."""
         must_wait = (
             self._signers.is_undecided(stored)
@@ -236,7 +236,7 @@ class CatchUp:
         self._blocked_since = min(self._blocked_since, now)
         self._lagging_since = min(self._lagging_since, now)
 
-    def _has_capacity(self, stored: Kept) -> bool:
+    def _has_capacity(self, stored: StoredBundle) -> bool:
         bundle = stored.bundle
         # A chunk may complete its message, so there must be capacity for the whole message.
         return self.subscription.has_capacity(bundle.count, bundle.chunk_bytes or bundle.body_bytes)
@@ -263,7 +263,7 @@ class CatchUp:
             "storage.max_bytes, storage.retention). Subscribe again to resume after the gap"
         )
 
-    def _consume(self, stored: Kept) -> None:
+    def _consume(self, stored: StoredBundle) -> None:
         self.next_offset, self._last_offset = stored.next_at, stored.at
         self._blocked_since = math.inf
         self._has_started = True
@@ -288,13 +288,13 @@ class CatchUp:
         self.subscription.deliver(stored, messages, self._source.now())
         self._source.schedule_release()
 
-    def preload_chunks(self, chunks: Sequence[Kept]) -> None:
+    def preload_chunks(self, chunks: Sequence[StoredBundle]) -> None:
         """Add the chunks of incomplete messages that arrived before the subscription started."""
         for stored in chunks:
             if stored.at < self.next_offset and self._is_eligible(stored):
                 self._consume_chunk(stored)
 
-    def _consume_chunk(self, stored: Kept) -> None:
+    def _consume_chunk(self, stored: StoredBundle) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
         bundle, now, cursor = stored.bundle, self._source.now(), self._cursor
         if (subscription := self._subscription_ref()) is None:
@@ -331,11 +331,11 @@ class CatchUp:
         subscription.deliver(complete.chunks[0], messages, now, complete.last)
         self._source.schedule_release()
 
-    def _acknowledge_all(self, chunks: Sequence[Kept]) -> Awaitable[None]:
+    def _acknowledge_all(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
         self._source.check_running()
         return self._release_chunks(chunks)
 
-    def _release_chunks(self, chunks: Sequence[Kept]) -> Awaitable[None]:
+    def _release_chunks(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
         """Acknowledge a message's chunks. The result completes once all the acks are durable."""
         ticket, acked = 0, self._cursor.acked
         if self.name:
@@ -366,11 +366,11 @@ class CatchUp:
                 origin = dropped.chunks[0].origin
                 self.subscription.on_message_dropped(origin, dropped, self._source.now())
 
-    def _is_eligible(self, stored: Kept) -> bool:
+    def _is_eligible(self, stored: StoredBundle) -> bool:
         is_own = stored.origin == self._local_id
         return self._passes_time_filter(stored) and (not is_own or self.subscription.own)
 
-    def _passes_time_filter(self, stored: Kept) -> bool:
+    def _passes_time_filter(self, stored: StoredBundle) -> bool:
         cursor = self._cursor
         if stored.at < cursor.delivered_below:
             return True
@@ -382,7 +382,7 @@ class CatchUp:
             stored.at >= cursor.first_new_offset and is_included
         )
 
-    def _with_acks(self, stored: Kept, messages: list[Message]) -> list[Message]:
+    def _with_acks(self, stored: StoredBundle, messages: list[Message]) -> list[Message]:
         """Attach acks to unacknowledged messages that match, and acknowledge the rest."""
         cursor = self._cursor
         result: list[Message] = []

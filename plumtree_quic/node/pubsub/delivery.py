@@ -1,7 +1,7 @@
 """Delivers received messages to subscriptions and to the application's delegate.
 
-Messages arrive in bundles, each wrapped in a `Kept`: `at` is its store offset (0 if it has none),
-and `history` marks a bundle that predates this node's membership. Live subscriptions receive
+Messages arrive in bundles, each wrapped in a `StoredBundle`: `at` is its store offset (0 if it has
+none), and `history` marks a bundle that predates this node's membership. Live subscriptions receive
 messages as they arrive. Store-backed ones read from the store when they lag or request history; see
 catchup.py. Ordered subscriptions (order="fifo") hold back messages that arrive early.
 """
@@ -40,7 +40,7 @@ from plumtree_quic.node.pubsub.subscription import (
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.clock_skew import ClockSkewDetector
 from plumtree_quic.observe.windows import WINDOW_S
-from plumtree_quic.store.contract import Kept, MessageStore, Recovered
+from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
 from plumtree_quic.store.names import subscription_key
 
 # How often ordered subscriptions recheck whether a missing message can still arrive. Much shorter
@@ -96,7 +96,7 @@ class Delivery:
 
     # --- messages -------------------------------------------------------------------------------
 
-    def deliver(self, stored: Kept) -> None:
+    def deliver(self, stored: StoredBundle) -> None:
         """Deliver a bundle's messages. Raises WireError if it is malformed."""
         bundle = stored.bundle
         if stored.at:
@@ -136,7 +136,7 @@ class Delivery:
                 self._callbacks.call("on_deliver", message)
         self.schedule_release()
 
-    def _measure(self, stored: Kept, count: int) -> None:
+    def _measure(self, stored: StoredBundle, count: int) -> None:
         """Record the delivery latency and hop count of `count` messages."""
         if not count:
             return
@@ -149,7 +149,7 @@ class Delivery:
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
             measures.message_hops.observe(stored.hop, count)
 
-    def _decode(self, stored: Kept) -> list[Message]:
+    def _decode(self, stored: StoredBundle) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
         messages = open_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
         limit = self._config.max_message_size
@@ -157,7 +157,7 @@ class Delivery:
             messages = [message for message in messages if len(message.payload) <= limit]
         return messages
 
-    def decode_stored(self, stored: Kept) -> list[Message]:
+    def decode_stored(self, stored: StoredBundle) -> list[Message]:
         """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
             return self._decode(stored)
@@ -165,11 +165,11 @@ class Delivery:
             self._driver.penalties.on_malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
 
-    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+    def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return the message that these chunks form, or an empty list if it is invalid."""
         return self._reassembler.assemble(chunks)
 
-    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+    def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
         """Given the first chunk to arrive, load those stored before the last restart."""
         self._reassembler.fetch_chunks(stored, on_chunk)
 
@@ -355,7 +355,7 @@ class Delivery:
 
 
 def release_held(
-    driver: Driver, subscription: OrderedSubscription, chunks: ChunkBuffer[Kept], now: float
+    driver: Driver, subscription: OrderedSubscription, chunks: ChunkBuffer[StoredBundle], now: float
 ) -> None:
     """Release the held-back messages of one ordered subscription that no longer need to wait."""
     persistence, baseline = driver.persistence, driver.core.broadcasts.baseline

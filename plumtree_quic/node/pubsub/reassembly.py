@@ -1,8 +1,8 @@
 """Reassembles large (chunked) messages for a node's subscriptions.
 
 Live subscriptions share the `ChunkBuffer` in this module. Each store-backed subscription has its
-own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk arrives as a `Kept`: its
-`bundle` has the bytes, and `at` is its store offset.
+own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk arrives as a
+`StoredBundle`: its `bundle` has the bytes, and `at` is its store offset.
 """
 
 import time
@@ -26,7 +26,7 @@ from plumtree_quic.node.pubsub.chunks import (
     DropReason,
 )
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
-from plumtree_quic.store.contract import Kept, MessageStore, Page, StreamKey
+from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 
 
 @attrs.define(eq=False)
@@ -53,7 +53,7 @@ class Reassembler:
     _on_delivered: Callable[[], None]
     # Shared by all chunk buffers.
     _counters: ChunkCounters = attrs.field(factory=ChunkCounters)
-    chunks: ChunkBuffer[Kept] = attrs.field(init=False)
+    chunks: ChunkBuffer[StoredBundle] = attrs.field(init=False)
     delivered: int = 0
     oversized: int = 0
     # Messages rejected by the application.
@@ -76,7 +76,7 @@ class Reassembler:
         """
         self._store, self._recovered_streams, self._startup_offset = store, streams, head
 
-    def new_buffer(self) -> ChunkBuffer[Kept]:
+    def new_buffer(self) -> ChunkBuffer[StoredBundle]:
         """Return an empty chunk buffer for a store-backed subscription."""
         max_bytes = self._max_message_bytes
         return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
@@ -87,7 +87,7 @@ class Reassembler:
             self.chunks.check_overlap(bundle)
             self._report_dropped()
 
-    def add_chunk(self, stored: Kept) -> None:
+    def add_chunk(self, stored: StoredBundle) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
         bundle, now = stored.bundle, time.monotonic()
         is_own = stored.origin == self._local_id
@@ -131,7 +131,7 @@ class Reassembler:
         for catch_up in self._subscriptions.catch_ups:
             catch_up.expire_chunks(seen_through, now)
 
-    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+    def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
         """Load a message's chunks from before the last restart, and pass each to `on_chunk`.
 
         `stored` is the first chunk of that message to reach the subscription.
@@ -158,7 +158,7 @@ class Reassembler:
         self._fetching[*key, first] += 1
         store.read(key, first, last, PAGE_BYTES, on_page)
 
-    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+    def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return `[message]`, or an empty list if the message is malformed or rejected."""
         head, origin = chunks[0].bundle, chunks[0].origin
         try:

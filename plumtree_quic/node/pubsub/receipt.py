@@ -6,9 +6,9 @@ The coverage protocol itself is in proto/flow/coverage.py.
 import asyncio
 import math
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -20,6 +20,9 @@ from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import MessageId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state import NodeState
+
+if TYPE_CHECKING:
+    from plumtree_quic.driver.driver import Driver
 
 ROUND_TIMEOUT_S = 2.0  # for one round of coverage queries
 ROUND_DELAY_S = 0.1  # between rounds
@@ -38,7 +41,8 @@ class Receipt(NotPicklable):
     # The last sequence number. Large messages and `broadcast_many` use more than one.
     _last: int = attrs.field(eq=False, repr=False)
     # The alias is the constructor argument's released name.
-    _state: NodeState = attrs.field(alias="running", eq=False, repr=False)
+    # Returns the driver, or raises if the node is not running.
+    _running: "Callable[[], Driver]" = attrs.field(eq=False, repr=False)
 
     async def covered(
         self,
@@ -75,7 +79,7 @@ class Receipt(NotPicklable):
 
         count, fraction = _parse_enough(enough)
         timeout_s = check_timeout(timeout)
-        self._state.driver()
+        self._running()
         message_id = self.id
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         # A coverage query spans at most MAX_QUERY_IDS messages. This maps the start of each such
@@ -97,7 +101,7 @@ class Receipt(NotPicklable):
             await asyncio.gather(*queries)
             alive = [
                 record.node_id
-                for record, state in self._state.driver().core.table.members()
+                for record, state in self._running().core.table.members()
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
@@ -107,7 +111,7 @@ class Receipt(NotPicklable):
             missing = tuple(peer for peer in alive if prefix_by_peer[peer] not in confirmed)
             coverage = Coverage(len(alive) - len(missing), missing)
             # The messages may still be in the join buffer.
-            is_sent = last <= self._state.driver().publisher.last_seq
+            is_sent = last <= self._running().publisher.last_seq
             if is_sent and coverage.count >= max(count, round(fraction * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
@@ -126,7 +130,7 @@ class Receipt(NotPicklable):
         self, first: int, last: int, prefixes: set[bytes], timeout_s: float, *, wide: bool
     ) -> None:
         """Add to `prefixes` the members that have messages `first` through `last`."""
-        drain, epoch = self._state.driver().drain, self.id.epoch
+        drain, epoch = self._running().drain, self.id.epoch
         prefixes.update(await drain.query_coverage(epoch, first, last, timeout_s, wide=wide))
 
 
@@ -148,7 +152,7 @@ def make_receipt(state: NodeState, epoch: int, first: int, last: int) -> Receipt
     draft: Any = _DraftReceipt()
     draft.id = message_id
     draft._last = last
-    draft._state = state
+    draft._running = state.driver
     draft.__class__ = Receipt
     receipt: Receipt = draft
     return receipt

@@ -1,4 +1,4 @@
-"""Revalidates the signer of a stored bundle of messages (a `Kept`) before it is delivered."""
+"""Revalidates the signer of a stored bundle of messages before it is delivered."""
 
 from collections.abc import Callable
 
@@ -8,7 +8,7 @@ from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 
 @attrs.frozen
@@ -23,21 +23,21 @@ class StoredSigners:
     _check: Callable[[Bundle, NodeId], RevocationResult]
     _penalties: Penalties
 
-    def is_undecided(self, stored: Kept) -> bool:
+    def is_undecided(self, stored: StoredBundle) -> bool:
         """Return whether the signer is rejected only because no current CRL is available yet."""
         result = self._check(stored.bundle, stored.origin)
         return result.is_rejected and result.status is RevocationStatus.UNKNOWN
 
-    def is_rejected(self, stored: Kept) -> bool:
+    def is_rejected(self, stored: StoredBundle) -> bool:
         """Return whether the bundle's messages must be withheld."""
         return self._check(stored.bundle, stored.origin).is_rejected
 
-    def report_waiting(self, stored: Kept) -> None:
+    def report_waiting(self, stored: StoredBundle) -> None:
         """Report that a subscription is blocked on this bundle."""
         result = self._check(stored.bundle, stored.origin)
         self._penalties.on_stored_waiting(stored.origin, result.reason)
 
-    def withhold(self, stored: Kept, count: int) -> bool:
+    def withhold(self, stored: StoredBundle, count: int) -> bool:
         """Report `count` withheld messages, and return whether the rejection is permanent.
 
         If it is, a durable subscription should acknowledge them.

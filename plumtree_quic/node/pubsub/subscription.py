@@ -1,6 +1,7 @@
 """Subscriptions: bounded message queues that the application reads with `async for`.
 
-The node delivers one bundle (a batch of one origin's messages, wrapped in a `Kept`) at a time.
+The node delivers one bundle (a batch of one origin's messages, wrapped in a `StoredBundle`) at a
+time.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.node.pubsub.chunks import DroppedMessage
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue, IsAwaited, MissingRange, SeenThrough
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -346,14 +347,22 @@ class Subscription(_Reader[Message]):
             elif self._queue[0] is not None:
                 self._add_gap(self._queue.appendleft)
 
-    def deliver(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:  # noqa: ARG002
+    def deliver(
+        self,
+        stored: StoredBundle,  # noqa: ARG002
+        messages: Sequence[Message],
+        now: float,  # noqa: ARG002
+        last: int = 0,  # noqa: ARG002
+    ) -> None:
         """Queue the matching messages of a bundle."""
         self.put_all(self._filter(messages))
 
-    def on_chunk(self, stored: Kept, now: float) -> None:
+    def on_chunk(self, stored: StoredBundle, now: float) -> None:
         """Do nothing: only ordered subscriptions track chunks."""
 
-    def on_message_dropped(self, origin: NodeId, dropped: DroppedMessage[Kept], now: float) -> None:
+    def on_message_dropped(
+        self, origin: NodeId, dropped: DroppedMessage[StoredBundle], now: float
+    ) -> None:
         """Do nothing: only ordered subscriptions report a dropped large message."""
 
 
@@ -427,7 +436,9 @@ class OrderedSubscription(_Reader[Message | Gap]):
         """Start an origin at `next_seq` of `epoch`; see `HoldBackQueue.start_at`."""
         self._hold_back.start_at(key, epoch, next_seq, now)
 
-    def deliver(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:
+    def deliver(
+        self, stored: StoredBundle, messages: Sequence[Message], now: float, last: int = 0
+    ) -> None:
         """Add a bundle's messages, and queue those that are now in order.
 
         For a large message, `stored` is its first chunk and `last` is its last sequence number.
@@ -441,12 +452,14 @@ class OrderedSubscription(_Reader[Message | Gap]):
         )
         self._enqueue(in_order)
 
-    def on_chunk(self, stored: Kept, now: float) -> None:
+    def on_chunk(self, stored: StoredBundle, now: float) -> None:
         """Restart the gap timeout because a chunk of a large message arrived."""
         bundle = stored.bundle
         self._hold_back.on_chunk(bundle.origin, bundle.epoch, bundle.chunk_range[0], now)
 
-    def on_message_dropped(self, origin: NodeId, dropped: DroppedMessage[Kept], now: float) -> None:
+    def on_message_dropped(
+        self, origin: NodeId, dropped: DroppedMessage[StoredBundle], now: float
+    ) -> None:
         """Queue a gap in place of a large message that was dropped."""
         self._now = now
         key, epoch, first, last = dropped.origin, dropped.epoch, dropped.first, dropped.last

@@ -234,7 +234,7 @@ class Streams:
         del self.origins[origin.key]
 
     def drop_future_epochs(self, max_epoch: int, *, local_only: bool) -> list[Effect]:
-        """Close streams with an epoch above `latest`, which indicates a wrong clock.
+        """Close streams with an epoch above `max_epoch`, which indicates a wrong clock.
 
         Call before the first link is up, or peers will repeatedly reject the messages of those
         streams.

@@ -35,7 +35,7 @@ from plumtree_quic.sim.fifo_check import FifoChecker
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import Violation
 from plumtree_quic.sim.scenarios.randomized import RunResult, catch_violation
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
 """50 to 150 ms of latency between any two nodes, and 20% packet loss."""
@@ -89,7 +89,7 @@ class _ConsumerLog:
 class _Consumer:
     """The consumer for one run of a node. It logs each message and acknowledges it later.
 
-    It also implements the callbacks of `CatchUp`, which replays stored bundles (`Kept`).
+    It also implements the callbacks of `CatchUp`, which replays stored bundles (`StoredBundle`).
     """
 
     def __init__(self, host: Host, log: _ConsumerLog) -> None:
@@ -125,10 +125,10 @@ class _Consumer:
     def now(self) -> float:
         return self._host.now()
 
-    def decode_stored(self, stored: Kept) -> list[Message]:
+    def decode_stored(self, stored: StoredBundle) -> list[Message]:
         return open_messages(stored.bundle, stored.origin, stored.hop, 0.0)
 
-    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
+    def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         first, origin = chunks[0].bundle, chunks[0].origin
         payload = b"".join(wire.open_chunk(stored.bundle) for stored in chunks)
         return [Message(origin, first.epoch, first.first, first.topics[0], payload, 0, 0.0)]
@@ -141,7 +141,7 @@ class _Consumer:
 
     check_running = fetch_chunks = schedule_release = _ignore
 
-    def _on_durable(self, stored: Kept) -> None:
+    def _on_durable(self, stored: StoredBundle) -> None:
         self.live_offset = stored.next_at
         self._catch_up.offer(stored)
 

@@ -3,7 +3,7 @@
 from plumtree_quic import Gap, wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import OriginExpired
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
 
@@ -14,7 +14,7 @@ def inject(to, origin, *seqs, topic="t", epoch=1):
         bundle = wire.build_bundle(
             origin=member_key(origin.id), epoch=epoch, first=seq, messages=[(topic, b"x")]
         )
-        inside.delivery(to).deliver(Kept(0, bundle, 1, origin.id))
+        inside.delivery(to).deliver(StoredBundle(0, bundle, 1, origin.id))
 
 
 async def read(subscription, count):

@@ -12,7 +12,7 @@ from plumtree_quic import Message, NodeId, wire
 from plumtree_quic.api.message import open_messages, with_ack
 from plumtree_quic.ids import member_key
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription, close_durable
-from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.contract import StoredBundle
 
 ORIGIN = NodeId.parse("spiffe://test/node/a")
 
@@ -44,7 +44,7 @@ def test_delivered_message_behaves_like_a_constructed_one():
 def test_closing_a_durable_subscription_does_not_skip_a_missing_message():
     sub = OrderedSubscription(lambda _: None, None, False, 9, gap_timeout_s=30, quiet_s=1)
     sub.start_at(member_key(ORIGIN), 5, 6, 0.0)
-    sub.deliver(Kept(1, bundle(("a", b"1")), 1, ORIGIN), opened(("a", b"1")), 0.0)
+    sub.deliver(StoredBundle(1, bundle(("a", b"1")), 1, ORIGIN), opened(("a", b"1")), 0.0)
     close_durable(sub)
     assert (sub.is_open, sub.held, sub.pending) == (False, 1, 0)
 

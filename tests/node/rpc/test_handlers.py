@@ -23,7 +23,7 @@ ALLOW_ALL = SimpleNamespace(reject_reason=lambda _peer, _name: None)
 class FakeTransport:
     """Records sent frames. Clearing `writable` simulates a full link."""
 
-    me = None
+    local_id = None
 
     def __init__(self):
         self.frames, self.arriving, self.released = [], {}, []

@@ -145,7 +145,7 @@ def test_incremental_hashes_match_recomputed_ones():
         origin, seq = f"o{rng.randrange(12)}", rng.randrange(1, 4_000)
         match rng.randrange(6):
             case 0:
-                me.receive(P[0], digest_of((1, seq), origin=origin, last=step > 50), step / 10)
+                me.receive(P[0], digest_of((1, seq), origin=origin, is_last=step > 50), step / 10)
             case 1:
                 me.receive(P[0], Repair(1, bundle(seq, origin=origin)), step / 10)
             case 2:
