@@ -4,7 +4,7 @@ A stream is the messages from one epoch (run) of one origin (publisher), and a b
 consecutive messages. For each stream, a store tracks:
 
 - the bundles it holds;
-- the sequence numbers seen: delivered (even if evicted since), rejected or abandoned;
+- the sequence numbers seen, meaning delivered (even if since evicted), rejected or abandoned;
 - the floor: the sequence numbers that predate this node's join.
 
 It also holds the bundles' signing certificates and the position of each reader (durable
@@ -50,8 +50,8 @@ READERS_MAX = 64
 ACKED_RUNS_MAX = 4_096
 """Maximum disjoint ranges in a reader's acknowledgments.
 
-Beyond this limit, the store acknowledges all offsets that are below both the oldest stored bundle
-and the reader's highest acknowledgment, since they can no longer be read.
+Beyond this limit, the store automatically acknowledges the offsets that can no longer be read
+(those below the oldest stored bundle), up to the reader's highest acknowledgment.
 """
 READER_NAME_BYTES_MAX = 255
 # Longer retention periods, including infinity, are clamped to 100 years.
@@ -132,7 +132,8 @@ class Recovered:
     """The state recovered from a previous run.
 
     Attributes:
-        joined: whether the node had joined a cluster. If so, it fetches every unseen message.
+        joined: whether the node had joined a cluster. If so, it resumes by fetching every message
+            that it has not seen.
         chains: DER certificate chains by key ID, leaf first.
     """
 
@@ -272,7 +273,8 @@ class MessageStore(Protocol):
         If that bundle was deleted, the page starts at the next available offset.
         """
 
-    # Set `isolates_users = True` on the store to let other local users create readers (names.py).
+    # Other local users can create readers only if the store sets `isolates_users = True`
+    # (names.py).
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating it at `begin` (default: `head`) if it is new.
 
@@ -305,7 +307,10 @@ def check_retention(value: object) -> float:
 
 
 def check_reader(name: str, others: int) -> None:
-    """Raise StoreError if a new reader's name is invalid, or there are too many `others`."""
+    """Raise StoreError if a new reader's name is invalid, or its user is at the limit.
+
+    `others` is the number of readers that the user already has.
+    """
     # isprintable() also excludes lone surrogates, which cannot be encoded.
     if not name or not name.isprintable() or len(name.encode()) > READER_NAME_BYTES_MAX:
         raise StoreError(

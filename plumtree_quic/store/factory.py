@@ -40,13 +40,13 @@ def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
 
 
 def max_message_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:
-    """Return the maximum age of accepted messages, which is the longest retention period."""
+    """Return the age beyond which messages are rejected: the longest retention period."""
     retention_s = store.retention_s if store is not None else 0.0
     return max(config.message_cache_ttl, config.storage.retention, retention_s)
 
 
 async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recovered:
-    """Open `store`, in a thread if it is durable. If canceled, close it again.
+    """Open `store`, in a thread if it is durable. If the call is canceled, close the store.
 
     Raises:
         StoreError: the store is unusable.
@@ -65,16 +65,16 @@ async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recove
             store.close()
         return recovered
 
-    opening = in_thread(open_blocking, "store-open")
+    open_future = in_thread(open_blocking, "store-open")
     try:
-        return await asyncio.shield(opening)
+        return await asyncio.shield(open_future)
     except asyncio.CancelledError:
         with lock:
             keep_open = False
         if is_open:
             await wait_shielded(in_thread(store.close, "store-close"), CANCEL_TIMEOUT_S)
         else:
-            await wait_shielded(opening, CANCEL_TIMEOUT_S)
+            await wait_shielded(open_future, CANCEL_TIMEOUT_S)
         raise
 
 

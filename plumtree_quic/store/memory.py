@@ -2,8 +2,7 @@
 
 It retains more than the retransmission cache, so that members can fetch what they missed while
 offline and slow subscribers can catch up. contract.py documents the methods and their terms:
-bundles (`StoredBundle` once stored, at offset `at`), streams, tickets and readers (durable
-subscriptions).
+bundles, offsets (`at`), streams, tickets and readers (durable subscriptions).
 """
 
 from bisect import bisect_right
@@ -56,10 +55,10 @@ class MemoryStore:
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._order: deque[StoredBundle] = deque()
         # Sorted offsets, for bisection. The first `_evicted_prefix` belong to evicted bundles, and
-        # the rest to the bundles in `_order`.
+        # the rest to the bundles in `_fifo`.
         self._offsets: list[int] = []
         self._evicted_prefix = 0
-        # Offsets of bundles from expired streams that are still in `_order`.
+        # Offsets of bundles from expired streams that are still in `_fifo`.
         self._tombstones: dict[int, None] = {}
         self._indexes: defaultdict[StreamKey, BundleIndex[StoredBundle]] = defaultdict(BundleIndex)
         self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
@@ -151,7 +150,8 @@ class MemoryStore:
         index = self._indexes.pop(key, None)
         if index is not None:
             for stored in index.between(1, index.held.highest):
-                # Remove it from `_order` lazily, because a member may start new epochs very often.
+                # Remove it from `_fifo` lazily. Removing it now would take a scan, and a member
+                # that keeps restarting makes streams expire very often.
                 self._tombstones[stored.at] = None
                 self._release(stored)
         self._seen.pop(key, None)
@@ -212,8 +212,8 @@ class MemoryStore:
             "store_bundles": len(self._order) - len(self._tombstones),
             "store_messages": self._messages,
             "store_bytes": self._bytes,
-            "store_evicted": self._evicted,
-            "store_unacked_evicted": self._unacked,
+            "store_evicted": self._evicted,  # messages
+            "store_unacked_evicted": self._unacked,  # unacknowledged, counted once per reader
         }
 
     def _next_ticket(self) -> int:

@@ -14,7 +14,7 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore, check_reader
 
 MAX_GUEST_USERS = 64
-"""Maximum guests in one store. Each may have READERS_MAX subscriptions, as may the owner."""
+"""Maximum guests in one store. The owner and each guest may have READERS_MAX subscriptions."""
 _SEPARATOR = "\0"
 
 

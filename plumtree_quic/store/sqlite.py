@@ -4,8 +4,8 @@ The writer thread uses group commit: it writes everything queued in one transact
 leads to larger transactions rather than a longer queue. The reader thread has its own connection.
 The event loop thread only enqueues work.
 
-contract.py documents the methods and their terms: bundles (`StoredBundle` once stored), streams,
-tickets and readers (durable subscriptions, unrelated to the reader thread).
+contract.py documents the methods and their terms: bundles, streams, tickets and readers (durable
+subscriptions, unrelated to the reader thread).
 """
 
 import logging
@@ -69,7 +69,8 @@ logger = logging.getLogger("plumtree_quic")
 RETRY_INTERVAL_S = 1.0
 # Minimum interval between repeats of a log message.
 LOG_INTERVAL_S = 60.0
-# `close` retries failed writes for CLOSE_TIMEOUT_S, then waits JOIN_TIMEOUT_S for a hung disk.
+# `close` retries failed writes for CLOSE_TIMEOUT_S, then waits up to JOIN_TIMEOUT_S for threads
+# that are blocked on the disk.
 CLOSE_TIMEOUT_S = 5.0
 JOIN_TIMEOUT_S = 5.0
 
@@ -133,7 +134,8 @@ class SqliteStore:
         path: the database file. Missing directories are created. SQLite adds ``-wal`` and ``-shm``
             files next to it, and a ``.lock`` file keeps other nodes out.
         retention_s: seconds from a message's publication until it expires. A message may be deleted
-            sooner if about 1,000 more instances of its publisher's identity start and stop.
+            sooner if its publisher has stopped, and about 1,000 more instances with the same
+            certificate identity have started and stopped since.
         messages_max, bytes_max: limits above which the oldest bundles are evicted early.
         synchronous: with "full", each commit waits for the disk and survives a power failure. With
             "normal", commits survive kill -9, but a power failure may lose the latest ones. The
@@ -388,13 +390,13 @@ class SqliteStore:
             "store_bundles": sizes.bundles,
             "store_messages": sizes.messages,
             "store_bytes": sizes.bytes,
-            "store_evicted": self._evicted,
-            "store_unacked_evicted": self._unacked,
+            "store_evicted": self._evicted,  # messages
+            "store_unacked_evicted": self._unacked,  # unacknowledged, counted once per reader
             "store_commits": self._commits,
             "store_commit_errors": self._commit_errors,
             "store_read_errors": self._read_errors,
-            "store_corrupt": self._corrupt,
-            "store_waiting": self._queued_operations,
+            "store_corrupt": self._corrupt,  # bundles discarded
+            "store_waiting": self._queued_operations,  # writes not yet committed
         }
 
     # --- thread coordination --------------------------------------------------------------------

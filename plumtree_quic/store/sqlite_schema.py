@@ -37,10 +37,11 @@ BUSY_TIMEOUT_S = 1.0
 # Size to which the write-ahead log is truncated when it resets.
 MAX_WAL_BYTES = 16 << 20
 # Each file is limited to MAX_FILE_BYTES or FILE_BYTES_FACTOR times the store's `bytes_max` option,
-# whichever is larger. The former is generous because files do not shrink if the option is lowered.
+# whichever is larger. MAX_FILE_BYTES is generous because files do not shrink if `bytes_max` is
+# lowered.
 MAX_FILE_BYTES = 64 << 30
 FILE_BYTES_FACTOR = 4
-# SQLite opens all of these if they exist.
+# SQLite opens the files with these suffixes if they exist.
 _SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
@@ -81,7 +82,8 @@ def _mark_unowned_readers(db: sqlite3.Connection) -> None:
     This does not bump the schema version, so older releases can still open the file.
     """
     db.execute("CREATE TABLE IF NOT EXISTS unowned_readers AS SELECT name FROM readers")
-    # An older release may have deleted readers. A new reader of the same name must not be marked.
+    # An older release may have deleted readers since. Remove their marks, so that a new reader with
+    # the same name does not count as unowned.
     db.execute("DELETE FROM unowned_readers WHERE name NOT IN (SELECT name FROM readers)")
 
 
@@ -264,7 +266,7 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
 
 
 def verify_file(path: Path, max_bytes: int = 0) -> None:
-    """Run the checks of `prepare` on a store that is not in use, without modifying it.
+    """Run the checks of `verify_and_migrate` on a store that is not in use, without modifying it.
 
     Raises:
         StoreError: a node would refuse to start with this store.
@@ -341,7 +343,10 @@ def checksum(*fields: int | bytes) -> int:
 
 @attrs.frozen
 class BundleRow:
-    """A row of `bundles` (message batches), in column order, without `crc`. `at` is `offset`."""
+    """A row of `bundles` (message batches), in column order and without `crc`.
+
+    The `offset` field is stored in the column `at`.
+    """
 
     offset: int
     origin: bytes

@@ -69,7 +69,7 @@ class BatchResult:
     Attributes:
         evicted: ranges that are no longer readable.
         messages_evicted: the number of messages evicted by the retention limits.
-        unacked: evicted messages that were unacknowledged, counted once per reader.
+        unacked_evicted: evicted messages that were unacknowledged, counted once per reader.
         corrupt: the number of corrupt bundles deleted.
         auto_acked: (reader, offset) pairs; everything up to the offset now counts as acknowledged
             (see ACKED_RUNS_MAX).
@@ -386,7 +386,7 @@ class SqliteWriter:
     # --- operations (only valid inside `apply`) -------------------------------------------------
 
     def put(self, stored: StoredBundle, chain: tuple[bytes, ...], now_ms: int) -> None:
-        """Store a bundle at its offset, `stored.at`, mark it as seen and enforce the limits."""
+        """Store a bundle at its offset, `stored.at`, mark it as seen, and enforce the limits."""
         bundle = stored.bundle
         if bundle.origin not in self._origins:
             columns = (bundle.origin, stored.origin.encode("ascii"))
@@ -490,7 +490,7 @@ class SqliteWriter:
             self._changes.auto_acked.pop(name, None)
 
     def claim_reader(self, name: str, key: str) -> None:
-        """Move an unowned reader to the key of its owner, which may equal `name`."""
+        """Move an unowned reader to its new owner's `key` (names.py), which may equal `name`."""
         position = self.readers[name]
         self.delete_reader(name)
         self.readers[key] = position

@@ -25,7 +25,7 @@ class CachedBundle:
     """A bundle kept in encoded form, which saves about 10% of memory for small messages.
 
     It is decoded only for retransmissions, which are rare. `peer` is the neighbor that pushed it,
-    or None if it was published locally or retransmitted.
+    or None if it was published locally or arrived as a retransmission.
     """
 
     raw: bytes = attrs.field(repr=False)
@@ -46,8 +46,8 @@ class Cache:
 
     Args:
         ttl_s: maximum age of a bundle.
-        max_messages: soft limit. It never evicts bundles younger than `repair_window_s`, and is
-            suspended for that long after a graft, because a lagging peer may request more.
+        max_messages: soft limit. It does not apply to bundles younger than `repair_window_s`, and
+            is suspended for that long after a graft, because a lagging peer may request more.
         repair_window_s: how long grafts for a bundle may keep arriving.
         max_bytes: hard limit, enforced regardless of age.
     """

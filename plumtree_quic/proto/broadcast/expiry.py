@@ -1,9 +1,10 @@
 """Expires the state of departed origins without ever redelivering their messages.
 
 An origin (publisher) expires when it is no longer a member and its newest message is too old to be
-accepted. Before discarding the origin's state, the node raises its floor: a timestamp that never
-decreases, and is at least the signing time of every expired message. Each new origin inherits the
-current floor, and its bundles signed at or before that time count as seen.
+accepted. Before discarding the origin's state, the node raises the global floor: a timestamp that
+never decreases, and is at least the signing time of every expired message. Each new origin inherits
+the current floor, and its bundles (batches of messages) signed at or before that time count as
+seen.
 
 Deduplication therefore does not depend on clocks, which only affect how soon origins expire. If
 clocks agree within a minute, the floor rejects only messages that are too old anyway.
@@ -28,8 +29,8 @@ from plumtree_quic.proto.effects import Effect, FloorMoved, OriginExpired
 CHECK_INTERVAL_S = 60.0
 # Tolerated clock skew between nodes.
 CLOCK_SKEW_S = 60.0
-# Nodes check at different times, so anti-entropy stops comparing an origin this long before it
-# expires.
+# Nodes run the expiry check at different times, so anti-entropy stops comparing an origin's
+# messages this long before the origin expires.
 EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
 # When an identity reaches MAX_DEPARTED departed or dead instances, the oldest are expired down to
 # DEPARTED_TARGET. The margin avoids a full scan for each new instance. Not tuned.
@@ -43,7 +44,8 @@ class OriginExpiry:
 
     Args:
         has_departed: returns whether an origin has left or is not a known member.
-        is_alive: returns whether an origin is a live member. Dead members may return.
+        is_alive: returns whether an origin is a live member. A dead member has not departed,
+            because it may return.
         wall_ms: returns the Unix time in milliseconds.
         max_age_s: maximum age of the bundles that this node accepts.
     """

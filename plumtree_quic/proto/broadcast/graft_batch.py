@@ -8,7 +8,8 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
-# Maximum ranges per frame, and also maximum streams (origin, epoch) per frame.
+# Maximum ranges per frame, and also maximum streams per frame. A stream is identified by its origin
+# (publisher) and epoch (run of that publisher).
 MAX_GRAFT_RANGES = 64
 
 
@@ -21,7 +22,7 @@ class GraftBatch:
         self._pushes: set[tuple[NodeId, StreamKey]] = set()
 
     def add(self, peer: NodeId, key: StreamKey, span: Range | None, *, push: bool) -> None:
-        """Request `span` from `peer`. With `push`, also ask it to push this origin from now on."""
+        """Request `span` from `peer`. With `push`, also ask it to make this node an eager peer."""
         ranges = self._by_peer.setdefault(peer, {}).setdefault(key, [])
         if span is not None:
             ranges.append(span)

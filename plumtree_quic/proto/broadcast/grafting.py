@@ -1,9 +1,10 @@
 """Sends grafts for bundles that were announced but not received.
 
-An IHAVE often outruns the push, so a node first waits for its parent in the origin's tree. It then
-grafts one announcer at a time. A graft requests a repair (retransmission), and the first one
-normally also asks the announcer to become the parent. Ranges found by anti-entropy are announced in
-digests rather than IHAVEs, and are grafted in the same way.
+An IHAVE often outruns the push of a bundle (a batch of messages), so a node first waits for its
+parent in the tree of the origin (publisher). It then grafts one announcer at a time. A graft
+requests a repair (retransmission), and the first one normally also asks the announcer to become the
+parent. Ranges found by anti-entropy are announced in digests rather than IHAVEs, and are grafted in
+the same way.
 """
 
 from collections.abc import Collection
@@ -30,7 +31,8 @@ from plumtree_quic.proto.effects import Effect, GraftFailed
 MAX_LAG_FACTOR = 5
 # Number of repaired bundles to remember, in case their push arrives late.
 MAX_RECENT_REPAIRS = 256
-# Backoff before asking a peer at its child limit to push again. Not tuned.
+# Backoff before asking a peer to push again after it refused for having too many children. Not
+# tuned.
 FULL_BACKOFF_S = 10.0
 # Maximum origins to regraft immediately when their parent link goes down; this many fit in four
 # frames. The rest are grafted on their next IHAVE.
@@ -69,9 +71,9 @@ class Grafter:
         """Return when to graft a range that was announced at `announced_at`; never before `now`.
 
         The normal wait is `graft_timeout`. It is shorter if the parent's link goes silent, and
-        longer if pushes typically lag by more. There is no wait if there is no parent, or if the
-        announcer is the parent, which will not push what it announces. Cross-zone grafts are
-        staggered by `_cross_zone_graft_at`.
+        longer if pushes typically trail IHAVEs by more than that. There is no wait if there is no
+        parent, or if the announcer is the parent, since a peer never pushes a bundle that it has
+        announced. Cross-zone grafts are staggered by `_cross_zone_graft_at`.
         """
         origin, link = self._streams.origins.get(origin_key), self._links.by_peer.get(announcer)
         parent = origin.parent if origin is not None else None
@@ -176,12 +178,12 @@ class Grafter:
                 self._fall_back_to_sync(link, now)
                 continue
             origin = self._streams.origins.get(gap.key[0])
-            push = self._should_promote(gap, origin, link, now)
-            if push:
+            should_promote = self._should_promote(gap, origin, link, now)
+            if should_promote:
                 self._promote(gap.key[0], origin, link, now, effects)
             missing.record_graft(gap, link.peer, now)
             missing.schedule(gap, now + missing.timeout_s(gap))
-            batch.add(link.peer, gap.key, (gap.first, gap.last), push=push)
+            batch.add(link.peer, gap.key, (gap.first, gap.last), push=should_promote)
         batch.send(effects)
 
     def _push_deadline(self, gap: MissingRange, now: float) -> float:
@@ -193,7 +195,7 @@ class Grafter:
         return due
 
     def _extend_timeout(self, gap: MissingRange, now: float) -> bool:
-        """Extend the timeout and return True if the peer is still serving earlier requests."""
+        """If the peer is still serving earlier requests, extend the timeout and return True."""
         peer = gap.grafted_peer
         if peer is None or peer not in self._links.by_peer:
             return False
@@ -316,8 +318,8 @@ class Grafter:
             origin.promoted_at = now
             self._trees.set_parent(origin, link, effects)
             return
-        # No bundle from this origin has arrived yet, and it may not exist, so remember the parent
-        # only briefly.
+        # No bundle from this origin has arrived yet, and the origin may not even exist, so remember
+        # the parent only briefly.
         pending = self._streams.pending_parents
         while pending:
             oldest = next(iter(pending))

@@ -16,7 +16,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
-# Stop splitting a stream's entries once it has this many.
+# Limit on a stream's queue entries, beyond which they are no longer split.
 MAX_FRAGMENTS = 64
 
 
@@ -64,7 +64,7 @@ class IHaveQueue:
         *,
         is_deferred: bool = False,
     ) -> bool:
-        """Queue a range. Return True for a new entry, or False if it extends the last one."""
+        """Queue a range. Return True for a new entry, or False if merged into the last one."""
         if pending:
             entry = pending[-1]
             if (
@@ -156,7 +156,7 @@ class IHaveQueue:
     def pop(self, links: int) -> IHavesByLink:
         """Remove and return all announcements for the links in a bitmask."""
         selected = [entry for entry in self._entries if entry.mask & links]
-        # Splitting can leave fragments out of order.
+        # Splitting can leave entries out of order.
         selected.sort(key=attrgetter("first"))
         common, union = links, 0
         for entry in selected:

@@ -9,13 +9,14 @@ IHAVEs are urgent and sent that soon:
 - those to peers that may have no other source, for example because their link was congested;
 - all of them after a suspected member or path failure (`expedite`).
 
-The rest go in a late batch, which waits up to LATE_INTERVALS times as long. By then most peers have
-announced the same bundles to this node and need no IHAVE.
+The rest go in a late batch, whose interval is up to LATE_INTERVALS times `ihave_interval`. By then
+most peers have announced the same bundles to this node and need no IHAVE.
 
-In a full mesh, one node's IHAVE reaches every member except that node's children. A member that
-receives an IHAVE therefore defers its own by DEFER_INTERVALS late intervals, and then sends it only
-to peers that still seem to be missing the bundle. Relays delay their late batch longer than leaves,
-so that a leaf announces first: a relay's IHAVE would not reach its own children.
+In a full mesh, a node sends its IHAVE to every member except its children, which get the push. A
+member that receives an IHAVE therefore defers its own by DEFER_INTERVALS late intervals, and then
+sends it only to peers that still seem to be missing the bundle. Relays delay their late batch
+longer than leaves do, so that a leaf announces first: a relay's IHAVE would not reach its own
+children.
 """
 
 from math import inf
@@ -33,14 +34,16 @@ URGENT_JITTER, LATE_JITTER = (0.5, 1.0), (0.7, 0.95)
 LEAF_JITTER, RELAY_JITTER = (0.5, 0.65), (0.65, 0.8)
 # The late interval as a multiple of `ihave_interval`. Not tuned.
 LATE_INTERVALS = 4
-# An IHAVE that another member has already sent is deferred by this many late intervals. Not tuned.
+# If another member has already announced a bundle, this node defers its own IHAVE by this many late
+# intervals. Not tuned.
 DEFER_INTERVALS = 10
 
 
 def late_interval_s(config: PlumtreeConfig) -> float:
     """Return the maximum delay before a bundle is announced to the members that need it.
 
-    It is capped at `ihave_interval + graft_timeout`, beyond which repair time would double.
+    It is capped at `ihave_interval + graft_timeout`. A longer delay would more than double the time
+    it takes to repair a lost push.
     """
     late_s = LATE_INTERVALS * config.ihave_interval
     return min(late_s, config.ihave_interval + config.graft_timeout)

@@ -1,7 +1,8 @@
 """Per-link state for the broadcast trees: zone, latency, congestion and graft rate limit.
 
 Each link is assigned one bit, so a set of links is a bitmask. A link carries several lanes (QUIC
-streams): the gossip lane for normal messages, and the bulk lane for chunks of large ones.
+streams): the gossip lane for normal messages, and the bulk lane for chunks of large ones. A zone is
+a configured group of nearby members, such as a data center.
 """
 
 from collections.abc import Sequence
@@ -26,13 +27,13 @@ class TreeLink:
         last_frame_at: time of the last broadcast frame from the peer.
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
-        silent_after_s: idle time after which the link counts as silent.
-        eager_origin_count: number of origins for which the link is eager.
+        silent_after_s: idle time after which grafts stop waiting for this peer's pushes.
+        eager_origin_count: number of origins (publishers) for which the link is eager.
         failures: consecutive grafts that the peer left unanswered.
         demoted: whether the peer is barred from becoming a parent.
         lag_s, lag_deviation_s: mean and deviation of the delay between another peer's IHAVE and
             this peer's push, last sampled at `lag_at`.
-        pushed_at: when the peer last pushed a new bundle as a parent.
+        pushed_at: when the peer last pushed a new bundle (batch of messages) as our parent.
         repair_cursor: stream and last sequence number of the latest range retransmitted to the
             peer.
     """
@@ -58,7 +59,7 @@ class TreeLink:
 
     @property
     def is_eager(self) -> bool:
-        """Whether at least one origin is pushed on this link."""
+        """Whether the messages of at least one origin are pushed on this link."""
         return self.eager_origin_count > 0
 
 

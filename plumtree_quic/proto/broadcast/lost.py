@@ -1,8 +1,9 @@
 """Counts lost messages: sequence gaps that no peer can repair anymore.
 
-If a node is partitioned for longer than its peers retain messages, later messages leave a gap in
-that origin's sequence numbers. A subscriber that does not require ordering would never notice. This
-module only counts such gaps and leaves them open, so a late message is still delivered.
+If a node is partitioned for longer than its peers retain messages, it is left with a gap in the
+sequence numbers of a stream (one run of one publisher). A subscriber that does not require ordering
+would never notice. This module only counts such gaps and leaves them open, so a late message is
+still delivered.
 """
 
 from collections.abc import Callable, Mapping
@@ -29,7 +30,7 @@ class LostMessageCounter:
     check_at: float = inf
     is_joining: bool = True
     _joined_at: float = inf
-    # For each stream with gaps: (highest sequence number, messages counted as lost) at the last
+    # For each stream with gaps: (highest sequence number, messages counted as lost) as of the last
     # scan.
     _last_scan: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
     _chunked_streams: set[StreamKey] = attrs.field(factory=set)
@@ -48,7 +49,8 @@ class LostMessageCounter:
     def on_chunk(self, key: StreamKey) -> None:
         """Record a chunk of a large message, which exempts its stream from the next scan.
 
-        An origin numbers all chunks before it sends any, so temporary gaps are expected.
+        A publisher assigns sequence numbers to all chunks before it sends any, so temporary gaps
+        are expected.
         """
         self._chunked_streams.add(key)
 
@@ -58,27 +60,27 @@ class LostMessageCounter:
         may_be_repaired: Callable[[StreamKey], bool],
         now: float,
     ) -> int:
-        """Return the number of newly lost messages, skipping streams that may be repaired."""
+        """Return the number of newly lost messages, skipping streams still being repaired."""
         scanned: dict[StreamKey, tuple[int, int]] = {}
-        chunking, self._chunked_streams = self._chunked_streams, set()
-        missed, is_stable = 0, True
+        chunked_streams, self._chunked_streams = self._chunked_streams, set()
+        newly_lost, is_stable = 0, True
         for key, stream in streams.items():
             if not stream.seen.gaps:
                 continue
             highest, counted = self._last_scan.get(key, (0, 0))
             if self.is_joining:
                 counted = _count_missing(stream, stream.seen.highest)
-            elif key in chunking or may_be_repaired(key):
+            elif key in chunked_streams or may_be_repaired(key):
                 is_stable = False
             else:
                 total = _count_missing(stream, highest)
-                missed += max(0, total - counted)
+                newly_lost += max(0, total - counted)
                 counted = total
             is_stable = is_stable and highest == stream.seen.highest
             scanned[key] = (stream.seen.highest, counted)
         self._last_scan, self.is_joining = scanned, False
         self.check_at = inf if is_stable else now + self.interval_s
-        return missed
+        return newly_lost
 
 
 def _count_missing(stream: Stream, highest: int) -> int:

@@ -1,7 +1,8 @@
 """Tracks messages that were announced but not received, with their announcers and graft timers.
 
-State is kept per range of sequence numbers (a "gap"), never per message. A peer announces a range
-either in an IHAVE or in an anti-entropy digest. grafting.py decides which peer to graft, and when.
+State is kept per range of sequence numbers (a "gap"), never per message; "IDs" are sequence
+numbers. A peer announces a range either in an IHAVE or in an anti-entropy digest. grafting.py
+decides which peer to graft, and when.
 """
 
 from bisect import bisect_left, insort
@@ -14,7 +15,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Range
 
 StreamKey = tuple[MemberKey, int]
-"""Identifies a stream: the messages of one origin in one epoch (run of its process)."""
+"""Identifies a stream: the messages of one origin (publisher) in one epoch (run of its process)."""
 
 # Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
 MAX_ANNOUNCED_IDS = 1_000
@@ -22,8 +23,8 @@ MAX_ANNOUNCED_IDS = 1_000
 DIGEST_HOP = -1
 # Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
 MAX_BACKOFF_S = 4.0
-# BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
-# retried in a single graft. Not tuned.
+# A peer's BUSY rejections of grafts arrive one by one. Waiting a few event loop iterations lets
+# their ranges be retried in a single graft. Not tuned.
 BUSY_DELAY_S = 0.02
 
 
@@ -185,10 +186,10 @@ class MissingRanges:
             return ()
         high = low
         common_announcers: dict[NodeId, int] | None = None
-        covered_ids = 0
+        matched_count = 0
         while high < len(gaps) and gaps[high].first <= last:
             gap = gaps[high]
-            covered_ids += min(gap.last, last) - max(gap.first, first) + 1
+            matched_count += min(gap.last, last) - max(gap.first, first) + 1
             if common_announcers is None:
                 common_announcers = dict(gap.announcers)
             else:
@@ -210,7 +211,7 @@ class MissingRanges:
             del self.by_stream[key]
         return (
             tuple(common_announcers)
-            if common_announcers is not None and covered_ids == last - first + 1
+            if common_announcers is not None and matched_count == last - first + 1
             else ()
         )
 
@@ -228,7 +229,7 @@ class MissingRanges:
     def on_busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
         """Handle a graft rejected as BUSY: try another announcer, or retry `peer` after a backoff.
 
-        Returns whether the range came from a digest of `peer`.
+        Returns whether the range was announced in a digest from `peer`.
         """
         from_digest = False
         for gap in self._slice(key, first, last, peer):
@@ -246,7 +247,7 @@ class MissingRanges:
     def on_gone(
         self, key: StreamKey, first: int, last: int, peer: NodeId, now: float
     ) -> list[Range]:
-        """Handle a graft rejected as GONE, and return the parts that came from digests."""
+        """Handle a graft rejected as GONE (not held), and return the parts announced in digests."""
         from_digest: list[Range] = []
         for gap in self._slice(key, first, last, peer):
             if gap.announcers[peer] == DIGEST_HOP:

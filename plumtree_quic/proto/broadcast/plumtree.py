@@ -10,7 +10,8 @@ predate this node's join and so count as seen (join/baseline.py). Sets of links 
 
 Invariant: for each link that is up, a delivered bundle has been pushed, is queued for an IHAVE, or
 is known to be at the peer. Bundles delivered before the link came up are covered by the link's
-first sync. A node that may not relay upholds this for its own bundles only.
+first sync (anti-entropy round). A node with relaying disabled upholds this for its own bundles
+only.
 """
 
 from collections.abc import Callable, Sequence
@@ -144,13 +145,14 @@ class Plumtree:
             and not link.cross_zone
             and self.trees.may_push(local_origin, link)
         ):
-            # A recently restarted neighbor becomes an eager peer right away.
+            # A recently restarted neighbor becomes an eager peer of this node's own tree right
+            # away.
             self.trees.set_eager(local_origin, link, True, effects)
         self.baseline.link_up(peer, now, effects, supports_cutoff=supports_cutoff)
         return effects
 
     def link_down(self, peer: NodeId, now: float, *, joined: bool = True) -> list[Effect]:
-        """Remove a link, and immediately graft other peers for the origins it delivered.
+        """Remove a link, and immediately graft other peers in the trees where it was the parent.
 
         `joined` is true once some member has admitted this node.
         """
@@ -193,8 +195,8 @@ class Plumtree:
     ) -> None:
         """Update the overlay topology; see `TreeLinks` for the arguments.
 
-        In a full mesh, a new tree starts with all same-zone links eager; otherwise `eager_fanout`
-        links are.
+        In a full mesh, a new tree starts with all same-zone links eager. Otherwise it starts with
+        `eager_fanout` of them.
         """
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
@@ -470,8 +472,8 @@ class Plumtree:
         origin, links = stream.origin, self.links
         is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
         announce_now = is_converging and origin.started
-        relays = link is None or self.trees.is_relaying
-        if relays and not origin.started:
+        should_relay = link is None or self.trees.is_relaying
+        if should_relay and not origin.started:
             self.trees.start(origin, link, holders, effects, repair=repair)
         origin.active_at = origin.received_at = now
         origin.hops = hop
@@ -483,7 +485,7 @@ class Plumtree:
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
-            holders |= link.bit if relays else links.all
+            holders |= link.bit if should_relay else links.all
         congested = links.congested
         if bundle.chunk_count > 1:
             congested |= links.bulk_congested
@@ -502,7 +504,7 @@ class Plumtree:
         # push was skipped because of congestion.
         is_urgent = is_converging or (link is None and not push_links)
         urgent_links = lazy_links if is_urgent else lazy_links & origin.eager_links
-        is_full = self._announcer.add(
+        is_batch_full = self._announcer.add(
             stream.pending_ihaves,
             stream.key,
             bundle.first,
@@ -514,7 +516,7 @@ class Plumtree:
             is_pushed=push_links != 0,
             is_announced=is_announced,
         )
-        if (announce_now and self._allow_immediate_ihave(origin, now)) or is_full:
+        if (announce_now and self._allow_immediate_ihave(origin, now)) or is_batch_full:
             self._send_ihaves(self._announcer.pop_urgent(), effects)
 
     def _allow_immediate_ihave(self, origin: Origin, now: float) -> bool:
@@ -673,6 +675,6 @@ class Plumtree:
             "cache_messages": self._cache.message_count,
             "cache_bytes": self._cache.size_bytes,
             "missing_ranges": len(self._missing),
-            "announcements_owed": len(self._ihaves),
-            "streams": len(self.streams.by_key) - 1,
+            "announcements_owed": len(self._ihaves),  # ranges queued for an IHAVE
+            "streams": len(self.streams.by_key) - 1,  # excluding the local stream
         }

@@ -1,8 +1,8 @@
 """Handles incoming grafts: retransmits the requested bundles and makes links eager.
 
 A bundle is a batch of messages, and a repair is a retransmitted bundle. Grafts are rate-limited per
-link. Ranges that exceed a graft's byte budget are rejected as BUSY, and the peer requests them
-again.
+link. A request can be rejected as BUSY (over the rate limit or the graft's byte budget; the peer
+retries), GONE (the messages are not available here) or FULL (this node accepts no more children).
 """
 
 from collections.abc import Callable
@@ -33,9 +33,10 @@ from plumtree_quic.proto.effects import Effect, Push, RepairFromStore, Send
 MAX_HOP = 255
 # Byte budget for the repairs sent in response to one Graft frame.
 MAX_GRAFT_REPLY_BYTES = 1 << 20
-# A graft normally costs one token of the link's rate limit. If it yields at least this many bytes,
-# it costs only the fraction of the byte budget that it used. A peer that sends many small grafts
-# thus gets the same throughput as one that requests everything at once.
+# A graft normally costs one token of the link's rate limit. If the reply has at least this many
+# bytes, the graft costs only a fraction of a token: the share of the byte budget that it used. A
+# peer that sends many small grafts thus gets the same throughput as one that requests everything at
+# once.
 MIN_GRAFT_PAGE_BYTES = 16_384
 
 
@@ -132,7 +133,8 @@ class RepairServer:
             is_continuation = link.repair_cursor == (stream.key, first - 1)
             for cached in index.between(first, last):
                 if is_continuation and cached.first < first:
-                    # This bundle straddles two consecutive grafts, and was sent for the first.
+                    # This bundle straddles two consecutive grafts, and was already sent in reply to
+                    # the first.
                     continue
                 if budget <= 0:
                     end = max(first, cached.first) - 1

@@ -29,13 +29,14 @@ MAX_EPOCHS = 8
 MAX_STORED_EPOCHS = 1_024
 # Maximum sequence gaps per stream.
 MAX_GAPS = 1_024
-# A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
-# node can find its fastest link. Measured: a 1,000-node tree converges after 6 to 10.
+# While a tree is new, IHAVEs for this many bundles are sent immediately (at most one per
+# `ihave_interval`), so that each node can find its fastest link. Measured: a 1,000-node tree
+# converges after 6 to 10 bundles.
 CONVERGENCE_BUNDLES = 16
-# The store has no table for timestamps, so each is saved with FloorMoved, as the range (1,
-# timestamp) under a reserved stream key. `Streams.floor_ms` and `Streams.max_signed_ms` use an
-# origin that no member can have. A per-identity floor uses the identity's key with an impossible
-# epoch (epochs are start times, and this one is in 1970).
+# The store has no table for timestamps, so each is disguised as a stream's baseline (see `Stream`):
+# a FloorMoved effect saves the range (1, timestamp) under a reserved stream key. `Streams.floor_ms`
+# and `Streams.max_signed_ms` use an origin that no member can have. A per-identity floor uses the
+# identity's key with an impossible epoch (epochs are start times, and this one is in 1970).
 RESERVED_ORIGIN = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
 FLOOR_KEY: StreamKey = (RESERVED_ORIGIN, 1)
@@ -50,17 +51,18 @@ class Origin:
 
     Attributes:
         identity: key of the origin's identity; None until a bundle reveals it.
-        eager_links: bitmask of the links this origin is pushed to.
-        full_links: bitmask of peers at their child limit, last reported at `full_at`.
+        eager_links: bitmask of the links on which this origin's bundles are pushed.
+        child_limit_links: bitmask of peers that refused to push because they have too many
+            children; the last one did so at `child_limit_at`.
         started: whether the initial eager links have been chosen.
         challenger: a link other than the parent that delivered the last `streak` bundles first.
         active_at: time of the last bundle, for the idle timeout.
         pushed_at: when the parent last pushed a new bundle.
         promoted_at: when this node last grafted a new parent.
-        fast_ihaves_left: how many more IHAVEs may skip batching; the last did at `fast_ihave_at`.
+        fast_ihaves_left: how many more IHAVEs may skip batching; one last did at `fast_ihave_at`.
         hops, received_at: hop count and arrival time of the latest bundle.
         pruned_at: when each peer was last pruned.
-        targets: the peers in `targets_mask`, cached between pushes.
+        targets: the recipients of the last push, cached along with their bitmask, `targets_mask`.
         last_signed_ms: signing time of the newest message.
         floor_ms: bundles signed at or before this time count as seen.
         baseline_at: when a peer last reported messages that predate this node's join.
@@ -122,7 +124,8 @@ class Stream:
         """Return whether a new bundle is history, and remove it from `history`.
 
         A large message is split into chunks, and is history only if all of them are. Live
-        subscriptions never receive history, so they could not reassemble it if only some were.
+        subscriptions never receive history, so they could not reassemble a message that was partly
+        history.
         """
         if not bundle.is_chunk:
             is_history = self.history.overlaps(bundle.first, bundle.last)
@@ -157,7 +160,7 @@ class Streams:
         local: this node's own stream.
         pending_parents: (time, peer) of the last graft, for origins with no bundle received yet.
         floor_ms: upper bound on the signing times of messages from expired origins.
-        identity_floors_ms: floors for single identities, kept only while later than `floor_ms`.
+        identity_floors_ms: per-identity floors, kept only while later than `floor_ms`.
         max_signed_ms: upper bound on the signing times of all delivered messages.
     """
 

@@ -29,7 +29,8 @@ ORIGIN_IDLE_S = 600.0
 ACTIVITY_WINDOW_S = 10.0
 # A link becomes the parent once it has been the first to deliver this many bundles in a row.
 PARENT_STREAK = 3
-# A peer replaces the parent if its IHAVE arrives this fraction of an RTT before the parent's push.
+# A peer replaces the parent if its IHAVE precedes the parent's push by more than this fraction of
+# an RTT.
 LEAD_RTT_FRACTION = 1 / 8
 
 
@@ -52,7 +53,7 @@ class Trees:
     """This node's parent and children in every origin's tree.
 
     Attributes:
-        relays: whether this node forwards other origins' bundles.
+        is_relaying: whether this node forwards other origins' bundles.
     """
 
     _local_key: MemberKey
@@ -65,11 +66,11 @@ class Trees:
 
     # --- children -------------------------------------------------------------------------------
 
-    def set_relaying(self, relays: bool, effects: list[Effect]) -> None:
-        """Enable or disable relaying. When disabled, only the local tree keeps its children."""
-        self.is_relaying = relays
+    def set_relaying(self, is_relaying: bool, effects: list[Effect]) -> None:
+        """Enable or disable relaying. When disabled, this node pushes only its own bundles."""
+        self.is_relaying = is_relaying
         for origin in self._origins.values():
-            if not relays and origin.key != self._local_key:
+            if not is_relaying and origin.key != self._local_key:
                 self.clear_eager(origin, effects)
                 origin.started = False
 
@@ -94,7 +95,8 @@ class Trees:
     def may_push(self, origin: Origin, link: TreeLink) -> bool:
         """Return whether `max_eager_peers` allows `link` as a child.
 
-        Protected peers (ring neighbors in the overlay) and the only bridge to a zone are exempt.
+        Protected peers (ring neighbors in the overlay) are exempt, as is a link to a zone that has
+        no bridge yet.
         """
         limit = self._config.max_eager_peers
         return (
@@ -123,8 +125,8 @@ class Trees:
         """
         if repair and source is not None and not source.cross_zone:
             # A peer in this zone announced the bundle, so the tree already spans the zone, and
-            # peers will graft this node if needed. After a cross-zone repair, the tree must still
-            # be built.
+            # peers will graft this node if needed. (If the repair came from another zone, the tree
+            # in this zone has yet to be built.)
             origin.started = True
             return
         links = self._links.by_peer.values()
@@ -146,7 +148,7 @@ class Trees:
     def build_bridges(
         self, origin: Origin, candidates: list[TreeLink], effects: list[Effect]
     ) -> None:
-        """Pick a bridge for the local origin in each other zone that has none."""
+        """Pick a bridge for this node's own tree in each other zone that has none."""
         zones: dict[str, list[TreeLink]] = {}
         for link in candidates:
             if link.cross_zone and not link.demoted and not self._has_bridge(origin, link.zone):
@@ -224,7 +226,7 @@ class Trees:
     def on_early_ihave(
         self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
     ) -> None:
-        """Make `peer` the parent if its IHAVE preceded the parent's push by enough (`lead_s`).
+        """Make `peer` the parent if its IHAVE led the parent's push by a large enough `lead_s`.
 
         This cannot form a cycle, because the new parent had the bundle before this node. An IHAVE
         does not prove that the peer has the bundle, so peers with unanswered grafts are excluded,
@@ -334,7 +336,7 @@ class Trees:
         self.set_eager(origin, link, False, effects)
 
     def clear_eager(self, origin: Origin, effects: list[Effect]) -> None:
-        """Stop pushing `origin` on all links."""
+        """Stop pushing the bundles of `origin` on any link."""
         for link in self._links.select(origin.eager_links):
             self.set_eager(origin, link, False, effects)
 

@@ -1,9 +1,9 @@
 """End-to-end flow control: limits `broadcast()` to the rate that live members can receive.
 
-The publisher sends messages in bundles (batches), and asks down its broadcast tree which members
-have the oldest ones (a coverage query, see coverage.py). Once all members have confirmed a bundle,
-it leaves the send window (window.py). There is one window per lane (QUIC stream). A query is
-incomplete if it ends before all members have confirmed.
+The publisher sends messages in bundles (batches), and sends a query down its broadcast tree to
+learn which members have the oldest ones (a coverage query, see coverage.py). Once all members have
+confirmed a bundle, it leaves the send window (window.py). There is one window per lane (QUIC
+stream). A query is incomplete if it ends before all members have confirmed.
 
 A member that stays behind for too long is marked as lagging (receivers.py): the publisher stops
 waiting for it, and probes it periodically until it catches up.
@@ -46,7 +46,7 @@ class FlowQuery:
 
     Attributes:
         lane: the window being confirmed, or None for a probe of lagging members.
-        required: key prefixes of the members that must confirm.
+        required: the members that must confirm, each identified by a prefix of its key.
         is_full_size: false if the range was reduced after an incomplete query.
         elapsed_s: response time of each member that has confirmed, by key prefix.
     """
@@ -101,8 +101,9 @@ class FlowController:
         max_rtt_s: returns the highest RTT to a neighbor, or 0 if unknown.
 
     Attributes:
-        is_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
-        lagging_seq: highest sequence number that the members last marked as lagging may be missing.
+        peers_speak_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
+        lagging_seq: last sequence number of the query that most recently marked a member as
+            lagging; that member may be missing messages up to it.
         slowest: the members that did not confirm the last query or, if all did, the slowest one.
         queries_sent, lagging_total: totals since startup.
     """
@@ -224,7 +225,8 @@ class FlowController:
         effects = self._mark_lagging(lagging, query.span, now)
         missing -= lagging
         if lagging:
-            # The query size was reduced only because of the members that are now marked as lagging.
+            # The query size was reduced only because of the members that are now marked as lagging,
+            # so restore it.
             state.max_ids = MAX_FLOW_QUERY_IDS
         if missing:
             # Retry with half the range, and on all links in case these members are outside the

@@ -6,7 +6,7 @@ the message, including itself, so the origin gets one reply per child rather tha
 propagation of information with feedback (Segall, "Distributed Network Protocols", 1983).
 
 A node that got the message by retransmission may be outside the tree. A "wide" query therefore
-floods all links, and a node that receives the same query twice sends an empty reply to the second.
+floods all links. A node that receives the same query again sends an empty reply to the duplicate.
 
 Replies are not authenticated end to end: a relay can list any node.
 """
@@ -50,7 +50,7 @@ POLL_INTERVAL_S = 0.02
 FLUSH_FRACTION = 1 / 8
 
 _QueryId = tuple[MemberKey, int, int, int]
-"""(origin, epoch, seq, round)."""
+"""(origin, epoch, seq, round). An epoch is one run of the origin; `round` counts its queries."""
 
 
 def split_prefixes(packed: bytes) -> list[bytes]:
@@ -194,7 +194,7 @@ class CoverageQueries:
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
         is_known = query_id in self._queries or query_id in self._finished
         if frame.origin == self._local_key or is_known or not self._admit_query(peer, now):
-            # Only the first requester gets this node's real reply.
+            # Send an empty reply, so that only the first requester gets this node's real reply.
             return [Send(peer, CoverageReply(*query_id, b"", is_last=True))]
         return self._start(frame, peer, now)
 

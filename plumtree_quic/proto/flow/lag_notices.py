@@ -21,7 +21,7 @@ class LagNotices:
 
     Args:
         local_key: this node's member key.
-        next_hops: given (origin, wide), returns all peers if `wide`, else the origin's eager peers.
+        next_hops: given (publisher, wide), returns all peers if `wide`, else its eager peers.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class LagNotices:
         return self._forward(Behind(self._local_key, epoch, seq, self._round, keys), None)
 
     def on_notice(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
-        """Relay a notice. Return whether it lists this node, and the frames to send."""
+        """Relay a notice. Return (whether it lists this node, the frames to send)."""
         version = (frame.epoch, frame.round)
         if frame.origin == self._local_key or version <= self._latest_versions.get(
             frame.origin, (0, 0)

@@ -5,7 +5,7 @@ its messages. Replies identify each member by a prefix of its key. The publisher
 live member that joined before the message was sent, unless that member is marked as lagging. A
 member is marked in two cases:
 
-- A message has been unconfirmed for `max_lag_s`, so caches will soon evict it.
+- It has left a message unconfirmed for `max_lag_s`, so caches will soon evict that message.
 - For MAX_SLOW_S, the member's confirmations have been far slower than the median of its zone (a
   configured group of nearby members, such as a data center).
 
@@ -30,7 +30,7 @@ MAX_LAG_FRACTION = 1 / 2
 MAX_SLOWDOWN = 10.0
 # How long a member may remain an outlier before it is marked as lagging.
 MAX_SLOW_S = 5.0
-# Smaller zones are not checked for outliers.
+# Zones with fewer members than this are not checked for outliers.
 MIN_ZONE_MEMBERS = 3
 # Lower bound on the median, because shorter response times mostly reflect event loop jitter.
 MIN_ELAPSED_S = 0.03
@@ -86,7 +86,7 @@ class Receivers:
     def on_record(self, key: MemberKey, epoch: int, now: float, *, was_absent: bool) -> bool:
         """Handle a membership update, and return whether the member has just joined or restarted.
 
-        `was_absent` is true if the member's previous state was unknown, dead or left.
+        `was_absent` is true if the member was previously unknown or dead, or had left.
         """
         prefix = key[:KEY_PREFIX_BYTES]
         is_new = was_absent or self._epochs.get(prefix, epoch) != epoch

@@ -1,7 +1,7 @@
 """Tracks which members have received this node's messages.
 
 The results are used for backpressure in `broadcast()` (controller.py), for delivery receipts, and
-at shutdown, to hand off messages that may exist on no other member. They come from coverage
+at shutdown, to hand off messages that may exist on no other member. The results come from coverage
 queries, which travel down the broadcast tree and collect confirmations (coverage.py). Members that
 are too slow to wait for are sent a lag notice (lag_notices.py).
 """
@@ -60,7 +60,8 @@ class PublishTracker:
             config.message_cache_ttl,
             plumtree.links.max_rtt_s,
         )
-        # When a local message was last pushed to no peer, or may have been lost in transit.
+        # The last time a local message was not pushed to any peer, or may have been lost in
+        # transit.
         self._at_risk_since: float | None = None
         # Every local message up to this sequence number is known to be on some other member.
         self._replicated_through = 0
@@ -87,7 +88,7 @@ class PublishTracker:
         return self._plumtree.trees.eager_peers(origin)
 
     def on_sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
-        """Record a published bundle, given the effects of broadcasting it."""
+        """Record a published bundle (batch of messages), given the effects of broadcasting it."""
         if not any(type(effect) is Push for effect in effects) and self._peer_count():
             self._at_risk_since = now
         lane = Lane.BULK if bundle.is_chunk else Lane.GOSSIP

@@ -13,8 +13,9 @@ import attrs
 
 from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
 
-# The initial window is what a new QUIC connection carries in a second, at one initial congestion
-# window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster paths.
+# The initial window is what a new QUIC connection can carry in one second if it sends one initial
+# congestion window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster
+# paths.
 INITIAL_BYTES = 256 << 10
 MAX_INITIAL_BYTES = 4 << 20
 INITIAL_BYTES_PER_RTT = 26_000
@@ -24,7 +25,7 @@ MIN_QUERY_BYTES = 128 << 10
 QUERY_TTL_FRACTION = 1 / 4
 # Large enough for one full bundle.
 MIN_WINDOW_BYTES = 64 << 10
-# Divided among all publishers. It is half the size of each member's retransmission cache.
+# Divided among all publishers. The total is half the size of a member's retransmission cache.
 MAX_WINDOW_BYTES = 48 << 20
 # The window limit, in seconds of throughput. Not tuned: longer than a query takes on a loaded
 # machine, but short enough to be an acceptable wait behind a slow member.
@@ -57,7 +58,7 @@ class SendWindow:
         unconfirmed_bytes: bytes in flight.
         limit: maximum bytes in flight.
         rate: recent confirmed throughput in bytes per second; 0 until the first confirmation.
-        is_new: true until `start` is called, which must precede the first bundle.
+        needs_start: true until `start` is called, which must precede the first bundle.
     """
 
     def __init__(self, cache_ttl_s: float) -> None:
@@ -94,7 +95,7 @@ class SendWindow:
         return self.unconfirmed_bytes + queued_bytes < self.limit
 
     def next_query_at(self) -> float:
-        """Return when to query the oldest bundles: -inf for now, inf for never.
+        """Return when to query the oldest bundles: -inf means immediately, and inf means never.
 
         Light traffic needs no query: it stays in the caches long enough for a slow member to fetch
         it.
@@ -117,7 +118,7 @@ class SendWindow:
         return self._sent[0].sent_at if self._sent else None
 
     def oldest_range(self, max_ids: int) -> SentRange:
-        """Return the older half of the window, to be queried while the rest keeps the links busy.
+        """Return the older half of the window, which is queried while the newer half is in transit.
 
         The result covers at most `max_ids` messages, but always at least one bundle.
         """
@@ -146,7 +147,8 @@ class SendWindow:
         self._confirmed_at = now
         self.rate = (self.rate + size / elapsed_s) / 2 if self.rate else size / elapsed_s
         target = int(self.rate * WINDOW_S)
-        # If the window never filled, the query came long after delivery, so measure from the query.
+        # If the window never filled, the query was sent long after delivery, so measure the
+        # confirmation delay from the query rather than from the last bundle.
         if now - (newest_at if self.was_full else max(newest_at, queried_at)) > WINDOW_S:
             # Confirmation was slow, so shrink. If the window never filled, the measured rate
             # understates the members' capacity, so keep at least the initial size.

@@ -39,7 +39,7 @@ class JoinBaseline:
 
     Attributes:
         recovery: tracks peers that recently stopped.
-        set_at: when the baseline was set; -inf if the node did not need one.
+        established_at: when the baseline was set; -inf if the node did not need one.
     """
 
     recovery: RestartRecovery
@@ -71,7 +71,7 @@ class JoinBaseline:
     def link_up(
         self, peer: NodeId, now: float, effects: list[Effect], *, supports_cutoff: bool
     ) -> None:
-        """Start the first sync on a link. A joining node uses only one link until it is done."""
+        """Start the first sync on a link. Until its baseline is set, a node syncs on one link."""
         self._sync.link_up(peer, now, supports_cutoff=supports_cutoff)
         self._puller.link_up(peer)
         if self._first_sync.is_done:
@@ -146,8 +146,8 @@ class JoinBaseline:
     def _extend_baseline(self, frame: Digest, now: float, effects: list[Effect]) -> None:
         """Add what the first neighbor had seen at link-up to the baseline.
 
-        Messages announced since link-up are new, and are left out. So are the neighbor's own
-        sequence gaps, because it will receive those messages after link-up.
+        Messages announced since link-up are new, and are left out. So are the messages that the
+        neighbor itself is missing, because it will receive them after link-up.
         """
         joiners = self._first_sync.joiners()
         for entry in frame.entries:
@@ -213,8 +213,8 @@ class JoinBaseline:
                 continue
             stream = self._streams.by_key.get(key)
             if stream is not None and stream.baseline and entry.held and not is_source:
-                # No peer lags by more than MAX_AHEAD_IDS, so a baseline that reaches further
-                # includes messages that have not been sent yet.
+                # No peer lags by more than MAX_AHEAD_IDS. If the baseline extends further than that
+                # past this peer's newest message, it includes messages not yet sent.
                 end = entry.held[-1][1] + MAX_AHEAD_IDS
                 if stream.baseline.highest > end:
                     self._retract(stream, end + 1, stream.baseline.highest, effects)

@@ -13,7 +13,7 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import Digest
 
-# Timeouts for the next digest page, and for the whole digest.
+# Timeouts for the next page of a digest (the peer's list of messages), and for the whole digest.
 DIGEST_TIMEOUT_S = 5.0
 FIRST_SYNC_TIMEOUT_S = 30.0
 MAX_BUFFERED_PAGES = 64
@@ -62,10 +62,10 @@ class FirstSync:
         return joined
 
     def on_joiner(self, peer: NodeId, links: Iterable[NodeId], now: float) -> list[NodeId]:
-        """Handle a peer that is also joining, and return the peers to request a baseline from.
+        """Handle a joiner (a peer that is also joining); return the peers to ask for a baseline.
 
-        Nodes that start together often connect to each other first. Such a peer supplies the
-        baseline only if no established member connects in time.
+        Nodes that start together often connect to each other first. A joiner supplies the baseline
+        only if no established member connects in time.
         """
         targets: list[NodeId] = []
         if peer not in self._joiners:
@@ -90,8 +90,8 @@ class FirstSync:
                 pages.append(page)
             return False
         is_baseline = peer == self._awaited_peer
-        # Messages published by other joiners are excluded from the baseline, so a baseline page is
-        # buffered too, to fetch them later.
+        # Messages published by other joiners are excluded from the baseline and must be fetched
+        # later, so if there are joiners, buffer the baseline pages too.
         if (not is_baseline or self._joiners) and len(self._buffered) < MAX_BUFFERED_PAGES:
             self._buffered.append((peer, page))
         if is_baseline:

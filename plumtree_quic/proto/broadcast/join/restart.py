@@ -29,7 +29,7 @@ class RestartRecovery:
 
     Attributes:
         ttl_s: how long to remember an outage; equal to the cache TTL.
-        detection_s: how long it normally takes, at most, to learn that a non-neighbor has failed.
+        detection_s: the usual upper bound on the time to learn that a non-neighbor has failed.
     """
 
     ttl_s: float
@@ -56,7 +56,7 @@ class RestartRecovery:
         self._add(peer, _Outage(synced_until), now)
 
     def on_failed(self, peer: NodeId, now: float) -> None:
-        """Record that `peer` failed without notice, and estimate when, unless that is known."""
+        """Record that `peer` failed without notice, estimating the time if it is not yet known."""
         outage = self._by_peer.get(peer)
         if outage is None or self._is_expired(outage, now):
             self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
@@ -89,8 +89,8 @@ class RestartRecovery:
         """End the outage of a peer that got its baseline from another member.
 
         Returns `synced_until` if this node must tell the peer what it missed. That is the case if
-        the time is not an estimate, and some member started during the outage: the baseline may
-        have come from that member, which does not know of the outage.
+        `synced_until` is not an estimate and some member started during the outage. That member
+        does not know of the outage, and may be the one that supplied the baseline.
         """
         outage = self._by_peer.get(peer)
         synced_until = self.on_returned(peer, now)

@@ -41,7 +41,7 @@ SYNC_DELAY_S = 1.0
 # On-demand syncs that find nothing back off up to this interval. Not tuned.
 MAX_SYNC_DELAY_S = 8.0
 # Digest pacing: the interval between pages on a link, and the byte rate across all links. Not
-# tuned; sized so that 64 joiners learn of 10,000 streams within 5 s.
+# tuned; sized so that 64 joining nodes can each get a digest of 10,000 streams within 5 s.
 PAGE_INTERVAL_S = 0.02
 DIGEST_BYTES_PER_S = 4_000_000.0
 DIGEST_BYTES_BURST = 2_000_000.0
@@ -80,18 +80,18 @@ class _SyncLink:
     """Sync state for one link.
 
     Attributes:
-        supports_cutoff: whether the peer understands the `oldest_ms` cutoff.
+        supports_cutoff: whether the peer understands the `oldest_ms` cutoff (see `SeenHashes`).
         oldest_ms: the cutoff in the peer's last request.
         round: number of our last request (1 to 31, wrapping), sent at `requested_at`.
         backoff_s: minimum delay between that request and the next.
         made_progress: whether our last request yielded a new message.
-        request_reverse: whether our next request asks the peer to send its hashes in return.
+        wants_peer_hashes: whether our next request asks the peer to send its hashes in return.
         reply_round: number of the peer's last request, handled at `compared_at`.
         buckets, cursor: the buckets left to send, and the position within the first one.
-        include_past: whether to also list messages that were seen but are no longer held.
+        include_seen_only: whether to also list messages that were seen but are no longer held.
         deferred: the latest request that arrived too early.
         joined_at: when the peer joined with no saved state, or -inf.
-        synced_until: the time up to which the peer's previous run had all messages, or inf.
+        synced_until: the time up to which the peer's previous run had received everything, or inf.
     """
 
     peer: NodeId
@@ -281,33 +281,36 @@ class AntiEntropy:
 
     def _send_page(self, link: _SyncLink, effects: list[Effect]) -> int:
         held: list[DigestEntry] = []
-        past: list[DigestEntry] = []
+        seen_only: list[DigestEntry] = []
         budget = DIGEST_PAGE_BYTES
         is_full = False
         while link.buckets and not is_full:
             for key in self._hashes.streams_in_bucket(link.buckets[0], link.cursor, link.oldest_ms):
                 entries = self._entries_for(key, link)
                 size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
-                if size > budget or len(held) + len(past) + 2 > MAX_DIGEST_ENTRIES:
+                if size > budget or len(held) + len(seen_only) + 2 > MAX_DIGEST_ENTRIES:
                     is_full = True
                     break
                 budget -= size
                 link.cursor = key
-                for entry, page in zip(entries, (held, past), strict=True):
+                for entry, page in zip(entries, (held, seen_only), strict=True):
                     if entry is not None:
                         page.append(entry)
             else:
                 del link.buckets[0]
                 link.cursor = None
-        last = not link.buckets
-        link.is_replying = not last
-        if past:
+        is_last = not link.buckets
+        link.is_replying = not is_last
+        if seen_only:
             digest = Digest(
-                tuple(past), is_last=last and not held, seen_only=True, round=link.reply_round
+                tuple(seen_only),
+                is_last=is_last and not held,
+                seen_only=True,
+                round=link.reply_round,
             )
             self._send_digest(link.peer, digest, effects)
-        if held or not past:
-            digest = Digest(tuple(held), is_last=last, round=link.reply_round)
+        if held or not seen_only:
+            digest = Digest(tuple(held), is_last=is_last, round=link.reply_round)
             self._send_digest(link.peer, digest, effects)
         return DIGEST_PAGE_BYTES - budget + FRAME_OVERHEAD_BYTES
 
@@ -324,8 +327,8 @@ class AntiEntropy:
         If the ranges do not fit in one entry, successive rounds rotate through them. The lowest go
         first, because a peer with too many sequence gaps abandons its lowest ones.
 
-        Messages below the first held one are omitted, because a joiner adds them to its baseline
-        anyway.
+        The second entry omits the messages below the first held one, because a joiner adds them to
+        its baseline anyway.
         """
         stream = self._streams[key]
         held = offered = stream.available_ranges()
@@ -381,7 +384,8 @@ class AntiEntropy:
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
         if link.supports_cutoff and not joins:
-            # A peer with a shorter retention may have expired more origins.
+            # A peer with a shorter retention may have expired more origins, so use its cutoff,
+            # advanced by the elapsed time, if that is later than ours.
             elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
             oldest_ms = max(self.oldest_ms, floor_to_minute(link.oldest_ms + elapsed_ms))
         hashes = self._hashes.encode(oldest_ms)

@@ -2,7 +2,8 @@
 
 A stream is the messages from one run of one origin (publisher). Streams fall into 256 buckets by
 the first byte of the origin's key, so a busy origin changes only one hash. Each hash is a keyed
-BLAKE2b over the sorted streams, because an attacker could craft collisions for a sum or XOR.
+BLAKE2b over the sorted streams. A sum or XOR of per-stream hashes would let an attacker craft
+collisions.
 """
 
 import hashlib
@@ -17,7 +18,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 
 # Domain separation only; the key is not secret and must be the same on all nodes.
 _HASH_KEY = b"plumtree-quic/1 stream rows"
-# Hashes are cached for this many `oldest_ms` cutoffs, because peers can use different cutoffs.
+# Hashes are cached for this many `oldest_ms` cutoffs (see `SeenHashes`), which can differ by peer.
 MAX_CUTOFFS = 16
 _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 

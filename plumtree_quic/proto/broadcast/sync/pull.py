@@ -6,13 +6,14 @@ large message. Two pages are kept in flight per link to hide the round trip. Pag
 all links by their measured processing cost, and links are served round-robin.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
-the rest. That number is a safe reference because only a message signed by the origin can raise it.
-Measuring from the lowest gap instead would let one permanently lost message stall catch-up.
+the rest. The highest seen number is a safe reference point because only a message signed by the
+publisher can raise it. Measuring from the lowest gap instead would let one permanently lost message
+stall catch-up.
 
 Digest entries are only hints. A range that the peer reports as gone is excluded for the lifetime of
 the link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential
-backoff. If it still serves other streams, only the failing entry is skipped. A malicious or slow
-peer, or one that lost its messages, thus costs only an occasional request.
+backoff. If it still serves other streams, only the failing entry is skipped. A peer that is
+malicious or slow, or has lost its messages, thus costs only an occasional request.
 """
 
 from collections.abc import Mapping
@@ -51,7 +52,8 @@ MAX_UNCHUNKED_BYTES = 65_536
 # hogs neither a shared CPU nor the peers. The multiple decays to zero over PAUSE_DECAY_S.
 PAUSE_FACTOR = 19.0
 PAUSE_DECAY_S = 20.0
-# Cap on each pause, because 100,000 individually signed messages already take half a minute.
+# Cap on each pause, because catching up on 100,000 individually signed messages is already slow: it
+# takes half a minute.
 MAX_PAUSE_S = 0.1
 # Processing time is averaged over about this many pages.
 COST_AVERAGE_PAGES = 8
@@ -157,8 +159,8 @@ class PullPacer:
     def record_work(self, spent_s: float) -> None:
         """Record the time spent processing the retransmissions received since the last call."""
         if self.received_pages:
-            # Weight by pages rather than by calls, because the call that completes a page costs
-            # more.
+            # Weight by pages rather than by calls, because calls differ in cost: the one that
+            # completes a page costs more.
             decay = max(0.0, 1 - self.received_pages / COST_AVERAGE_PAGES)
             self.spent_s = decay * self.spent_s + spent_s
             self.spent_pages = decay * self.spent_pages + self.received_pages
@@ -256,8 +258,8 @@ class Puller:
         """Remove and return the next ranges to request from `peer`.
 
         Returns nothing during a pause, while more than one page is in flight, or while more than
-        half of `max_batch_size` ranges are. Sending a graft each time a single range completes
-        would exceed the peer's rate limit.
+        `max_batch_size / 2` ranges are in flight. Waiting keeps requests batched: sending a graft
+        each time a single range completes would exceed the peer's rate limit.
         """
         pacer = self.pacer
         if now < pacer.resume_at:
@@ -284,7 +286,7 @@ class Puller:
     def _pop_backlog(
         self, link: _PullLink, range_budget: int, id_budget: int
     ) -> tuple[list[PullRequest], int]:
-        """Pop up to `range_budget` ranges and `id_budget` messages; also return unused IDs."""
+        """Pop requests within both budgets, and return them with what is left of `id_budget`."""
         requests: list[PullRequest] = []
         while link.backlog and range_budget > 0 and id_budget > 0:
             key = next(iter(link.backlog))
@@ -309,7 +311,7 @@ class Puller:
         return requests, id_budget
 
     def _unseen(self, link: _PullLink, key: StreamKey, ranges: list[Range]) -> list[Range]:
-        """Return the parts of `ranges` that are not seen, gone or too far ahead."""
+        """Return the parts of `ranges` that are unseen, still held and within MAX_AHEAD_IDS."""
         stream, state = self._streams.get(key), link.entries.get(key)
         end = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
         result: list[Range] = []
