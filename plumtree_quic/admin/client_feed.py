@@ -17,10 +17,11 @@ from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscrip
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import GapReached
 
-# Per subscription. Older messages can no longer be acknowledged, and will be redelivered.
+# The limit applies per subscription. Beyond it, the oldest messages can no longer be acknowledged,
+# and will be redelivered.
 MAX_UNACKED_MESSAGES = 16_384
-# The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
-# this, the oldest ones are echoed back to the client.
+# The maximum number of sequence number ranges to track for echo suppression. Beyond this, the
+# client's oldest broadcasts are echoed back to it.
 _MAX_OWN_RANGES = 65_536
 # How often to check whether the subscription has closed while the client is not reading.
 _POLL_INTERVAL_S = 1.0
@@ -125,19 +126,19 @@ class Forwarder:
 
     @property
     def _may_send(self) -> bool:
-        # Only durable subscriptions assign ack IDs. Others keep sending while the node drains.
+        # During shutdown, stop only durable subscriptions, the only ones that assign ack IDs.
         if self._is_draining and self._last_ack_id:
             return False
         return self._window is None or self._unread_bytes < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
         """Return (frames, whether the subscription has ended). Waits if no message is pending."""
-        messages, size = self._subscription, 0
+        subscription, size = self._subscription, 0
         frames: list[bytes] = []
-        while size < _BATCH_BYTES and self._may_send and (messages.pending or not frames):
+        while size < _BATCH_BYTES and self._may_send and (subscription.pending or not frames):
             try:
-                item = await anext(messages)
-                # The node may have started to drain while we waited.
+                item = await anext(subscription)
+                # Check again, because the node may have started to shut down while we waited.
                 frame = self._encode(item) if self._may_send else b""
             except StopAsyncIteration:
                 return frames, True

@@ -1,7 +1,7 @@
 """Memory limits for local clients: processes that use a node through its Unix socket.
 
-`MemoryBudget` bounds the calls above `LARGE_FRAME_BYTES` that the node reads at once, and
-`ReplyBacklog` bounds the replies that a client has not read.
+`MemoryBudget` limits the total size of the large calls (above `LARGE_FRAME_BYTES`) in progress.
+`ReplyBacklog` limits the total size of the replies that a client has not read.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections import deque
 
 from plumtree_quic.errors import LocalProtocolError
 
-# Each limit allows 8 frames of max_message_size, or 8 frames of 8 MiB if that is more.
+# Each limit is 8 times max_message_size, but at least 8 times 8 MiB.
 _MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _GRACE_S, _BYTES_PER_S = 5.0, 10_000_000
@@ -21,7 +21,7 @@ def upload_timeout(size: int) -> float:
 
 
 class MemoryBudget:
-    """A semaphore, counted in bytes, for the large calls of all clients with equal privileges."""
+    """A semaphore, counted in bytes, that clients with equal privileges share for large calls."""
 
     def __init__(self, max_payload_bytes: int) -> None:
         self._available_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)

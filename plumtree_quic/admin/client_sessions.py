@@ -1,8 +1,9 @@
 """Serves local clients, such as `Client` and `AsyncClient`, over a Unix socket.
 
-The protocol is described in docs/clients.md. Each call has an "op" and a "number" that its reply
-repeats. Each client has its own connection and bounded resources: the node stops reading from a
-client with MAX_CALLS calls in progress, and disconnects a client that does not read its messages.
+The protocol is described in docs/clients.md. Each call has an "op" (its type) and a "number" (an
+ID, which the reply echoes). Each client has its own connection and bounded resources: the node
+stops reading from a client with MAX_CALLS calls in progress, and disconnects a client that does not
+read its messages. In log event names ("program.*"), "program" means a local client.
 """
 
 import asyncio
@@ -50,17 +51,18 @@ from plumtree_quic.system import NO_ID
 
 logger = logging.getLogger("plumtree_quic")
 
-# Connection limit for the node's owner (its own user, and root). Other users have a separate one.
+# Connection limit for the owner (the node's user and root). Other users have a separate limit.
 MAX_CLIENTS = 256
 # Limits on a client's calls in progress; further calls wait in the socket. Large calls count
-# against the `MemoryBudget` instead. The hello frame announces both limits to the client.
+# against the `MemoryBudget` instead of MAX_CALL_BYTES. The hello frame announces both limits.
 MAX_CALLS = 512
 MAX_CALL_BYTES = 4 << 20
 MAX_SUBSCRIPTIONS = 32
 # Limits on the node's buffer for each subscription, not counting the socket buffer.
 MAX_BUFFERED_MESSAGES = 16_384
 MAX_BUFFERED_BYTES = 8 << 20
-# A client can ask which members have received ("covered") only its most recent broadcasts.
+# The "covered" op asks which members have received a broadcast. It works only for this many of the
+# client's most recent broadcasts.
 MAX_RECEIPTS = 1_024
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
@@ -76,7 +78,8 @@ class _RetryLater(Exception):
 class ClientListener:
     """Accepts and serves local clients.
 
-    `leaving` is set when the node starts to leave. Clients then hold calls until they reconnect.
+    `leaving` is set when the node starts to leave the cluster. Clients are then told to retry their
+    calls after they reconnect.
     """
 
     def __init__(self, node: Node, access: AccessControl, leaving: asyncio.Event) -> None:
@@ -84,8 +87,8 @@ class ClientListener:
         self._access = access
         self._is_draining = False
         self._is_leaving = lambda: leaving.is_set() or self._is_draining
-        # There are separate budgets for the owner, for other users who may send payloads, and for
-        # the rest. A stalled upload then cannot block the calls and acks of a more privileged user.
+        # Keyed by (is the owner, may send payloads). With a separate budget for each privilege
+        # level, a stalled upload cannot block the calls and acks of a more privileged user.
         self._budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
             partial(MemoryBudget, node.config.max_message_size)
         )
@@ -101,8 +104,8 @@ class ClientListener:
     def drain(self) -> bool:
         """Stop sending messages that need an ack, and return whether any acks are outstanding.
 
-        During a graceful shutdown, the node polls this before it rejects broadcasts and closes its
-        store.
+        During a graceful shutdown, the node polls this method to wait for those acks. Only then
+        does it reject broadcasts and close its store.
         """
         self._is_draining = True
         forwarders = [
@@ -191,8 +194,8 @@ class _ClientSession:
         self.forwarders: dict[int, Forwarder] = {}
         self._forward_tasks: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
-        # (topic, first seq, last seq) of recent broadcasts, to suppress echoes on subscriptions
-        # that start before the node has delivered them.
+        # (topic, first seq, last seq) of the client's recent broadcasts. A new subscription needs
+        # these to suppress the echoes of broadcasts that the node has not delivered yet.
         self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
         self._handlers: dict[str, _OpHandler] = {
             "publish": self._publish,
@@ -201,7 +204,8 @@ class _ClientSession:
             "ack": self._ack,
             "request": self._request,
             "request_any": self._request_any,
-            # A separate op, so that older nodes reject it instead of replying without an origin.
+            # Same handler, but a separate op, so that older nodes reject the call instead of
+            # omitting the ID of the member that replied.
             "request_any_reply": self._request_any,
             "request_all": self._request_all,
             "members": self._members,
@@ -270,7 +274,11 @@ class _ClientSession:
                 task.add_done_callback(lambda _: self._budget.release(size))
 
     def _dispatch(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
-        """Start a call and return its task, or None for the inline ops "cancel" and "read"."""
+        """Start a call and return its task. Returns None for ops that are handled immediately.
+
+        Those are "cancel", and "read", which reports how many bytes of a subscription the client
+        has consumed.
+        """
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
             raise ValueError("a call needs an integer 'number' field")
@@ -314,6 +322,7 @@ class _ClientSession:
                 self._permissions.check(fields["op"])
                 result, result_payload = await handler(number, fields, payload)
             except _RetryLater:
+                # "later" tells the client to retry the call after it reconnects.
                 await self._writer.send(pack({"number": number, "later": True}))
                 return
             except Exception as error:
@@ -329,7 +338,8 @@ class _ClientSession:
                 return
             await self._send_reply({"number": number, "answer": result}, result_payload)
             if len(self._calls) == 1:
-                # Flush now, so that the client can prepare its next call while we sign and send.
+                # Flush now, so that the client can prepare its next call while the node signs and
+                # sends this one's messages.
                 self._writer.flush()
             if number in self.forwarders:
                 self._forward(number)
@@ -401,7 +411,8 @@ class _ClientSession:
         return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
 
     async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
-        # "publish" and "through" are the call numbers of the first and last broadcast.
+        # Wait until enough members have received a range of broadcasts. "publish" and "through" are
+        # the call numbers of the first and last broadcast.
         first = self._receipts.get(fields["publish"])
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
@@ -428,7 +439,7 @@ class _ClientSession:
     async def _request_any(
         self, _number: int, fields: dict[str, Any], payload: bytes
     ) -> ClientFrame:
-        # The request comes from a client, so this node's own handlers are eligible too.
+        # The caller is a client rather than this node, so this node may handle the request too.
         reply = await self._node.request_any_reply(
             payload,
             handler=fields["handler"],
@@ -517,7 +528,7 @@ class _ClientSession:
                 'ack="manual" needs a known user, but this uid is not mapped into the user '
                 "namespace of the node"
             )
-        messages = subscribe_to(self._node, options)
+        subscription = subscribe_to(self._node, options)
         if options.name and options.uid is not None:
             # Log both values, because Node.forget_reader needs them to delete the subscription.
             logger.info(
@@ -528,7 +539,7 @@ class _ClientSession:
             )
         own = bool(fields.get("own"))
         forwarder = self.forwarders[number] = Forwarder(
-            self._node, self._writer, number, messages, own=own, window=window
+            self._node, self._writer, number, subscription, own=own, window=window
         )
         driver = driver_of(self._node)
         assert driver is not None  # otherwise subscribe_to would have raised

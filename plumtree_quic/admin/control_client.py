@@ -94,7 +94,8 @@ def leave(path: Path) -> bool:
     with _connect(path) as connection, connection.makefile("rb") as lines:
         _send(connection, {"op": "leave"})
         response = _read_response(lines, path)
-        # The node sends nothing more, and closes the socket as its last step.
+        # The node sends nothing more, and closes the socket as its last step. "within_s" is its
+        # shutdown_timeout.
         connection.settimeout(response["within_s"] + _EXIT_GRACE_S)
         try:
             lines.readline()
@@ -116,8 +117,8 @@ def stream(
 
     Args:
         topic: one or more topics or patterns, or None for all topics.
-        order: "fifo" yields each sender's messages in order, and an object with a ``gap`` key for
-            messages that did not arrive in time.
+        order: "fifo" yields each sender's messages in order. If some do not arrive in time, an
+            object with a ``gap`` key is yielded in their place.
         since: also yield stored messages broadcast since this Unix time; 0 for all of them.
         own: include broadcasts by the node and its local clients. Ignored by version 0.1 nodes.
 
@@ -148,7 +149,7 @@ def _connect(path: Path, ping_timeout_s: float = PING_TIMEOUT_S) -> socket.socke
 
 
 def _ping(connection: socket.socket, path: Path) -> None:
-    """Ping the node. Version 0.1 nodes reply with an error, which serves equally well."""
+    """Ping the node. Version 0.1 nodes reply with an error, which also shows they are alive."""
     _send(connection, {"op": "ping"})
     try:
         # Read byte by byte, so as not to consume any of the next response.
@@ -201,7 +202,7 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
             f"the node at {path} is not responding and its connection backlog is full: its event "
             "loop is blocked or the process is suspended"
         )
-    # Point to subdirectories with a socket, such as those of other workers.
+    # Suggest subdirectories that contain a socket, such as those of other worker processes.
     directories = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
     hint = f"; there are nodes in {', '.join(directories[:5])}" if directories else ""
     if isinstance(error, ConnectionRefusedError):

@@ -1,9 +1,10 @@
 """The node's control socket, ``STATE_DIR/admin.sock``, which speaks newline-delimited JSON.
 
 Root and the node's user have full access; permissions.py governs other users. Each request has an
-``op`` and gets one response with ``ok``. ``subscribe`` then streams one object per message and,
-with ``order`` "fifo", per gap. ``publish`` and ``request`` carry either a base64 ``payload`` or a
-``bytes`` count of raw bytes that follow the request line.
+``op`` field and gets one response, which has an ``ok`` field. ``subscribe`` then streams one object
+per message and, if ``order`` is "fifo", one per gap. ``publish`` and ``request`` carry their
+payload either as base64 in ``payload``, or raw after the request line, with its length in
+``bytes``.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ _REPORTS = {
     "members": reports.members,
     "peers": reports.peers,
     "tree": reports.tree,
-    "pulse": reports.pulse,
+    "pulse": reports.pulse,  # a sample of the fast-changing values, for `plumtree-quic top`
 }
 
 
@@ -67,8 +68,8 @@ class ControlServer:
         groups: the groups that may use the node, in the format of the `socket_group` setting.
 
     Attributes:
-        path: the control socket. If several processes share the state directory, `start` moves this
-            path into the process's own subdirectory.
+        path: the path of the control socket. If several processes share the state directory,
+            `start` changes it to a path in the process's own subdirectory.
         leave_asked: set when a client asks the node to leave.
     """
 
@@ -198,7 +199,7 @@ class ControlServer:
                 return {}
             case "status" | "members" | "peers" | "tree" | "pulse" as name:
                 return _REPORTS[name](node)
-            case "update_order":
+            case "update_order":  # the best order for a rolling restart
                 return {"update_order": reports.update_order(node)}
             case "lacks":  # for `plumtree-quic wait`: why the "wanted" condition does not hold yet
                 return {"lacks": reports.unmet_conditions(node, str(request.get("wanted")))}
@@ -227,9 +228,10 @@ class ControlServer:
                     "reloaded": reloaded,
                     "not_after": not_after,
                     "sha256": fingerprint,
-                    "cas": _trusted_cas(node),
+                    "cas": _trusted_cas(node),  # certificate authorities
                 }
             case "drain":
+                # "acknowledged" is whether the peers confirmed receipt of all pending messages.
                 return {"acknowledged": await node.drain()}
             case "leave":
                 self.leave_asked.set()

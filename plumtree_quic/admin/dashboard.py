@@ -34,7 +34,7 @@ MAX_DETAIL_CHARACTERS = 300
 # Keep five minutes of history, so that operators can see what happened before they opened the page.
 SAMPLE_INTERVAL_S = 2.0
 MAX_SAMPLES = 150
-# Latencies cover the last minute.
+# Latency percentiles are computed over this many samples, which is one minute.
 LATENCY_SAMPLES = 30
 
 _RATES = {
@@ -57,7 +57,7 @@ _MEMBER_EVENT_TEXT = {
 @attrs.frozen
 class _Sample:
     taken_at: float
-    counts: tuple[int, ...]  # the counters in _RATES
+    counts: tuple[int, ...]  # the counters in _RATE_COUNTERS
     lost: int
     latencies: list[tuple[float, int]]
 
@@ -138,7 +138,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
     failed = {member.node_id for member in members if member.state is MemberState.DEAD}
     links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed}
     branches = node.tree()
-    # A link is active if we push on it or if it leads to our parent in some tree.
+    # A link is active if we push messages on it, or if the peer is our parent in some tree.
     active = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
     local = next(member for member in members if member.node_id == node.id)
     shown = _members_to_show(members, links, local)
@@ -154,7 +154,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "zone": local.zone,
         "health": {"status": health.status.value, "reasons": list(health.reasons)},
         "not_ready": list(node.readiness()),
-        "certificate_ends": expires_at,
+        "certificate_ends": expires_at,  # when the certificate expires, in Unix time
         "certificate_ends_soon": expires_soon(
             expires_at - time.time(), lifetime_s, node.config.health
         ),
@@ -170,7 +170,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "messages_delivered": stats["messages_delivered"],
         "messages_broadcast": stats["messages_accepted"],
         "lost": _count_lost(stats),
-        "lost_lately": recorder.recent_losses(),
+        "lost_lately": recorder.recent_losses(),  # in the last five minutes
         "latency_ms": {
             "half": _percentile_ms(0.5, latencies),  # p50
             "most": _percentile_ms(0.99, latencies),  # p99
@@ -190,7 +190,8 @@ def _sample(node: Node) -> _Sample:
 
 
 def _count_lost(stats: Mapping[str, int]) -> int:
-    # Bundles that the policy rejects are already counted in the tree_refused counter.
+    # Skip bundles (message batches) that the policy rejected, because the tree_refused counter
+    # already includes them.
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 
@@ -213,6 +214,7 @@ def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any
     address, link_info = member.addresses[0] if member.addresses else "", None
     if link is not None:
         address += " (cannot be dialed)" if link.undialable else ""
+        # "carries" is whether messages are pushed on this link, in either direction.
         link_info = {"carries": is_active, "rtt_ms": round(link.rtt_s * 1000, 2)}
     return {
         "id": member.node_id,

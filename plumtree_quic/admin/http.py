@@ -52,8 +52,8 @@ LISTEN_BACKLOG = 128
 MAX_UNREAD_BYTES = 16 << 20
 MAX_HEADER_BYTES = 8_190
 MAX_HEADERS = 64
-# A response is cached for this many times as long as it took to build. Each path then uses at most
-# 2% of the event loop's time, regardless of the number of clients or the size of the cluster.
+# A response's cache TTL is its build time multiplied by this factor. Each path then uses at most 2%
+# of the event loop's time, regardless of the number of clients or the size of the cluster.
 CACHE_TTL_FACTOR = 50
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -98,8 +98,8 @@ class HttpServer:
 
     Args:
         listen: "host:port". The host defaults to 127.0.0.1, or to all interfaces with
-            `probes_only`. Port 0 picks a free port. Nodes with an instance name may share this
-            setting, so they try the next 15 ports if the port is in use.
+            `probes_only`. Port 0 picks a free port. If the node has an instance name, other
+            instances may use the same setting, so it tries the next 15 ports if the port is in use.
         probes_only: serve only PROBE_PATHS, for remote clients such as the kubelet and Prometheus.
         names: additional accepted Host values, besides loopback, the bound address and the node's
             advertised address.
@@ -136,7 +136,8 @@ class HttpServer:
             await self._web_server.shutdown(0)
             raise
         for sock in self._server.sockets:
-            # asyncio also uses `backlog` as its accept batch size, so set the real one here.
+            # asyncio also uses `backlog` as its accept batch size, so the server was created with
+            # ACCEPT_BATCH. Call listen() again to set the kernel's backlog.
             with sock.dup() as listening:
                 listening.listen(LISTEN_BACKLOG)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
@@ -191,7 +192,7 @@ class HttpServer:
         return _to_aiohttp(result)
 
     def _limit_buffered(self, size: int) -> None:
-        """Close the connections with the most unread bytes until `size` more bytes fit."""
+        """Close the connections with the most unsent bytes until `size` more bytes fit."""
         total = size + sum(connection.unsent_bytes for connection in self._connections)
         for connection in sorted(self._connections, key=lambda each: -each.unsent_bytes):
             if total <= MAX_UNREAD_BYTES or not connection.unsent_bytes:
@@ -257,7 +258,7 @@ def listen_address(listen: str, *, probes_only: bool) -> Address:
 
 
 async def open_server(
-    accept: Callable[[], asyncio.BaseProtocol], address: Address, *, shared: bool = False
+    protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address, *, shared: bool = False
 ) -> asyncio.Server:
     """Listen on an address returned by `listen_address`.
 
@@ -272,20 +273,20 @@ async def open_server(
     *ports, last = next_ports(port) if shared else (port,)
     for candidate in ports:
         try:
-            return await _open_server(accept, host, candidate)
+            return await _open_server(protocol_factory, host, candidate)
         except LinkError as error:
             if not is_address_in_use(error):
                 raise
-    return await _open_server(accept, host, last)
+    return await _open_server(protocol_factory, host, last)
 
 
 async def _open_server(
-    accept: Callable[[], asyncio.BaseProtocol], host: str, port: int
+    protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int
 ) -> asyncio.Server:
     prefix = f"cannot serve HTTP at {host}:{port}"
     try:
         return await asyncio.get_running_loop().create_server(
-            accept, host, port, backlog=ACCEPT_BATCH
+            protocol_factory, host, port, backlog=ACCEPT_BATCH
         )
     except OSError as error:
         # Avoid asyncio's message, which repeats the address. Negative codes are resolver errors.

@@ -42,7 +42,7 @@ _LANES = tuple(lane.name.lower() for lane in Lane)
 class _StatsMetric:
     """A metric taken from `Node.stats()`.
 
-    `source` is the stats key, or a mapping from each value of `label` to a stats key.
+    `source` is the stats key. For a labeled metric, it maps each label value to a stats key.
     """
 
     name: str
@@ -53,10 +53,11 @@ class _StatsMetric:
     def family(self, stats: Mapping[str, int] | None) -> Metric:
         """Build the metric family, without samples if `stats` is None."""
         labels = [self.label] if self.label else None
-        kind = CounterMetricFamily if self.name.endswith("_total") else GaugeMetricFamily
-        family = kind(self.name, self.help, labels=labels)
+        family_class = CounterMetricFamily if self.name.endswith("_total") else GaugeMetricFamily
+        family = family_class(self.name, self.help, labels=labels)
         sources = {"": self.source} if isinstance(self.source, str) else self.source
-        # No samples if every key is absent (e.g. there is no store). Otherwise missing keys are 0.
+        # Emit no samples if all keys are absent, e.g. when there is no store. If only some are
+        # absent, report those as 0.
         if stats is None or not any(key in stats for key in sources.values()):
             return family
         for value, key in sources.items():
@@ -262,10 +263,10 @@ _STATS_METRICS = (
         "plumtree_refusals_total",
         "Incoming packets, links and frames that were rejected",
         {
-            "filter": "net_filtered",
-            "retry": "net_bad_tokens",
-            "budget": "net_over_budget",
-            "links_of_one_peer": "net_links_over_pair",
+            "filter": "net_filtered",  # not a packet of our protocol
+            "retry": "net_bad_tokens",  # invalid QUIC Retry token
+            "budget": "net_over_budget",  # over a limit on handshakes or connections
+            "links_of_one_peer": "net_links_over_pair",  # too many links to the same peer
             "quota": "frames_throttled",
             "signature": "gate_refused",
             "policy": "bundles_not_allowed",
@@ -309,7 +310,7 @@ _STATS_METRICS = (
                 "unknown_key",
                 "bad_signature",
                 "untrusted",
-                "out_of_dates",
+                "out_of_dates",  # outside the certificate's validity period
                 "too_new",
                 "too_old",
                 "revoked",

@@ -30,7 +30,7 @@ def untrusted_reason() -> str:
         return f"{system.CREDENTIALS_OPTION} fails ({error.strerror or error})"
     uid, gid = credentials.uid, credentials.gids[0]
     is_correct = (pid, uid, gid) == (os.getpid(), os.geteuid(), os.getegid())
-    # A kernel that reports a user for an unconnected socket is not looking at the peer at all.
+    # A kernel that reports a user even for an unconnected socket cannot be reporting the peer.
     if not is_correct or unconnected_uid != NO_ID:
         return f"{system.CREDENTIALS_OPTION} does not report the real peer, as in some sandboxes"
     if os.geteuid() == system.overflow_id("uid"):

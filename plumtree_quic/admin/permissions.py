@@ -1,9 +1,10 @@
 """Access control for a node's Unix sockets.
 
-Root and the node's user (the owner) have full access. The `socket_group` setting grants permissions
-to other users (guests): file modes let them reach the sockets in the state directory, and peer
-credentials identify each connecting process. Where peer credentials cannot be trusted, the sockets
-have mode 0600 and any process that can connect is treated as the owner.
+Root and the user that runs the node have full access; both are called the owner here. All other
+users are guests. The `socket_group` setting grants permissions to guests by Unix group: file modes
+let them reach the sockets in the state directory, and peer credentials identify each connecting
+process. On systems where peer credentials cannot be trusted, the sockets have mode 0600 and any
+process that can connect is treated as the owner.
 """
 
 import asyncio
@@ -27,30 +28,32 @@ from plumtree_quic.system import NO_ID
 
 logger = logging.getLogger("plumtree_quic")
 
-# The permission that each op (type of request) requires. _ANY accepts any permission, and unlisted
-# ops need `operate`. "covered" asks who has received a broadcast; "lacks" serves `wait`.
-_ANY = ""
+# The permission that each op (type of request) requires. Unlisted ops require "operate".
+_ANY_PERMISSION = ""  # any one permission is enough
 _REQUIRED_PERMISSION = {
     "publish": "publish",
-    "covered": "publish",
+    "covered": "publish",  # asks which members have received a broadcast
     "subscribe": "subscribe",
     "ack": "subscribe",
     "request": "request",
     "request_any": "request",
-    "request_any_reply": "request",
+    "request_any_reply": "request",  # like request_any, but also reports which member replied
     "request_all": "request",
-    **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY),
-    **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
+    # Read-only queries. "lacks" asks why a `plumtree-quic wait` condition does not hold yet,
+    # "pulse" samples the counters for `plumtree-quic top`, and "update_order" lists the members in
+    # the best order for a rolling restart.
+    **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY_PERMISSION),
+    **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY_PERMISSION),
 }
 MAX_GUEST_CONNECTIONS = 240
-"""Connection limit shared fairly among guests. The owner's connections do not count."""
-# Processes without any permission may connect briefly, to receive an explanatory error.
+"""Connection limit shared fairly among all guests. The owner's connections do not count."""
+# A guest with no permissions may connect briefly, so that it can be told why it is denied.
 _MAX_UNAUTHORIZED = 16
 _UNAUTHORIZED_TIMEOUT_S = 5.0
 
 
 class PermissionDenied(NotAllowed):
-    """The process lacks permission for this call. Its payload has not been read."""
+    """The process lacks permission for this call. Raised before the call's payload is used."""
 
 
 @attrs.frozen
@@ -67,9 +70,9 @@ class Permissions:
     def check(self, op: object) -> None:
         """Raise PermissionDenied unless the process may call `op`."""
         required = _REQUIRED_PERMISSION.get(str(op), "operate")
-        if required == _ANY and not self.granted:
+        if required == _ANY_PERMISSION and not self.granted:
             raise PermissionDenied(f"{op!s:.40} requires permission to use this node: {self.hint}")
-        if required != _ANY and required not in self.granted:
+        if required != _ANY_PERMISSION and required not in self.granted:
             raise PermissionDenied(
                 f"{op!s:.40} requires the {required!r} permission on this node: {self.hint}"
             )
@@ -104,11 +107,11 @@ class AccessControl:
             )
         self._has_credentials = not reason
         self._groups = [
-            _Group(_gid_of(name), name, frozenset(rights))
-            for name, rights in parse_groups(groups).items()
+            _Group(_gid_of(name), name, frozenset(permissions))
+            for name, permissions in parse_groups(groups).items()
         ]
-        # The uid of each guest connection, oldest first. The key is the connection's timeout,
-        # because expiring it is how a connection is evicted.
+        # The uid of each guest connection, oldest first. Each connection is keyed by its asyncio
+        # timeout, so that we can evict it by making that timeout expire.
         self._guests: dict[asyncio.Timeout, int] = {}
         self._unauthorized_count = 0
 
@@ -119,10 +122,10 @@ class AccessControl:
         """Admit a connection and yield its permissions.
 
         Raises:
-            ConnectionRefusedError: the connection is dropped without a response, for example
-                because a limit has been reached.
-            ConnectionAbortedError: a connection without permissions timed out, or the connection
-                was evicted in favor of another user.
+            ConnectionRefusedError: the caller must drop the connection without responding, for
+                example because a connection limit has been reached.
+            ConnectionAbortedError: a guest with no permissions stayed connected too long, or the
+                connection was evicted to make room for another user.
         """
         try:
             peer = get_peer_user(writer.get_extra_info("socket")) if self._has_credentials else None
@@ -140,15 +143,16 @@ class AccessControl:
                 _user_name(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
+            # If no groups are configured, guests are not expected and get no explanation.
             if not self._groups or self._unauthorized_count >= _MAX_UNAUTHORIZED:
-                raise ConnectionRefusedError  # without groups, there is nothing to explain
+                raise ConnectionRefusedError
         if len(self._guests) >= MAX_GUEST_CONNECTIONS and (
             is_unauthorized or not self._evict_for(peer.uid)
         ):
             logger.warning(
-                "refused a connection: other users already have %d connections",
+                "refused a connection: guest users have reached their limit of %d connections",
                 MAX_GUEST_CONNECTIONS,
-                extra={"event": "program.refused"},
+                extra={"event": "program.refused"},  # "program" means a local client
             )
             raise ConnectionRefusedError
         timeout = asyncio.timeout(_UNAUTHORIZED_TIMEOUT_S if is_unauthorized else None)
@@ -165,14 +169,15 @@ class AccessControl:
             self._guests.pop(timeout, None)
             self._unauthorized_count -= is_unauthorized
             if writer.transport.get_write_buffer_size():
-                # `close` would keep the socket open until the peer reads its data, although the
-                # socket no longer counts toward the limit.
+                # Abort, because a graceful close would keep the socket open until the peer read the
+                # buffered data, and the socket no longer counts toward the connection limit.
                 writer.transport.abort()
 
     def _evict_for(self, uid: int) -> bool:
-        """Make room for `uid` by evicting the newest connection of the user who has the most.
+        """Make room for `uid` by evicting another guest's connection, and return whether we did.
 
-        Returns False, and evicts nothing, unless that user has at least two more than `uid`.
+        The victim is the newest connection of the guest with the most connections, provided that
+        this guest has at least two more than `uid`.
         """
         counts = Counter(self._guests.values())
         max_count = max(counts.values(), default=0)
@@ -182,7 +187,8 @@ class AccessControl:
                 if not timeout.expired():
                     timeout.reschedule(0)
                 logger.warning(
-                    "other users have %d connections; evicted one from user %s, who has the most",
+                    "guest users have reached their limit of %d connections; closed one that "
+                    "belongs to user %s, who has the most connections",
                     MAX_GUEST_CONNECTIONS,
                     _user_name(other_uid),
                     extra={"event": "program.refused", "uid": other_uid},
@@ -194,16 +200,17 @@ class AccessControl:
         if groups := [group for group in self._groups if group.gid in peer.gids]:
             names = ", ".join(group.name for group in groups)
             granted = frozenset().union(*(group.permissions for group in groups))
-            listed = ", ".join(name for name in PERMISSIONS if name in granted)
-            return Permissions(granted, peer.uid, f"socket_group grants {names} only {listed}")
+            allowed = ", ".join(name for name in PERMISSIONS if name in granted)
+            hint = f"socket_group gives members of {names} only these permissions: {allowed}"
+            return Permissions(granted, peer.uid, hint)
         user = _user_name(peer.uid)
         names = ", ".join(group.name for group in self._groups)
         command = system.ADD_TO_GROUP.format(group="GROUP", user=user)
         return Permissions(
             frozenset(),
             peer.uid,
-            f"user {user} is not in any socket_group ({names}); add the user with `{command}` and "
-            "restart the client in a new login session",
+            f"user {user} is not in any group listed in socket_group ({names}); add the user with "
+            f"`{command}` and restart the client in a new login session",
         )
 
     # --- files ----------------------------------------------------------------------------------
@@ -214,7 +221,8 @@ class AccessControl:
         Args:
             state_dir: the configured state directory.
             node_dir: the directory with this node's sockets: `state_dir` or a subdirectory.
-            is_shared: several nodes may use `state_dir`. The groups may then list it to find them.
+            is_shared: whether several nodes may use `state_dir`. If so, the groups also get read
+                permission on it, so that clients can find the nodes' subdirectories.
 
         Raises:
             ConfigError: this process may not change the directory, or the change would expose other
@@ -233,21 +241,22 @@ class AccessControl:
     def socket_mode(self) -> int:
         """The file mode for the sockets.
 
-        A file has only one group, so with several groups anyone can connect and `admit` alone
-        enforces access.
+        A file can belong to only one group. If several are configured, the mode therefore lets
+        anyone connect, and only `admit` enforces access.
         """
         return (0o600, 0o660, 0o666)[min(len(self._groups), 2)]
 
     def set_socket_group(self, path: Path) -> None:
-        """Change the socket file's group if exactly one is configured. Raises ConfigError."""
+        """If exactly one group is configured, assign the socket to it. Raises ConfigError."""
         if len(self._groups) == 1 and path.lstat().st_gid != self._groups[0].gid:
             with self._explain_errors(path):
                 os.chown(path, -1, self._groups[0].gid, follow_symlinks=False)
 
-    def _grant_access(self, directory: Path, bits: int) -> None:
-        """Grant the groups the permission `bits` on `directory`.
+    def _grant_access(self, directory: Path, mode_bits: int) -> None:
+        """Give the groups the access in `mode_bits` (an rwx triple) to `directory`.
 
-        A single group becomes the directory's group, unless another group already has access.
+        If exactly one group is configured, the directory is assigned to it, unless that would take
+        access away from its current group. In all other cases, every user gets this access.
         """
         with self._explain_errors(directory), _directory_fd(directory) as fd:
             info, gid = os.fstat(fd), self._groups[0].gid
@@ -255,9 +264,9 @@ class AccessControl:
             if len(self._groups) == 1 and (info.st_gid == gid or not mode & 0o070):
                 if info.st_gid != gid:
                     os.fchown(fd, -1, gid)
-                new_mode = mode | bits << 3
+                new_mode = mode | mode_bits << 3
             else:
-                new_mode = mode | bits << 3 | bits
+                new_mode = mode | mode_bits << 3 | mode_bits
             if new_mode != mode:
                 os.fchmod(fd, new_mode)
 

@@ -56,12 +56,12 @@ def tree(node: Node) -> dict[str, Any]:
 
 
 def pulse(node: Node) -> dict[str, Any]:
-    """Return a sample of the fast-changing values, without the full member list.
+    """Return a sample of the fast-changing values (for `top`), without the full member list.
 
-    "latency" is a cumulative histogram of the time from signing to delivery since the node started,
-    as [upper bound in seconds, count] pairs. The last bound is None. "at" is the node's monotonic
-    clock. "losses" lists the nonzero loss and delay counters, each with a description ("what") and
-    whether the messages are lost for good ("final").
+    "latency" is a cumulative histogram of the time from signing to delivery, as [upper bound in
+    seconds, count] pairs. It covers the node's whole run, and the last bound is None. "at" is the
+    node's monotonic clock. "losses" lists the nonzero loss and delay counters, each with a
+    description ("what") and whether the messages are permanently lost ("final").
     """
     stats = node.stats()
     return {
@@ -91,10 +91,14 @@ def pulse(node: Node) -> dict[str, Any]:
 def update_order(node: Node) -> list[str]:
     """Return the live members in the restart order that disturbs the broadcast trees least.
 
-    Members that relay the least come first, based on this node's view. They are sorted by the
-    number of other publishers whose messages they relay to this node (for this node itself, the
-    number whose messages it forwards), then by the number of trees that use their link, then by
-    name. This node's seeds come last, sorted the same way, so that restarted nodes can rejoin.
+    Members that relay the least, as seen from this node, come first. The sort keys are:
+
+    1. Whether the member is one of this node's seeds. Seeds come last, so that restarted nodes can
+       rejoin.
+    2. The number of other publishers whose messages it relays to this node. For this node itself,
+       the number of other publishers whose messages it forwards.
+    3. The number of trees that use its link to this node.
+    4. Its node ID.
     """
     local_id, seeds = node.id, node.seeds()
     relay_counts: Counter[str] = Counter()
@@ -157,7 +161,7 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "eager": peer.eager,
         "rtt_ms": round(peer.rtt_s * 1000, 3),
         "wire": peer.version,  # the wire protocol version
-        "undialable": peer.undialable,
+        "undialable": peer.undialable,  # its advertised address, if that is unreachable
         "engine": peer.engine,
         "key_exchange": peer.key_exchange,
     }

@@ -33,8 +33,8 @@ class AdminServer:
     """Serves a node's operators and local clients over HTTP and Unix sockets.
 
     `Node.run` and `Node.lifespan` start one automatically. Create your own if you start the node
-    with `async with`, or to get an error instead of a warning when a server cannot start. It
-    replaces the automatic one.
+    with `async with`, or to get an error instead of a warning when a server cannot start. Your
+    instance then replaces the automatic one.
 
     Enter its context before the node's, so that it outlives the node. Health checks then keep
     working during shutdown, and `plumtree-quic leave` waits until the node has stopped::
@@ -45,7 +45,7 @@ class AdminServer:
             await admin.leave_asked.wait()
 
     Args:
-        node: a node that has not started yet, so that invalid settings are reported first.
+        node: the node to serve. Pass it before starting it, to detect invalid settings early.
         settings: supplies `state_dir`, `socket_group`, `http`, `http_probes` and `http_names` from
             `settings.node`.
 
@@ -108,7 +108,7 @@ class AdminServer:
                 await self.control.start()
 
     def _guard(self, _component: str, /) -> contextlib.AbstractContextManager[None]:
-        """Return a context for creating or starting a server. Subclasses may suppress errors."""
+        """Return a context manager to wrap a server's setup. A subclass may suppress errors."""
         return contextlib.nullcontext()
 
     async def close(self) -> None:
@@ -122,7 +122,7 @@ class AdminServer:
         self._is_open = False
 
     async def _watch_node(self) -> None:
-        """Set `leave_asked` when the node stops, as it does if its identity is taken over."""
+        """Set `leave_asked` when the node stops, e.g. because another process took its identity."""
         await self._node.wait_closed()
         self.leave_asked.set()
 

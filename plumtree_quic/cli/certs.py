@@ -223,13 +223,13 @@ def _validate(
         for warning in warnings:
             _print_field("CA", _sanitize(warning))
     now = datetime.datetime.now(datetime.UTC)
-    cert_path: list[x509.Certificate] = []
-    # Ignore a root certificate in the file, as a node does.
+    verified_chain: list[x509.Certificate] = []
+    # If the file includes a self-signed root certificate, ignore it, as a node does.
     chain = [cert for cert in chain if not is_issued_by(cert, cert)]
     try:
         check_key(public_key_of(leaf))
         try:
-            cert_path = check_chain(leaf, chain, anchors, now)
+            verified_chain = check_chain(leaf, chain, anchors, now)
         except CheckFailed as failure:
             if ca_path is not None or failure.alert != Alert.UNKNOWN_CA:
                 raise
@@ -247,8 +247,8 @@ def _validate(
         return False
     if crl_path is None:
         return True
-    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=cert_path[1:])
-    result = revocation.check(cert_path, now)
+    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=verified_chain[1:])
+    result = revocation.check(verified_chain, now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
         _print_field("CRL", _sanitize(problem))
     if result.is_rejected:

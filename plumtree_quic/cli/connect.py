@@ -170,7 +170,7 @@ def connect(
     attempt: DialAttempt | None = None
     for address, family in resolve(host, port):
         attempt = dial(address, family, credentials, expected_id, timeout)
-        if attempt.link.features & Feature.UNSIGNED:  # retry with the peer's signing mode
+        if attempt.link.features & Feature.UNSIGNED:  # the peer does not sign; redial to match
             attempt = dial(address, family, credentials, expected_id, timeout, is_signing=False)
         if attempt.response is DialResponse.ANSWERED:
             break
@@ -209,15 +209,16 @@ def dial(
     """Perform a handshake up to the peer's Hello, then close. Call `self_test` first.
 
     Args:
-        is_instance: we have an instance name, so another process may share our identity.
-        is_signing: our cluster signs messages. Peers accept only nodes with the same setting.
+        is_instance: whether this node has an instance name, in which case another process may
+            legitimately share its identity.
+        is_signing: whether our cluster signs messages. A peer rejects us if its setting differs.
     """
     features = 0 if is_signing else Feature.UNSIGNED
     handshake = partial(_dial, address, family, credentials, expected_id, timeout_s, features)
     attempt = handshake(allow_own_identity=True)
     if attempt.is_established and attempt.link.peer == credentials.node_id and not is_instance:
-        # Without an instance name, the identity must be unique. Redial so that the handshake
-        # reports the conflict at the right step.
+        # Without an instance name, no other process may have our identity. Redial with that rule
+        # enforced, so that the report shows the conflict at the right step.
         return handshake(allow_own_identity=False)
     return attempt
 
@@ -322,12 +323,12 @@ def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
 
 @attrs.frozen
 class _HandshakeDelegate:
-    """The endpoint delegate of a handshake that carries no frames. It admits any verified peer."""
+    """An endpoint delegate for a handshake-only connection. It admits any verified peer."""
 
     node_id: NodeId
 
     def local_record(self) -> Record:
-        # A placeholder, which is never sent.
+        # The endpoint requires a member record, but this placeholder is never sent.
         return build_record(
             node_id=self.node_id, epoch=1, incarnation=0, addresses=(), valid_until=1
         )
@@ -386,8 +387,8 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
         result = results.get(check.step)
         remark = f" ({result.reason})" if result is not None and result.reason else ""
         if result is None and failure is not None and check.step < failure.step:
-            # Steps run in order, so this one passed. The first records no result unless the
-            # handshake completes.
+            # Steps run in order, so a step before the failed one has passed. This case arises
+            # because the first step records its result only if the handshake completes.
             click.echo(f"pass  {check.step:>2}  {check.name}")
         elif result is None:
             click.echo(f"----  {check.step:>2}  {check.name}: not reached")

@@ -28,7 +28,7 @@ from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quot
 from plumtree_quic.wire import MAX_MESSAGE_BYTES, pack_headers
 
 POLL_INTERVAL_S = 0.1
-# Hex digits of a SHA-256 fingerprint to print; enough to tell a cluster's CAs apart.
+# How many hex digits of a SHA-256 fingerprint to print; enough to tell a cluster's CAs apart.
 FINGERPRINT_DIGITS = 16
 # The longest that a drain can take: half of the largest allowed shutdown_timeout.
 DRAIN_TIMEOUT_S = 150.0
@@ -289,7 +289,8 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     while True:
         is_suspended = False
         try:
-            # Do not let an unresponsive process hold us past the deadline.
+            # Cap the timeout, so that an unresponsive node cannot keep us waiting past the
+            # deadline.
             timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
             unmet = send_request(path, request, timeout_s=timeout_s)["lacks"]
         except NodeUnresponsive as error:

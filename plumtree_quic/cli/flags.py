@@ -101,7 +101,7 @@ def read_settings(flags: dict[str, Any]) -> Settings:
     Raises:
         ConfigError: see `Settings.read`.
     """
-    # `RawValue` pairs a raw value with its source, which error messages name.
+    # `RawValue` pairs an unparsed value with its source, so that errors can name the flag.
     arguments = {
         f"node.{name}": RawValue(flags[name], flag)
         for name, flag in _FLAGS.items()

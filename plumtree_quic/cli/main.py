@@ -122,7 +122,8 @@ def run(arguments: Sequence[str]) -> int:
         error.show()
         return 2
     except click.ClickException as error:
-        # Do not echo extra arguments, which may be secrets: --header authorization=Bearer TOKEN
+        # Do not echo extra arguments, which may be secrets. For example, TOKEN is an extra argument
+        # in `--header authorization=Bearer TOKEN`.
         message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
         _print_error(message.rstrip(".") + _help_hint(error))
         return error.exit_code

@@ -23,7 +23,8 @@ def find_member(path: Path, name: str) -> str:
     response = send_request(path, {"op": "members"})
     members = [NodeId(member["node_id"]) for member in response["members"]]
     matches = [member for member in members if matches_name(member, name)]
-    # Otherwise match without the "#instance" suffix. That is unambiguous for a single worker.
+    # If nothing matches, ignore the "#instance" suffix. This is unambiguous if the identity has
+    # only one instance.
     matches = matches or [member for member in members if matches_name(member.identity, name)]
     if len(matches) == 1:
         return str(matches[0])

@@ -42,7 +42,8 @@ _logger = logging.getLogger("plumtree_quic.cli.node")
 _LISTENING_EVENT = "node.listens"
 
 # Timeouts of successive join attempts; the last one repeats. A dial fails after 5 s, so the first
-# is long enough to report why. The last matches the maximum backoff between dials to a seed.
+# attempt lasts long enough to report why. The last timeout equals the maximum backoff between dials
+# to a seed.
 _JOIN_TIMEOUTS_S = (6.0, 30.0, 300.0)
 
 
@@ -161,7 +162,7 @@ class _ReloadLogger(Delegate):
         # The node logs the details of any problem. These lines tell the operator the outcome.
         if kind == "credentials.rotated":
             text = f"reloaded the certificate files; the certificate expires {fields['not_after']}"
-            _log(text, event="files.taken")
+            _log(text, event="files.taken")  # "taken" means that the new files are now in use
         elif kind == "credentials.refused":
             text = "keeping the previous certificate files; fix the new ones before restarting"
             _log(text, logging.WARNING, event="files.refused")
@@ -239,7 +240,7 @@ async def _start_http(servers: "list[HttpServer]") -> None:
 
 
 async def _stop_when_closed(node: Node, stop_event: asyncio.Event) -> None:
-    """Set `stop_event` if the node shuts itself down because another process took its identity."""
+    """Set `stop_event` when the node closes, e.g. because another process took its identity."""
     try:
         async for _ in node.events():
             pass
@@ -318,7 +319,8 @@ def _start_stdin_reader(node: Node, topic: str, joined: asyncio.Event) -> asynci
 
     def read() -> None:
         # Runs in a thread because stdin may be a regular file, which event loops cannot poll. Uses
-        # os.read because holding the lock of sys.stdin would abort the interpreter at exit.
+        # os.read, because the interpreter aborts at exit if a daemon thread holds the lock of
+        # sys.stdin.
         partial_line = b""
         try:
             while chunk := os.read(0, 65_536):
@@ -363,5 +365,6 @@ async def _broadcast_lines(
 
 
 def _log(text: str, level: int = logging.INFO, *, event: str) -> None:
-    # The terminal may be gone (SIGHUP). logging ignores write errors, so the node can still leave.
+    # The terminal may be gone (SIGHUP). The logging module ignores write errors, so the node can
+    # still leave gracefully.
     _logger.log(level, "%s", text, extra={"event": event}, stacklevel=2)

@@ -52,7 +52,8 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
 def _with_domain(path: str, rules: Policy) -> str:
     """Expand a path to a SPIFFE ID.
 
-    Only the deny list depends on the trust domain, so use the domain of a matching entry, if any.
+    The trust domain matters only to the deny list, so take it from a deny list entry with this
+    path. If there is none, any domain will do.
     """
     denied_ids = map(NodeId, rules.denied_identities)
     identity_path = path.lower().partition("#")[0]

@@ -164,7 +164,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
             "add the new CA to that file on every node, issue new certificates, then remove the "
             "old CA",
         )
-    # This matches the warning about loose file permissions in security/credentials.py.
+    # security/credentials.py starts its warning about loose key file permissions with this text.
     key_prefix = f"{settings.node.key} is open"
     key_warnings = [warning for warning in quic.warnings if warning.startswith(key_prefix)]
     for warning in quic.warnings:
@@ -209,9 +209,9 @@ def _check_revocation(
 def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     """Construct a node to validate the settings together, including policy and addresses."""
     # Omit the settings that would make the node create files.
-    node = attrs.evolve(settings.node, security_log=None, state_dir=None)
+    node_settings = attrs.evolve(settings.node, security_log=None, state_dir=None)
     try:
-        Node.from_settings(attrs.evolve(settings, node=node))
+        Node.from_settings(attrs.evolve(settings, node=node_settings))
     except PlumtreeError as error:
         yield _failure_from("settings", error)
     else:
@@ -258,12 +258,12 @@ def _check_security_log(log: str) -> Finding:
     return _passed("security log", f"{log} is writable")
 
 
-def _is_running(node: NodeSettings, credentials: Credentials) -> bool:
-    """Return whether this node is already running. Named instances never conflict."""
-    if node.state_dir is None or node.instance is not None:
+def _is_running(node_settings: NodeSettings, credentials: Credentials) -> bool:
+    """Return whether this node is already running. Always False for a named instance."""
+    if node_settings.state_dir is None or node_settings.instance is not None:
         return False
     try:
-        status = send_request(socket_path(Path(node.state_dir)), {"op": "status"})
+        status = send_request(socket_path(Path(node_settings.state_dir)), {"op": "status"})
     except PlumtreeError:
         return False
     return bool(status["node_id"] == credentials.node_id)
@@ -347,7 +347,7 @@ def _nearest_existing(directory: Path) -> Path:
 
 
 def _check_socket_groups(settings: Settings) -> Finding:
-    """Check that the socket's group can be set, using a temporary file."""
+    """Check that the sockets can be assigned to the group, by trying it on a temporary file."""
     node = settings.node
     try:
         with settings.naming("socket_group"):
@@ -408,12 +408,12 @@ class _LocalAddresses:
 
 
 def _check_port(
-    node: NodeSettings, *, is_running: bool
+    node_settings: NodeSettings, *, is_running: bool
 ) -> Generator[Finding, None, _LocalAddresses]:
-    address, advertise = parse_address(node.listen), node.advertise
-    port, listen = address[1], node.listen
+    address, advertise = parse_address(node_settings.listen), node_settings.advertise
+    port, listen = address[1], node_settings.listen
     try:
-        if node.instance is None:
+        if node_settings.instance is None:
             sock = open_socket(*address)
         else:
             sock, advertise = bind_first_free(address, advertise)
@@ -423,7 +423,7 @@ def _check_port(
         with sock:
             if port:
                 port = sock.getsockname()[1]
-        listen = _effective_address(node.listen, address, port)
+        listen = _effective_address(node_settings.listen, address, port)
         yield _passed("port", f"UDP {listen} is free")
     return _LocalAddresses(
         (address[0], port), listen if advertise is None else advertised_address(advertise, port)
@@ -497,7 +497,7 @@ def check_clock(is_synchronized: bool | None) -> Finding:
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
     if is_synchronized:
         return _passed("clock", f"{now}, synchronized by a time service")
-    problem = "cannot be checked on this system" if is_synchronized is None else "is not reported"
+    problem = "cannot be checked on this system" if is_synchronized is None else "is unconfirmed"
     message = f"{now}; synchronization {problem}"
     return Finding("clock", Severity.WARNING, message, system.SYNCHRONIZE_CLOCK)
 
@@ -606,8 +606,8 @@ _TIMEOUT_RULES = (
     # From the deployment guide: "graft_timeout > 2 * max_network_rtt + processing_time".
     _TimeoutRule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
-    # A shorter probe_timeout has no effect, because the link's own timeouts take precedence
-    # (docs/architecture.md).
+    # A shorter probe_timeout has no effect, because a probe never fails sooner than the link's own
+    # timeouts allow (docs/architecture.md).
     _TimeoutRule(
         "probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"
     ),
@@ -629,7 +629,8 @@ def _check_timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
         if value >= minimum:
             yield _passed("timeouts", message)
             continue
-        # No message can arrive in less than one round trip, so every graft would be spurious.
+        # A requested message takes at least one round trip to arrive, so with a shorter timeout
+        # every graft would be spurious.
         is_fatal = rule.field == "graft_timeout" and value < rtt_s
         yield Finding(
             "timeouts",

@@ -12,8 +12,8 @@ from typing import Self
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import driver_of
 
-# Signals this close together count as one, because timeout(1) signals both the process and its
-# process group.
+# Signals that arrive within this interval count as one, because timeout(1) signals both the process
+# and its process group.
 SIGNAL_DEBOUNCE_S = 0.25
 
 

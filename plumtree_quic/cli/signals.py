@@ -11,7 +11,7 @@ import signal
 def exit_on_signals(*, is_service: bool = False) -> None:
     """Exit on SIGTERM or SIGHUP until the command installs its own handlers.
 
-    With `is_service`, a signal is the normal way to stop the command, so the exit code is 0.
+    If `is_service` is true, a signal is the normal way to stop the command, so it exits with 0.
     """
 
     def on_signal(signum: int, _frame: object) -> None:
@@ -25,5 +25,6 @@ def exit_on_signals(*, is_service: bool = False) -> None:
     for signum in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(signum) is signal.SIG_DFL:  # under nohup, SIGHUP stays ignored
             signal.signal(signum, on_signal)
-    # The container image blocks SIGTERM so that it stays pending during interpreter startup.
+    # Our container image starts with SIGTERM blocked, so that a signal sent during interpreter
+    # startup stays pending. Unblock it now that there is a handler.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

@@ -164,8 +164,8 @@ def _summary(
 ) -> dict[str, object]:
     """Return the --json output.
 
-    "holds" is the overall verdict, "missed" lists the metrics that are out of bounds, "figures" has
-    the value of each metric, and "trace" is a hash of the run's events.
+    "holds" is whether the run passed, "missed" lists the metrics that are out of bounds, "figures"
+    has the value of each metric, and "trace" is a hash of the run's events.
     """
     cluster = run.cluster
     virtual_s = cluster.time.now - cluster.started_at if cluster is not None else 0.0

@@ -37,7 +37,7 @@ def stdout_console() -> Console:
 
 
 def elide(text: str, width: int) -> str:
-    """Elide the middle of `text` to fit `width`. The end is kept, since pod names differ there."""
+    """Shorten `text` to `width` by eliding its middle, because pod names differ at the end."""
     if len(text) <= width:
         return text
     tail = width // 2
@@ -270,7 +270,7 @@ def _table(*columns: str) -> Table:
     table = Table(box=None, pad_edge=False)
     for column in columns:
         is_number = column in ("hops", "age", "rtt ms")
-        # Names can be elided, but a date would wrap onto a second line.
+        # Keep dates on one line. Other columns can shrink, because long names are elided.
         is_date = column == "started"
         table.add_column(column, justify="right" if is_number else "left", no_wrap=is_date)
     return table

@@ -107,7 +107,7 @@ def _key_reader() -> Iterator[Callable[[float], str]]:
 
 
 def _fetch_sample(path: Path) -> dict[str, Any]:
-    """Fetch the node's current counters, links and latency histogram (see `reports.pulse`)."""
+    """Fetch the node's current counters, links and latency histogram (the "pulse" op)."""
     return send_request(path, {"op": "pulse"})
 
 

@@ -233,7 +233,7 @@ async def local_cluster(preset: str = "lan") -> AsyncIterator[LocalCluster]:
 
     def terminate() -> None:
         nonlocal terminated
-        if not terminated:  # `timeout` sends two signals; the second must not interrupt cleanup
+        if not terminated:  # timeout(1) sends two signals; the second must not interrupt cleanup
             terminated = True
             task.cancel()
 
@@ -278,7 +278,7 @@ async def measure(
 ) -> dict[str, Any]:
     """Publish, wait until all surviving nodes have every message, and aggregate the reports.
 
-    `bases` has each publisher's last sequence number from a previous run.
+    `bases` maps each publisher to its last sequence number in a previous run on this cluster.
     """
     workers = cluster.live()
     publishers = workers[: workload.publishers]
@@ -550,7 +550,7 @@ def cluster(
     if publishers > nodes - kill:
         raise ConfigError(
             f"--publishers {publishers} with --nodes {nodes} and --kill {kill}: publishers are "
-            "never killed, so at most nodes - kill can publish"
+            "never killed, so their number cannot exceed --nodes minus --kill"
         )
     if restart and not kill:
         raise ConfigError("--restart requires --kill K")

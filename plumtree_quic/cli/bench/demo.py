@@ -82,7 +82,7 @@ async def _demo(console: Console) -> int:
 async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
     directory = cluster.directory / "untrusted"
     directory.mkdir()
-    # Only the CA's key differs. All names and the trust domain are the same.
+    # This CA differs from the cluster's only in its key; its names and trust domain are the same.
     untrusted_ca = DevCa.create(directory, trust_domain="cluster")
     # The intruder also trusts the cluster's CA, so the rejection must come from the cluster.
     ca_bundle = directory / "trusted.crt"

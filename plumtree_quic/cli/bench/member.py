@@ -30,7 +30,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Delegate, Node, Subscription
 
-# Benchmark stages. A member replies to every request with its stage and its monotonic clock.
+# Benchmark stages. A member is _COUNTING once it is ready to count deliveries. It replies to every
+# request with its stage and the time on its monotonic clock.
 _STARTING, _COUNTING, _DONE = range(3)
 _POLL_INTERVAL_S = 0.25
 # Clock samples per peer. The one with the shortest round trip gives the best offset estimate.
@@ -137,7 +138,8 @@ class _BenchMember(Delegate):
             try:
                 await self._wait_for_deliveries(tally)
                 await publish_task
-                # Sample the clocks again while the publishers are still waiting for us.
+                # Measure the clock offsets again, to bound their drift. The publishers are still
+                # running, because they wait for us to reach _DONE.
                 final_clocks = {
                     publisher: await self._measure_clock(publisher) for publisher in clocks
                 }

@@ -30,7 +30,7 @@ from plumtree_quic.security.credentials import QuicConfig
 
 TIMESTAMP_BYTES = 8
 PROGRESS_INTERVAL_S = 0.25
-# Latency buckets grow by 1% each, which bounds the error of the percentiles.
+# Each latency bucket is 1% wider than the previous one, which bounds the error of the percentiles.
 _LOG_BUCKET_RATIO = math.log(1.01)
 
 
@@ -237,6 +237,7 @@ class _Worker(Delegate):
             case "converge":
                 self.tasks.append(asyncio.create_task(self._converge(request)))
             case "expect":
+                # The fields are Tally's expected_counts, base_seqs and warmup_counts.
                 self.tally = Tally(request["expected"], request["base"], request["warm"])
                 self.tally.start(node)
                 self.done_emitted = False
@@ -259,7 +260,7 @@ class _Worker(Delegate):
                     "received",
                     ranges={origin: ranges_of(flags) for origin, flags in self.tally.seen.items()},
                     duplicates=self.tally.duplicates,
-                    foreign=self.tally.unexpected,
+                    foreign=self.tally.unexpected,  # messages that are not part of this run
                 )
             case "status":
                 health = node.health()
@@ -294,7 +295,8 @@ class _Worker(Delegate):
                     continue
                 tally.count(message)
                 # A bundle (a batch of messages) is counted in `copies` as soon as it arrives.
-                # Report only once all its messages are delivered, so that the two counts match.
+                # Report only once all its messages are delivered, so that `copies` and `delivered`
+                # cover the same messages.
                 if not messages.pending and time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
                     reported_at = time.monotonic()
                     self.emit("progress", delivered=tally.delivered, copies=tally.copies)
