@@ -88,7 +88,8 @@ class SubscriberTask(SubscriberRunner):
             self._connection = self._connect()
             self._connection.add_subscription(queue)
             await self._connection.wait_readable(queue, math.inf)
-        # Take durable (named) messages one by one, so the queue can drop them if the session ends.
+        # Take a durable subscription's messages one at a time. The rest stay in the queue, which
+        # discards them if the session ends.
         size = 1 if self.thread is None or queue.options.name else MAX_BATCH
         while queue.pending and len(batch) < size:
             batch.append(queue.pop())
@@ -102,7 +103,7 @@ class SubscriberTask(SubscriberRunner):
             self._is_calling = False
 
     async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
-        """Await the result in a separate task, so that a call that cancels its task only fails."""
+        """Await the result in its own task, so a call that cancels its task does not stop ours."""
         result, error = outcome
         if self.context is not None and is_awaitable(result):
             stepper = Stepper(cast("Awaitable[object]", result), self.context, self._on_blocked)

@@ -51,9 +51,9 @@ class AsyncClient:
     """The asyncio version of `Client`, with the same arguments and errors.
 
     It can be created at import time, and used from one event loop at a time. Subscribers run from
-    the client's first use until `close`, which gives a call in progress 5 s to finish and then
-    cancels it if it is an `async def`. A subscription starts when its `async with` block is
-    entered, or on the first read.
+    the client's first use until `close`. A subscriber that is still running then gets 5 s to
+    finish, after which an `async def` is canceled. A subscription starts when its `async with`
+    block is entered, or on the first read.
 
     Example::
 
@@ -67,7 +67,7 @@ class AsyncClient:
     ) -> None:
         self._timeout_s = parse_timeout(timeout)
         self._directory = resolve_state_dir(state_dir)
-        control_socket_path(self._directory)  # raises ConfigError
+        control_socket_path(self._directory)  # raises ConfigError if the path is too long
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connection: Connection | None = None
         self._reconnect_task: asyncio.Task[None] | None = None
@@ -105,18 +105,20 @@ class AsyncClient:
             return
         for runner in runners.values():
             runner.stop()
-        pending = {runner.task: runner for runner in runners.values() if not runner.is_current}
+        stopping = {runner.task: runner for runner in runners.values() if not runner.is_current}
         try:
-            if pending:
-                for task in (await asyncio.wait(pending, timeout=workers.JOIN_TIMEOUT_S))[1]:
+            if stopping:
+                for task in (await asyncio.wait(stopping, timeout=workers.JOIN_TIMEOUT_S))[1]:
                     text = "subscriber %s did not finish in time; canceling it"
-                    logger.info(text, pending[task].label, extra={"event": "subscriber.unfinished"})
+                    logger.info(
+                        text, stopping[task].label, extra={"event": "subscriber.unfinished"}
+                    )
             await connection.close()
         finally:
             connection.abort()
-            for task in pending:
+            for task in stopping:
                 task.cancel()
-        await asyncio.wait([reconnect_task, *pending])
+        await asyncio.wait([reconnect_task, *stopping])
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002

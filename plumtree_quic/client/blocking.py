@@ -57,7 +57,7 @@ class Client:
             been executed in whole or in part.
         TimedOut: no response arrived in time. The call may have been executed.
         NotAllowed: this user does not have permission to make the call.
-        LocalProtocolError: the client already has 32 subscriptions, counting those just closed.
+        LocalProtocolError: the client already has 32 subscriptions, including recently closed ones.
     """
 
     def __init__(
@@ -210,11 +210,11 @@ class Client:
                 with ack="manual", or after a reconnect.
             buffer, buffer_bytes: limit the buffer in this process. The node buffers 16,384 messages
                 or 8 MiB for the client, so a larger burst can lose messages. If the node has a
-                store, using when_full="wait" on all of the client's subscriptions prevents that;
-                "wait" ignores both limits.
+                store, you can prevent that by using when_full="wait" on all of the client's
+                subscriptions. With "wait", `buffer` and `buffer_bytes` are ignored.
             order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
-            when_full: with "wait", the subscription continues if the store evicts unread messages,
-                as it does after a lost connection.
+            when_full: with "wait", the subscription does not fail if the store evicts unread
+                messages. It continues after the gap, as it does after a lost connection.
             since: applies only once, not again after the node restarts.
             name: nodes that share a state directory each keep their own durable subscriptions.
             on_gap: also called after a reconnect, and in a forked child. Without it, a lost
@@ -307,8 +307,9 @@ class Client:
         def add(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
             workers.check_thread_support()
-            # Gunicorn's master would lock its workers out of a durable subscription, and under
-            # gevent it would never process the messages itself.
+            # Do not start a durable subscription in gunicorn's master. Only one process can have it
+            # open, so the workers would be locked out, and under gevent the master would never
+            # process the messages either.
             if ack != "manual" or not workers.is_gunicorn_preloading():
                 self._start(subscriber, can_raise=True)
             self._subscribers.append(subscriber)

@@ -120,7 +120,8 @@ def _split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Coverage]":
     """See `ClientReceipt.covered`. Only the session that sent a message can query it."""
-    # "count" is a number of members, and "part" is a fraction of them.
+    # The "covered" op waits for delivery confirmations from "count" members, or from a fraction
+    # ("part") of them.
     fields = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
 
     async def operation(connection: Connection, timeout_s: float) -> Coverage:
@@ -129,6 +130,7 @@ def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Cov
         missing: list[NodeId] = []
         for session, publish_ids in call_ids.items():
             remaining_s = max(0.0, round(deadline - connection.driver.now(), 3))
+            # "publish" and "through" are the IDs of the first and last publish calls to confirm.
             query = {"publish": publish_ids[0], "through": publish_ids[-1], "timeout": remaining_s}
             call = session.start(fields | query)
             try:

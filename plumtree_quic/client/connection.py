@@ -30,8 +30,8 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 # A node that sends no hello within this time is stopped or blocked, so try another one.
 _HELLO_TIMEOUT_S = 5.0
 # A starting node creates its files before it grants group access, so permission errors are retried
-# for this long. A client that has connected before retries until its call times out, because
-# systemd makes the directory inaccessible throughout a node's startup.
+# for this long. A client that has connected before keeps retrying until its call times out, because
+# under systemd the directory is inaccessible for as long as a node is starting.
 _PERMISSION_RETRY_S = 0.25
 # The node enforces each call's timeout and reports a more specific error, so the client waits this
 # much longer.
@@ -57,13 +57,14 @@ class Connection:
     def __init__(
         self, directory: str, timeout_s: float, driver: ClientDriver, previous: "Connection | None"
     ) -> None:
-        control_socket_path(directory)  # raises ConfigError
+        control_socket_path(directory)  # raises ConfigError if the path is too long
         self.driver = driver
         self.timeout_s = timeout_s
         self.is_open = True
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
-        # The newest session. Sessions with draining nodes stay open to finish calls and acks.
+        # The newest session. Older ones, whose nodes are leaving, stay open to finish calls and
+        # acks.
         self._session: Session | None = None
         self._waiters: WaiterSet = set()
         # Each subscription's queue, and its `subscribe` call if it has one.
@@ -73,7 +74,7 @@ class Connection:
         self._next_attempt_at, self._hello_deadline = -math.inf, math.inf
         self._backoff_s = _MIN_BACKOFF_S
         self._last_error = "no response"
-        # When every socket started denying permission, and one of those sockets.
+        # Set while every socket denies permission: when that began, and one of those sockets.
         self._denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
@@ -169,7 +170,7 @@ class Connection:
             # A random choice spreads clients across the nodes.
             random.shuffle(self._untried_paths)
         denied_at, self._denied = self._denied[0] if self._denied else now, None
-        is_denied = True
+        all_denied = True
         while self._untried_paths:
             session = Session(
                 self._untried_paths.pop(), self.driver.flush_soon, self._on_session_change
@@ -178,8 +179,8 @@ class Connection:
                 self.driver.connect(session)
             except OSError as error:
                 self._last_error = error.strerror or str(error)
-                is_denied = is_denied and isinstance(error, PermissionError)
-                self._denied = (denied_at, session.path) if is_denied else None
+                all_denied = all_denied and isinstance(error, PermissionError)
+                self._denied = (denied_at, session.path) if all_denied else None
             else:
                 self._session, self._denied = session, None
                 self._hello_deadline = now + _HELLO_TIMEOUT_S
@@ -301,7 +302,8 @@ class Connection:
 
     def _subscribe(self, session: Session, queue: "SubscriptionQueue") -> None:
         if (old_call := self._queues[queue]) is not None:
-            # The old node is leaving. Ignore its messages, but don't cancel: acks must still work.
+            # The old node is leaving. Ignore its messages, but keep the subscription open there,
+            # because acks for messages already delivered still need it.
             old_call.on_change = lambda call: call.items.clear()
         if queue.has_started:
             queue.interrupt()

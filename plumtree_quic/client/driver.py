@@ -24,7 +24,7 @@ class ClientDriver(ABC):
     """Owns the non-blocking sockets of one client in one process.
 
     Attributes:
-        is_inherited: whether this is a forked child's copy, which must not use the sockets.
+        is_forked_copy: whether this is a forked child's copy, which must not use the sockets.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class ClientDriver(ABC):
         watch(self, self._after_fork)
 
     def _after_fork(self) -> None:
-        if self._pid != os.getpid():  # an earlier fork hook may have created this driver
+        if self._pid != os.getpid():  # not if an earlier fork hook created it in the child
             self.disown()
 
     @abstractmethod
@@ -55,7 +55,7 @@ class ClientDriver(ABC):
 
     @abstractmethod
     def log(self, write: Callable[[], object]) -> None:
-        """Call `write` at a point where a logging handler can safely use the client."""
+        """Call `write`, which logs, as soon as a logging handler can safely use the client."""
 
     @abstractmethod
     def flush_soon(self, session: Session) -> None:

@@ -27,14 +27,18 @@ READ_BYTES = 256 << 10
 RECV_BYTES = 64 << 10
 """The size of one `recv`. A larger buffer would be allocated with mmap, which is slow."""
 MAX_BATCH_BYTES = 64 << 10
-"""The payload limit of one publish call. The node sends no more at once, so more wastes memory."""
+"""The payload limit of one batched publish call.
+
+The node sends at most this much at a time, so a larger batch would only waste memory.
+"""
 HIGH_WATER_BYTES = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
 LARGE_FRAME_BYTES = 1 << 20
 """Longer frames count against a memory budget shared by all of a node's clients."""
 _SIZE_BYTES = 4
 
-# `json.dumps` creates an encoder on every call, and `json.loads` detects the encoding.
+# Faster than `json.dumps`, which would create an encoder on every call, and `json.loads`, which
+# would detect the encoding.
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 _from_json = json.JSONDecoder().decode
 

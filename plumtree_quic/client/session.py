@@ -25,13 +25,15 @@ from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, Plumtr
 _MAX_BODY_BYTES = 256 << 20
 # The limits of nodes older than 0.3.0, which do not announce them.
 _MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
-# A node that reaches its limits stops reading the socket, even for `ack` and `cancel`. Each kind of
-# long-running call therefore gets only this fraction of the limits, and excess calls are queued.
+# When a client reaches the node's limits, the node stops reading its socket, even for `ack` and
+# `cancel`. Each kind of long-running call therefore gets only this fraction of the limits, and
+# excess calls are queued.
 _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
+# The "covered" op waits for delivery confirmations, so it shares the limit for requests.
 _KIND_BY_OP = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
 )
-# The node limits large calls separately: (calls, total bytes) of each kind.
+# The node has separate limits for large calls: (number of calls, total bytes), for each kind.
 _LARGE_CALL_LIMITS = 12, 24 << 20
 
 WaiterSet = set[Callable[[], object]]
@@ -168,7 +170,8 @@ class Session:
         if not kind:
             return True
         max_calls, max_bytes = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
-        # The call's own group counts 1.5 times, so a slow handler leaves slots for other handlers.
+        # Weight this call's own group by 1.5, so that calls to one slow handler cannot take all the
+        # slots.
         calls, size = call_group.calls / 2, call_group.bytes / 2
         for key, group in self._groups.items():
             if key[:2] == (kind, is_large):
@@ -186,7 +189,7 @@ class Session:
         self._finish(call, error or ReplyLost("the call was canceled; it may have run"))
 
     def grant_credit(self, call: ClientCall, size: int) -> None:
-        """Allow the node to send `size` more bytes on a subscription."""
+        """Allow the node to send `size` more bytes on a subscription. "read" is the credit op."""
         self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
     def _write(self, frame: bytes) -> None:
@@ -236,13 +239,13 @@ class Session:
 
     def _on_outcome(self, call: ClientCall, fields: dict[str, Any], body: bytes) -> None:
         error: PlumtreeError | None = None
-        if fields.get("later"):  # the node is draining: try again later, or on another node
+        if fields.get("later"):  # the node is leaving: try again later, or on another node
             self.is_leaving = True
             error = CallNotStarted(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:
             error = unpack_error(fields["error"])
         else:
-            call.response = fields["answer"], body
+            call.response = fields["answer"], body  # "answer" holds the response's fields
         if error is not None or call.op != "subscribe":
             del self.calls[call.number]
         self._finish(call, error)

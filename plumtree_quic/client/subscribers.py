@@ -20,9 +20,9 @@ _LOG_INTERVAL_S = 60.0
 
 
 class Subscriber:
-    """A function registered with a client's `subscriber` method. Invalid ones raise ConfigError.
+    """A function registered with a client's `subscriber` method.
 
-    Each call runs in a copy of `context`.
+    Each call runs in a copy of `context`. The constructor raises ConfigError for invalid arguments.
     """
 
     def __init__(self, topic: object, function: Any, on_gap: OnGap | None, **options: Any) -> None:
@@ -36,7 +36,7 @@ class Subscriber:
         self._logged_at = -math.inf
 
     def new_queue(self) -> SubscriptionQueue:
-        """Return a queue for the next subscription. `since` applies only until one has started."""
+        """Return a queue for a new subscription, omitting `since` if it was already applied."""
         options = self._options if self._queue is None else self._queue.options
         self._queue = SubscriptionQueue(
             options, reports_gaps=self.on_gap is not None, starts_with_gap=True

@@ -27,7 +27,7 @@ OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 WINDOW_BYTES = 1 << 20
 """The flow-control window of a store-backed subscription: the most unread bytes in transit."""
 MESSAGE_OVERHEAD_BYTES = 100
-"""The bytes that each message uses of the window, besides its payload; see docs/clients.md."""
+"""What each message counts against the window in addition to its payload (docs/clients.md)."""
 
 
 class SubscriptionQueue:
@@ -41,7 +41,7 @@ class SubscriptionQueue:
         dropped: the number of messages dropped because the queue was full.
         unsubscribe: cancels the subscription on the node.
         grant_credit: allows the node to send this many more bytes.
-        log: calls a function that logs, once a logging handler can safely use the client.
+        log: defers a logging call until a logging handler can safely use the client.
         has_started: whether a node has ever accepted the subscription.
         is_open: whether more messages may arrive.
     """
@@ -77,7 +77,7 @@ class SubscriptionQueue:
         if options.is_ordered:
             fields["order"] = "fifo"
         elif self._reports_gaps:
-            fields["gaps"] = True
+            fields["gaps"] = True  # ask the node to report missed messages
         if options.name:
             fields |= {"ack": "manual", "name": options.name}
         if self._since_ms is not None:
@@ -97,7 +97,7 @@ class SubscriptionQueue:
         return len(self._items)
 
     def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
-        """Drain `frames` into the queue. `make_ack` builds an `ack` from a cursor ("place")."""
+        """Move `frames` into the queue. `make_ack` builds an `ack` from a cursor ("place")."""
         messages = []
         while frames:
             fields, payload = frames.popleft()
@@ -107,13 +107,14 @@ class SubscriptionQueue:
         self.put(messages)
 
     def put(self, messages: "Sequence[Message | None]") -> None:
-        """Queue messages (None is a gap). Any call means that the subscription was accepted."""
+        """Queue messages (None is a gap), and record that the node accepted the subscription."""
         if not self.is_open:
             return
-        # The history requested with `since` has been either read or lost.
+        # Do not request the `since` history again: it has been either read or lost.
         self._since_ms, self.has_started = None, True
         if self._is_interrupted:
-            # Any earlier, and the state that `on_gap` reloads could predate the subscription.
+            # Report the gap only now that the subscription is active. Otherwise a change could be
+            # missed between the reload in `on_gap` and the first message.
             self._is_interrupted = False
             self._add_gap()
         for message in messages:

@@ -23,7 +23,7 @@ from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 _T = TypeVar("_T")
 
 # A signal handler can suspend the leader indefinitely, so followers poll too, at these intervals.
-_SIGNAL_POLL_S = 0.001  # the signal handler itself
+_SIGNAL_POLL_S = 0.001  # a follower in the leader's thread, such as that signal handler
 _FOLLOWER_POLL_S = 0.05  # callers with a deadline; multiplied by the number of followers
 _IDLE_POLL_S = 1.0  # callers without a deadline
 
@@ -78,7 +78,8 @@ class ThreadDriver(ClientDriver):
         self._followers: dict[_Sleeper, None] = {}
         self._callbacks: deque[Callable[[], object]] = deque()
         self._logs: deque[Callable[[], object]] = deque()
-        # Closed once the leader wakes, so that no descriptor is reused while it is being polled.
+        # Sockets to close once the leader wakes, so that no descriptor is reused while it is being
+        # polled.
         self._closing: list[_socket.socket] = []
         # A socket pair used to wake the leader.
         self._wakeup_pair: tuple[_socket.socket, ...] = ()
@@ -92,7 +93,7 @@ class ThreadDriver(ClientDriver):
     def run(
         self, coroutine: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
     ) -> _T:
-        """Run `coroutine` in this thread. An exception during a wait, like Ctrl-C, cancels it."""
+        """Run `coroutine` in this thread. It is canceled if a wait raises, as it does on Ctrl-C."""
         if self.is_inherited or self._lock._is_owned():
             coroutine.close()
             raise self._unusable_error()

@@ -9,7 +9,7 @@ import _thread
 import atexit
 
 # Pre-fork hooks run in reverse order of registration. Import this first, so that `_pause` runs
-# before the hook of `concurrent.futures` locks all thread pools.
+# before `concurrent.futures` locks all thread pools in its own hook.
 import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
@@ -72,7 +72,8 @@ class Worker:
         self._step = step
         self._wake = wake
         self._thread: threading.Thread | None = None
-        # Non-empty while no thread is running. Not a lock, which a fork or signal could leave held.
+        # Non-empty while no thread is running. Used instead of a lock, which a fork or a signal
+        # handler could leave held.
         self._idle_token = [True]
         _workers.add(self)
 

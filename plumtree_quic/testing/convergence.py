@@ -15,8 +15,8 @@ from plumtree_quic.node.node import (
 def skip_baseline(node: Node) -> None:
     """Make a freshly started node skip asking its peers which messages predate it.
 
-    That starting point is the node's baseline. Nodes that start together would wait half a second
-    for it, and a new test cluster has no earlier messages.
+    Their answer is the node's baseline. Nodes that start together would wait half a second for it,
+    which is pointless because a new test cluster has no earlier messages.
     """
     driver = driver_of(node)
     assert driver is not None

@@ -24,7 +24,7 @@ class Job:
     Attributes:
         label: the function's name.
         blocked_on: the event loop tasks that the function is waiting for.
-        is_slow: whether the loop waits for the function only when it has nothing else to do.
+        is_slow: if true, the loop waits for the function only when it has nothing else to do.
     """
 
     label: str
@@ -60,7 +60,7 @@ class JobTracker:
     # In order of submission.
     _jobs: dict[Job, None] = attrs.field(factory=dict)
     _callbacks: "SimpleQueue[_ThreadCallback]" = attrs.field(factory=SimpleQueue)
-    # Keeps a job from starting before the loop has its future.
+    # Keeps a job from starting until `track` has registered it and obtained its future.
     _start_lock: threading.RLock = attrs.field(factory=threading.RLock)
 
     def track(self, job: Job, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":

@@ -56,8 +56,8 @@ def fake_nodes(count: int = 2) -> list[Node]:
     return nodes
 
 
-def _start(name: str, world: World, others: list[Node]) -> None:
-    """Start a node, connect it to `others`, and append it to that list."""
+def _start(name: str, world: World, nodes: list[Node]) -> None:
+    """Start a node, connect it to `nodes`, and append it to that list."""
     node = Node(_credentials(name), PlumtreeConfig.lan(), listen="127.0.0.1:0")
     try:
         # Without a store, `start` never suspends.
@@ -67,14 +67,14 @@ def _start(name: str, world: World, others: list[Node]) -> None:
     driver = driver_of(node)
     assert driver is not None
     driver.publisher.skip_tree_forming()
-    driver.dialer.dial_seeds([other.address for other in others])
+    driver.dialer.dial_seeds([other.address for other in nodes])
     world.clock.run_ready()
     skip_baseline(node)
-    others.append(node)
+    nodes.append(node)
     set_test_hooks(
         node,
-        before_request=lambda: _wait_for_records(others),
-        after_broadcast=lambda: _wait_for_subscribers(others),
+        before_request=lambda: _wait_for_records(nodes),
+        after_broadcast=lambda: _wait_for_subscribers(nodes),
     )
 
 

@@ -63,7 +63,8 @@ class Relay:
         else:
             self.disconnect(name)
             proxy = previous.proxy
-        # A node that has not started, or has crashed, has no socket to protect its port.
+        # Exclude the other nodes' ports: one that has not started, or has crashed, is not bound to
+        # its port, so the port would appear to be free.
         port = _free_port(reserved={other.real[1] for other in self._nodes.values()})
         node = self._nodes[name] = RelayAddresses((HOST, port), proxy)
         self._names[node.real] = name

@@ -67,7 +67,7 @@ class Clock:
         return self.time()
 
     def call_soon(self, callback: Callable[..., object], /, *args: Any) -> _Handle:
-        """Call `callback` after the current callback."""
+        """Schedule `callback` for the next `run_ready`, which the event loop will call soon."""
         if not self._ready:
             self._loop.call_soon(self.run_ready)
         call = _Handle(callback, args)
@@ -164,7 +164,7 @@ class _Process:
         end.send(message)
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
-        """Do nothing: tests keep no journal."""
+        """Do nothing: received frames are not recorded in tests."""
 
     def apply_slowdown(self) -> None:
         """Do nothing: processing takes no time."""
@@ -316,7 +316,7 @@ class World:
             rng=Random(f"{self.seed} {keys.node_id} {self.next_id()}"),
             make_resolver=_LocalhostResolver,
         )
-        # Packets are not simulated, so skip engine detection.
+        # Packets are not simulated, so name any QUIC engine to skip auto-detection.
         config = attrs.evolve(config, engine="aioquic")
         return Driver(Keys(keys.node_id, key, cert_cache), config, **settings)
 
@@ -356,7 +356,7 @@ class World:
             self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
             return
         process.endpoint.complete_handshake(link, other.endpoint, path, process.window)
-        if hasattr(link, "end"):  # otherwise the two already had a link
+        if hasattr(link, "end"):  # otherwise the two nodes already had a link
             path.link = link
             self._paths.append(path)
 

@@ -53,7 +53,7 @@ _UNSUPPORTED_METHODS = (
 
 
 class _Selector(selectors.DefaultSelector):
-    """Blocks only for threads. Any other wait advances the clock instead."""
+    """A selector that blocks only to wait for threads. Any other wait advances the clock."""
 
     loop: "VirtualLoop"
 
@@ -80,7 +80,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         now: the virtual monotonic time.
         jobs: tracks the executor jobs.
         world: the simulated network for the nodes on this loop.
-        main: the test's task.
+        main_task: the test's task.
         abort_reason: why the test was canceled, or "" if it was not.
     """
 
@@ -203,12 +203,12 @@ def run_in_virtual_time(
 ) -> _T:
     """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
-    Runs with the same seed are identical, except for the date, the epochs in IDs, and the
-    interleaving of concurrent threads.
+    Runs with the same seed are identical, except for the wall-clock time, the epochs in IDs, and
+    the interleaving of concurrent threads.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
-    a `BlockingNode` cannot join. A node with `instance` set still binds its port, so it needs its
-    own `listen` address. Certificates and cluster names are not simulated.
+    a `BlockingNode` cannot join. A node with `instance` set still binds a real port, so it needs
+    its own `listen` address. Certificates and cluster names are not simulated.
 
     `time.monotonic()`, `time.time()` and `time.sleep()` use virtual time. `datetime.now()`, names
     already imported from `time`, and your own `threading.Thread`s do not. The loop does not wait

@@ -20,10 +20,11 @@ from plumtree_quic.proto.effects import (
 )
 
 # The default threshold. Peers cache every message for 15 s (REPAIR_WINDOW_S in
-# proto/broadcast/plumtree.py), and up to 5 s of an absence pass before members become suspected.
+# proto/broadcast/plumtree.py), but this node may already have been cut off for 5 s by the time it
+# suspects its peers.
 ABSENCE_THRESHOLD_S = 10.0
-# Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
-# one of the tracked members will return along with the rest.
+# The most suspected members to track, and the most failed ones. This is enough for a larger
+# partition too: when it heals, a tracked member returns along with the rest.
 MAX_TRACKED_MEMBERS = 1_024
 
 
@@ -62,8 +63,8 @@ class AbsenceDetector:
                 self._suspected_at.pop(node_id, None)
                 self._failed.discard(node_id)
             case MemberJoined(record):
-                # A node that restarts from its store has a baseline already, and gets no
-                # BaselineSet.
+                # A node that restarts from its store already has a baseline, so it gets no
+                # BaselineSet. Treat the first member that it sees as the end of its absence.
                 is_first_join = has_baseline and not self._has_joined
                 if record.node_id in self._failed or is_first_join:
                     self._failed.discard(record.node_id)

@@ -14,7 +14,7 @@ BOOKMARK_NAME = "plumtree-quic:shutdown"
 
 
 def set_bookmark(store: MessageStore, offset: int) -> None:
-    """Save `offset`, unless it has reached `store.head`, the next offset to be written."""
+    """Save `offset`, unless there are no stored messages at or after it."""
     if offset < store.head:
         with contextlib.suppress(StoreError):  # too many durable subscriptions
             store.reader(BOOKMARK_NAME, offset)

@@ -60,7 +60,8 @@ class Broadcaster:
     ) -> Awaitable[Receipt]:
         """Validate the arguments of `Node.broadcast`, and return an awaitable that sends.
 
-        `on_sequenced` is called for each batch before any subscription receives it.
+        `trace` is the caller's trace context. `on_sequenced` is called for each batch before any
+        subscription receives it.
         """
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
@@ -74,19 +75,23 @@ class Broadcaster:
         self,
         payloads: Sequence[bytes],
         topic: str,
-        trace: bytes,
+        trace_context: bytes,
         headers: bytes,
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
     ) -> Receipt:
         """Like `_send`, but inside a span if the trace is sampled."""
         assert self._spans is not None
-        trace = trace or self._spans.current()
-        if not (trace and trace[-1] & wire.TRACE_SAMPLED):
-            return await self._send(payloads, topic, trace, headers, timeout_s, on_sequenced)
-        with self._spans.publish(trace, topic, payloads) as span:
-            trace = span.context
-            receipt = await self._send(payloads, topic, trace, headers, timeout_s, on_sequenced)
+        trace_context = trace_context or self._spans.current()
+        if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
+            return await self._send(
+                payloads, topic, trace_context, headers, timeout_s, on_sequenced
+            )
+        with self._spans.publish(trace_context, topic, payloads) as span:
+            trace_context = span.context
+            receipt = await self._send(
+                payloads, topic, trace_context, headers, timeout_s, on_sequenced
+            )
             span.set_message_id(receipt.id)
             return receipt
 
@@ -94,7 +99,7 @@ class Broadcaster:
         self,
         payloads: Sequence[bytes],
         topic: str,
-        trace: bytes,
+        trace_context: bytes,
         headers: bytes,
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
@@ -104,7 +109,11 @@ class Broadcaster:
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         if self.join_buffer is not None:
             is_durable = self._state.store is not None and self._state.store.durable
-            receipt = None if is_durable else self.join_buffer.add(payloads, topic, trace, headers)
+            receipt = (
+                None
+                if is_durable
+                else self.join_buffer.add(payloads, topic, trace_context, headers)
+            )
             if receipt is not None:
                 if on_sequenced is not None:
                     on_sequenced(receipt.id.seq, receipt.id.seq + len(payloads) - 1)
@@ -113,12 +122,12 @@ class Broadcaster:
             flushed = self.join_buffer.done.wait()
             await _wait_with_deadline(driver, flushed, deadline, error_text, "seeds")
             self._state.driver_for_broadcast()  # raises if the node stopped during the wait
-        index = first = last = last_accepted = 0
+        index = first = last = last_unchunked = 0
         while index < len(payloads):
             if len(payloads[index]) > wire.MAX_PAYLOAD_BYTES:
                 progress = _describe_progress(index, len(payloads))
                 seq, last = await self._send_large(
-                    payloads[index], topic, trace, headers, deadline, progress, on_sequenced
+                    payloads[index], topic, trace_context, headers, deadline, progress, on_sequenced
                 )
                 first = first or seq
                 index += 1
@@ -130,20 +139,22 @@ class Broadcaster:
                 await _wait_with_deadline(driver, writable, deadline, error_text)
                 self._state.driver_for_broadcast()
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
-            first, last_accepted = first or last - count + 1, last
+            last, count, is_bundle_full = driver.publisher.accept(
+                topic, batch, trace_context, headers
+            )
+            first, last_unchunked = first or last - count + 1, last
             if on_sequenced is not None:
                 on_sequenced(last - count + 1, last)
             index += count
-            if is_full:
+            if is_bundle_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
                     self._state.driver_for_broadcast()
-        if last_accepted and self._state.store is not None and self._state.store.durable:
+        if last_unchunked and self._state.store is not None and self._state.store.durable:
             error_text = f"message {last} is being sent but is not yet stored"
             if first != last:
                 error_text = f"messages {first} to {last} are being sent but are not all stored yet"
-            stored = driver.publisher.wait_durable(last_accepted)
+            stored = driver.publisher.wait_durable(last_unchunked)
             if not await _wait_with_deadline(driver, stored, deadline, error_text, "store"):
                 self._raise_closed("the node was shut down before the broadcast was stored")
         driver.publisher.stall.since = math.inf  # publishing is not stalled
@@ -155,22 +166,24 @@ class Broadcaster:
         self,
         payload: bytes,
         topic: str,
-        trace: bytes,
+        trace_context: bytes,
         headers: bytes,
         deadline: float | None,
-        progress: str,
+        progress_text: str,
         on_sequenced: OnSequenced | None,
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
         driver = self._state.driver_for_broadcast()
-        error_text = f"another large message is still being sent; this one was not sent{progress}"
+        error_text = (
+            f"another large message is still being sent; this one was not sent{progress_text}"
+        )
         await _wait_with_deadline(driver, driver.publisher.wait_for_large(), deadline, error_text)
         driver = self._state.driver_for_broadcast()
         driver.measures.message_size.observe(len(payload))
-        seq, last, done = driver.publisher.accept_large(topic, payload, trace, headers)
+        seq, last, done = driver.publisher.accept_large(topic, payload, trace_context, headers)
         if on_sequenced is not None:
             on_sequenced(seq, last)
-        error_text = f"message {seq} is still being sent{progress}"
+        error_text = f"message {seq} is still being sent{progress_text}"
         # The message already has sequence numbers, so it is sent even if this call is canceled.
         if not await _wait_with_deadline(driver, asyncio.shield(done), deadline, error_text):
             self._raise_closed("the node was shut down before the broadcast was fully sent")

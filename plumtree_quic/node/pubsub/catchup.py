@@ -1,9 +1,9 @@
 """Catch-up: feeds a subscription from the store while it lags, and directly once it is current.
 
-The store numbers messages in order of arrival, and that number is a message's offset. It holds
-bundles (batches of one origin's messages) as `StoredBundle` objects: `at` is the first message's
-offset, `next_at` follows the last one, and `history` marks a bundle that predates this node's
-membership. A durable subscription has a name, under which the store records its acknowledgments.
+The store numbers messages in order of arrival, and that number is a message's offset. It holds them
+in bundles (batches of one origin's messages). A bundle's `at` is its first offset, `next_at` is one
+past its last, and `history` means that it predates this node's membership. A durable subscription
+has a name, under which the store records its acknowledgments.
 """
 
 import math
@@ -24,8 +24,8 @@ from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, Sto
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
-# A subscription that is still being read, but has lagged this long, may never catch up. The value
-# is a rough estimate.
+# A subscription that has lagged this long may never catch up, even if the application is still
+# reading it. The value is a rough estimate.
 LAG_THRESHOLD_S = 10.0
 _EMPTY_PAGE = Page((), more=False)
 
@@ -42,7 +42,8 @@ class Cursor:
         next_offset: the first offset to read.
         since_ms: skip messages broadcast before this time. If None, skip messages that predate this
             node's membership.
-        first_new_offset: `since_ms` does not apply from here on, because clocks may be skewed.
+        first_new_offset: messages from this offset on are exempt from `since_ms`, because their
+            origins' clocks may be skewed.
         name: the durable subscription's name, or "".
         acked: the offsets that the application has acknowledged.
         redelivered_below: messages below this offset may have been delivered before.
@@ -59,7 +60,7 @@ class Cursor:
 
 
 class MessageSource(Protocol):
-    """What `CatchUp` needs from its node. `live_offset` is the next offset it will deliver."""
+    """What `CatchUp` needs from its node. `live_offset` is the node's next offset to deliver."""
 
     live_offset: int
 
@@ -73,7 +74,7 @@ class MessageSource(Protocol):
         """Return the message that these chunks form, or none if it is invalid."""
 
     def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
-        """Given the first chunk to arrive, load those stored before the last restart."""
+        """When a message's first chunk arrives, load any that were stored before a restart."""
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
         """Return an awaitable that completes once the write identified by `ticket` is durable."""
@@ -106,7 +107,8 @@ class CatchUp:
     # The offset of the last bundle consumed.
     _last_offset: int = 0
     _is_reading: bool = False
-    # When the subscription became blocked, and when it started to lag as a result.
+    # When the subscription became blocked (reset by any progress), and when it started to lag
+    # (reset only once it has caught up).
     _blocked_since: float = math.inf
     _lagging_since: float = math.inf
 
@@ -187,6 +189,7 @@ class CatchUp:
                 return
 
     def _on_page(self, page: Page) -> None:
+        # `page.kept` holds the bundles that were read.
         end_offset = page.kept[0].at if page.kept else self._source.live_offset
         if self._last_offset and self.next_offset < end_offset <= self._cursor.first_new_offset:
             # Offsets are missing. Check whether the last bundle consumed is still stored.
@@ -195,7 +198,7 @@ class CatchUp:
             self._consume_page(page, _EMPTY_PAGE)
 
     def _consume_page(self, page: Page, probe: Page) -> None:
-        """Consume `page`. `probe` starts with the last bundle consumed if that is still stored."""
+        """Consume `page`. `probe` shows whether the last bundle consumed is still in the store."""
         if (subscription := self._subscription_ref()) is None:
             return
         self._is_reading = False
@@ -245,8 +248,8 @@ class CatchUp:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
         `is_last_stored` means that the last bundle consumed is still stored. The store evicts
-        oldest first, so the missing messages were then corrupt or from an expired epoch, and the
-        subscription was not too slow.
+        oldest first, so in that case the subscription was not too slow: the missing messages were
+        corrupt, or belonged to an expired epoch.
         """
         first, self.next_offset = self.next_offset, end_offset
         if self._cursor.acked.covers(first, end_offset - 1):
@@ -340,7 +343,8 @@ class CatchUp:
         ticket, acked = 0, self._cursor.acked
         if self.name:
             for stored in chunks:
-                # `acked` is capped, since only chunks of incomplete messages are looked up again.
+                # `acked` may forget its oldest ranges, because the only offsets that are looked up
+                # again are those of incomplete messages.
                 acked.add(stored.at, stored.at)
                 if len(acked) > ACKED_RUNS_MAX and acked.end_of(acked.lowest) < stored.at:
                     acked.remove(acked.lowest, acked.end_of(acked.lowest))
@@ -383,7 +387,7 @@ class CatchUp:
         )
 
     def _with_acks(self, stored: StoredBundle, messages: list[Message]) -> list[Message]:
-        """Attach acks to unacknowledged messages that match, and acknowledge the rest."""
+        """Attach an `ack` to each unacknowledged message that matches, and ack the rest now."""
         cursor = self._cursor
         result: list[Message] = []
         skipped = Intervals()

@@ -3,7 +3,8 @@
 A message too large for one bundle (the unit that is signed and forwarded) is split into chunks.
 Each chunk is a bundle with its own sequence number, and is stored and repaired like any other.
 Chunks arrive in any order. The first to arrive sets the chunk count, and the message is dropped if
-a later chunk conflicts with it. A stream is the messages of one origin in one epoch (run).
+a later chunk conflicts with it. A stream is all the messages that one origin sends in one epoch
+(between two restarts).
 
 Memory is bounded per origin, per link and per node, so an origin or peer that never completes its
 messages exhausts only its own share. When a limit is exceeded, the oldest message is evicted. The
@@ -28,7 +29,7 @@ MAX_ORIGIN_MESSAGES = 2
 MIN_CAPACITY_BYTES = 64 << 20
 # Memory overhead per chunk.
 CHUNK_OVERHEAD_BYTES = 600
-# A rough limit on the dropped messages that are remembered so that their late chunks are ignored.
+# How many dropped messages to remember, so that their late chunks are ignored. A rough estimate.
 MAX_TOMBSTONES = 1_024
 
 _T = TypeVar("_T")
@@ -74,11 +75,11 @@ class DroppedMessage(Generic[_T]):
 class ChunkCounters:
     """Cumulative counts of reassembled messages, and of dropped messages by reason."""
 
-    chunks_joined: int = 0  # reassembled
+    chunks_joined: int = 0  # messages reassembled
     chunks_dropped_memory: int = 0
-    chunks_dropped_time: int = 0
-    chunks_dropped_past: int = 0
-    chunks_dropped_lie: int = 0
+    chunks_dropped_time: int = 0  # timed out
+    chunks_dropped_past: int = 0  # the missing chunks will never arrive
+    chunks_dropped_lie: int = 0  # the chunks conflicted
 
 
 @attrs.define(eq=False)
@@ -208,7 +209,7 @@ class ChunkBuffer(Generic[_T]):
         return [chunk for partial in self._partials.values() for chunk in partial.chunks.values()]
 
     def start_seq(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return `seq`, or the start of the incomplete message that contains `seq` - 1."""
+        """Return `seq`, or the first chunk's number if `seq` - 1 is in an incomplete message."""
         for partial in self._by_stream.get((origin, epoch), {}).values():
             if partial.first < seq <= partial.last + 1:
                 return partial.first

@@ -1,9 +1,9 @@
 """Delivers received messages to subscriptions and to the application's delegate.
 
-Messages arrive in bundles, each wrapped in a `StoredBundle`: `at` is its store offset (0 if it has
-none), and `history` marks a bundle that predates this node's membership. Live subscriptions receive
-messages as they arrive. Store-backed ones read from the store when they lag or request history; see
-catchup.py. Ordered subscriptions (order="fifo") hold back messages that arrive early.
+Messages arrive in bundles. A bundle's `at` is its store offset (0 if it has none), and `history`
+means that it predates this node's membership. Live subscriptions receive messages as they arrive.
+Store-backed ones read from the store when they lag or request history; see catchup.py. Ordered
+subscriptions (order="fifo") hold back messages that arrive early.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ class Delivery:
 
     Attributes:
         delivered: the number of messages received from other nodes, excluding large ones.
-        timestamps: estimates the clock skew of other members from their message timestamps.
+        clock_skew: estimates the clock skew of other members from their message timestamps.
     """
 
     def __init__(
@@ -102,7 +102,8 @@ class Delivery:
         if stored.at:
             self.live_offset = stored.next_at
         is_own = stored.origin == self._local_id
-        # The reassembler counts large messages, except for history, which bypasses it.
+        # Large messages are counted by the reassembler. Those that are history never reach it, so
+        # they are counted here, on their first chunk.
         if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
         for catch_up in self.subscriptions.catch_ups:
@@ -170,7 +171,7 @@ class Delivery:
         return self._reassembler.assemble(chunks)
 
     def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
-        """Given the first chunk to arrive, load those stored before the last restart."""
+        """When a message's first chunk arrives, load any that were stored before a restart."""
         self._reassembler.fetch_chunks(stored, on_chunk)
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
@@ -188,7 +189,7 @@ class Delivery:
     # --- subscriptions --------------------------------------------------------------------------
 
     def resume(self, options: SubscribeOptions) -> AnySubscription:
-        """Open a `Node.subscriber`'s subscription, resuming where the last shutdown stopped it."""
+        """Subscribe for a `Node.subscriber`, starting where the last shutdown left off."""
         if self._bookmark is None or options.is_stored:
             return self.subscribe(options)
         store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
@@ -245,7 +246,8 @@ class Delivery:
         )
         streams, now = self._driver.core.broadcasts.streams, time.monotonic()
         if options.is_stored:
-            # A newer epoch's bundle may be stored ahead of an older epoch's last one.
+            # Start at each origin's oldest epoch, because the store may hold a newer epoch's bundle
+            # ahead of an older epoch's last one.
             for key, epoch in streams.oldest_epochs():
                 ordered.start_at(key, epoch, None, now)
         else:

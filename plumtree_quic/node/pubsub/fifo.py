@@ -27,7 +27,8 @@ _T = TypeVar("_T")
 SeenThrough = Callable[[MemberKey, int, int], int]
 """(origin, epoch, seq) -> the end of the contiguous range from `seq` that this node has seen.
 
-Returns `seq` - 1 if there is none. A seen message that has not reached the subscription never will.
+Returns `seq` - 1 if there is none. If the node has seen a message but has not passed it to the
+subscription, it never will.
 """
 IsAwaited = Callable[[MemberKey, int, int | None], bool]
 """(origin, epoch, before) -> whether an announced message below `before` has yet to arrive."""
@@ -108,9 +109,9 @@ class HoldBackQueue(Generic[_T]):
         quiet_s: the quiet period. If nothing arrives for this long and no message is known to be
             missing, an epoch is considered complete, and a stream whose start is unknown starts at
             its lowest held-back message.
-        max_items: the limit on held-back items plus ranges. When it is exceeded, the origin that
-            holds the most skips its first gap immediately, so an origin that omits sequence numbers
-            on purpose cannot cause gaps for others.
+        max_items: the limit on held-back items plus ranges. When it is exceeded, the first gap of
+            the origin with the most held back is skipped immediately. An origin that omits sequence
+            numbers on purpose therefore cannot cause gaps for others.
         max_bytes: the same limit for the total size of the items.
         size_of: returns an item's size.
 
@@ -174,7 +175,8 @@ class HoldBackQueue(Generic[_T]):
         stream.updated_at = now
         if stream.next_seq is not None and first < stream.next_seq:
             self.late += last - first + 1
-            # No gap has been reported yet if the range was assumed to predate this node.
+            # Report the range, unless that was done when it timed out. A range that was assumed to
+            # predate this node was skipped without a report.
             is_reported = stream.reported.covers(first, last)
             return [] if is_reported else [MissingRange(origin, epoch, first, last)]
         if first == 1:
@@ -344,7 +346,7 @@ class HoldBackQueue(Generic[_T]):
     def _record_previous(
         self, state: _Origin[_T], epoch: int, previous: Range | None, now: float
     ) -> None:
-        """Record which epoch precedes this one, and wait for its messages if it is new to us."""
+        """Record which epoch precedes this one, and wait for that epoch if it was unknown."""
         state.epochs[epoch].previous = previous
         if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
             return

@@ -24,8 +24,8 @@ class _BufferedBroadcast:
 class JoinBuffer:
     """Holds up to `max_messages` broadcasts that a node accepts before it has joined.
 
-    If they were sent right away, members discovered later could assume that the messages predate
-    them, and never request them.
+    If they were sent right away, a member that this node discovers later could mistake them for
+    messages from before it joined, and never request them.
 
     Attributes:
         done: set once the buffer has been flushed or abandoned.
@@ -39,7 +39,7 @@ class JoinBuffer:
     _is_flushing: bool = False
 
     def add(
-        self, payloads: Sequence[bytes], topic: str, trace: bytes, headers: bytes
+        self, payloads: Sequence[bytes], topic: str, trace_context: bytes, headers: bytes
     ) -> Receipt | None:
         """Buffer messages and return their receipt, or None if the caller must wait for `done`.
 
@@ -53,7 +53,7 @@ class JoinBuffer:
         epoch = self._state.driver().signer.epoch
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
         receipt = make_receipt(self._state, epoch, first, last)
-        self._entries.append(_BufferedBroadcast(payloads, topic, trace, headers, receipt))
+        self._entries.append(_BufferedBroadcast(payloads, topic, trace_context, headers, receipt))
         return receipt
 
     @property
@@ -77,9 +77,9 @@ class JoinBuffer:
                 await driver.publisher.wait_writable()
                 self._state.driver()  # raises if the node stopped during the wait
             batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            _, count, is_full = driver.publisher.accept(
+            _, count, is_bundle_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace, entry.headers
             )
             index += count
-            if is_full:
+            if is_bundle_full:
                 await asyncio.sleep(0)

@@ -1,8 +1,8 @@
 """Reassembles large (chunked) messages for a node's subscriptions.
 
 Live subscriptions share the `ChunkBuffer` in this module. Each store-backed subscription has its
-own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk arrives as a
-`StoredBundle`: its `bundle` has the bytes, and `at` is its store offset.
+own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk's `at` is its store
+offset.
 """
 
 import time
@@ -144,7 +144,7 @@ class Reassembler:
 
         def on_page(page: Page) -> None:
             last_read = last
-            for chunk in page.kept:
+            for chunk in page.kept:  # the bundles that were read
                 last_read = chunk.bundle.last
                 if chunk.at < self._startup_offset and chunk.bundle.is_chunk and not chunk.history:
                     on_chunk(chunk)
@@ -179,9 +179,9 @@ class Reassembler:
         """Return cumulative counters for all subscriptions."""
         return {
             **attrs.asdict(self._counters),
-            "chunks_held": len(self.chunks),
+            "chunks_held": len(self.chunks),  # incomplete messages
             "chunks_held_bytes": self.chunks.bytes,
-            "chunks_refused": self._rejected,
+            "chunks_refused": self._rejected,  # large messages that `validate` rejected
         }
 
     def _report_dropped(self) -> None:

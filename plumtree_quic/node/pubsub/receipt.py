@@ -40,8 +40,8 @@ class Receipt(NotPicklable):
     id: MessageId
     # The last sequence number. Large messages and `broadcast_many` use more than one.
     _last: int = attrs.field(eq=False, repr=False)
-    # The alias is the constructor argument's released name.
-    # Returns the driver, or raises if the node is not running.
+    # Returns the driver, or raises if the node is not running. The name is part of the public
+    # constructor.
     _running: "Callable[[], Driver]" = attrs.field(eq=False, repr=False)
 
     async def covered(
@@ -54,10 +54,10 @@ class Receipt(NotPicklable):
         Call this soon after broadcasting: it also waits for members that joined after the message
         was sent, and they may never receive it.
 
-        Members that rejected the message (in `validate`, or for its topic or size) count too. A
-        member that accepted it has written it to disk if it has a durable store. If that member is
-        allowed to relay, it can forward the message for as long as it retains it. With the default
-        `sign` setting, this holds even after this node has stopped.
+        A member counts even if it rejected the message (in `validate`, or because of its topic or
+        size). A member with a durable store confirms an accepted message only after writing it to
+        disk. A member that is allowed to relay can forward the message for as long as it retains
+        it; with the default `sign` setting, it can do so even after this node has stopped.
 
         Args:
             enough: a number of members (an int), or a fraction of the live members (a float up to
@@ -92,9 +92,9 @@ class Receipt(NotPicklable):
         peer_prefixes: set[bytes] | None = None
         wide = False  # whether to query all links instead of only the broadcast tree
         while True:
-            round_s = max(0.001, min(deadline - time.monotonic(), ROUND_TIMEOUT_S))
+            round_timeout_s = max(0.001, min(deadline - time.monotonic(), ROUND_TIMEOUT_S))
             queries = [
-                self._query(first, range_ends[first], prefixes, round_s, wide=wide)
+                self._query(first, range_ends[first], prefixes, round_timeout_s, wide=wide)
                 for first, prefixes in confirmed_by.items()
                 if peer_prefixes is None or not peer_prefixes <= prefixes
             ]
@@ -143,7 +143,10 @@ class _DraftReceipt(Draft, Receipt):
 
 
 def make_receipt(state: NodeState, epoch: int, first: int, last: int) -> Receipt:
-    """Return a receipt for messages `first` through `last`. Drafts avoid slow frozen setters."""
+    """Return a receipt for messages `first` through `last`.
+
+    It is built as a mutable draft, because setting the fields of a frozen class is slow.
+    """
     message_id: Any = _DraftId()
     message_id.origin = state.node_id
     message_id.epoch = epoch

@@ -70,7 +70,8 @@ class SubscriptionRegistry:
         # Consulted for every bundle. Ordered subscriptions need all bundles, whatever the topic.
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
-        # The total number of dot-separated pattern segments, by uid. None is the node's owner.
+        # The total number of dot-separated pattern segments, by uid. None stands for the node's
+        # owner.
         self._segments: Counter[int | None] = Counter()
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
         self._collected: deque[AnySubscription] = deque()
@@ -203,7 +204,8 @@ class SubscriptionRegistry:
         ordered, dropped = self.ordered(), sum(subscription.dropped for subscription in self)
         return {
             "subscription_dropped": self._dropped + dropped,
-            "subscription_overflows": self._overflows,
+            "subscription_overflows": self._overflows,  # subscriptions closed for falling behind
+            # For order="fifo": messages held back now, gaps reported, and late messages dropped.
             "order_held": sum(subscription.held for subscription in ordered),
             "order_gaps": self._gaps + sum(subscription.gaps for subscription in ordered),
             "order_late": self._late + sum(subscription.late for subscription in ordered),

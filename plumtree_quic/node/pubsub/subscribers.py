@@ -35,15 +35,15 @@ logger = logging.getLogger("plumtree_quic")
 YIELD_INTERVAL_S = 0.01
 # The delay between attempts to reopen a subscription.
 RETRY_DELAY_S = 1.0
-# The counters of node-wide losses. A loss that affects a single subscription fails that
-# subscription with an error instead.
+# The counters of message losses that affect every subscription. A loss that affects only one
+# subscription fails that subscription with an error instead.
 GAP_REASONS = frozenset(
     {
-        "tree_ids_lost",
-        "tree_ids_missed",
-        "chunks_dropped_memory",
-        "chunks_dropped_time",
-        "chunks_dropped_past",
+        "tree_ids_lost",  # abandoned because their stream had too many gaps
+        "tree_ids_missed",  # no peer can retransmit them any longer
+        "chunks_dropped_memory",  # large messages evicted from the reassembly buffer
+        "chunks_dropped_time",  # large messages that timed out
+        "chunks_dropped_past",  # large messages whose missing chunks will never arrive
     }
 )
 
@@ -168,7 +168,7 @@ class Subscribers:
     # --- shutdown (see shutdown.py for the sequence) ----------------------------------------------
 
     def prepare_shutdown(self) -> None:
-        """Prepare for shutdown by restarting tasks that a stopping event loop has canceled."""
+        """From now on, immediately restart any task that a stopping event loop has canceled."""
         for subscriber in self._subscribers:
             for task in subscriber.tasks:
                 task.skip_restart_delay()
@@ -245,7 +245,7 @@ class Subscribers:
                         error,
                         extra={"event": "subscriber.behind"},
                     )
-                # The history requested with `since` has been either read or lost.
+                # Do not request the `since` history again: it has been either read or lost.
                 subscriber.options = attrs.evolve(subscriber.options, since_ms=None)
                 subscriber.subscription = await self._reopen(subscriber.options)
                 subscriber.gap_pending.set()

@@ -1,7 +1,6 @@
 """Subscriptions: bounded message queues that the application reads with `async for`.
 
-The node delivers one bundle (a batch of one origin's messages, wrapped in a `StoredBundle`) at a
-time.
+The node delivers one bundle (a batch of one origin's messages) at a time.
 """
 
 import asyncio
@@ -40,7 +39,7 @@ class GapReached(Exception):
 
 
 def raise_on_gap() -> None:
-    """An `on_gap` callback that raises in the reading task, for code that forwards messages."""
+    """Raise in the reading task. Code that forwards messages passes this as its `on_gap`."""
     raise GapReached
 
 
@@ -52,10 +51,12 @@ def _size_of(item: object) -> int:
 class _Reader(NotPicklable, Generic[_T]):
     """The base class of subscriptions: a queue that the application reads with `async for`.
 
-    The node keeps only `_waiters` alive, which references the waiting tasks. A subscription
-    therefore closes itself once the application has dropped it and no task is waiting on it.
+    The node holds a strong reference only to `_waiters`, which references the waiting tasks. A
+    subscription therefore closes itself once the application has dropped it and no task is waiting
+    on it.
 
-    `end` is called with the subscription when it closes, and `own` includes this node's broadcasts.
+    `end` is called with the subscription when it closes. If `own` is true, the subscription also
+    receives this node's broadcasts.
     """
 
     def __init__(
@@ -399,8 +400,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
     ) -> None:
         super().__init__(end, topic, own, buffer, when_full, buffer_bytes)
         if when_full == "wait":
-            # A message that was stored out of order is out of order on every read, so with a small
-            # buffer it would always become a gap.
+            # The store returns messages in the same order on every read. If the hold-back queue
+            # were too small to reorder them, the same gap would recur each time.
             buffer = max(buffer, MAX_SUBSCRIPTION_MESSAGES)
             buffer_bytes = max(buffer_bytes, MAX_SUBSCRIPTION_BYTES)
         self._hold_back: HoldBackQueue[Message | MissingRange] = HoldBackQueue(
