@@ -107,7 +107,7 @@ class NodeId(str):
 
     @property
     def is_plain(self) -> bool:
-        """Whether this ID is compatible with release 0.1.0."""
+        """Whether release 0.1.0 accepts this ID: lowercase, at most 128 bytes, no instance name."""
         return len(self) <= MAX_LEGACY_ID_BYTES and _LEGACY_ID.match(self) is not None
 
     @property
@@ -127,7 +127,10 @@ class NodeId(str):
 
 
 def instance_from_address(address: str) -> str:
-    """Derive an instance name from an advertised address, hashing it if it is not a valid name."""
+    """Derive an instance name from an advertised address.
+
+    If the address cannot be turned into a valid name, its hash is used instead.
+    """
     name = address.lower().translate(_TO_INSTANCE).strip("-")
     if len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:
         return hashlib.sha256(address.encode()).hexdigest()[:32]
@@ -153,8 +156,9 @@ def member_key(node_id: NodeId) -> MemberKey:
 class MessageId:
     """The unique ID of a message: its origin, the origin's epoch, and a sequence number.
 
-    `epoch` identifies one run of the origin. It is the start time in Unix milliseconds, or a later
-    value. `seq` starts at 1 in each epoch, and a large message uses several sequence numbers.
+    `epoch` identifies one run of the origin. It is normally the start time in Unix milliseconds,
+    but can be later. `seq` starts at 1 in each epoch, and a large message uses several sequence
+    numbers.
 
     Example::
 

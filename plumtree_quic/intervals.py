@@ -177,7 +177,7 @@ class BundleIndex(Generic[_T]):
     Optimized for appending the newest bundle and removing the oldest.
 
     Attributes:
-        held: the sequence numbers of all indexed messages, as advertised in anti-entropy.
+        held: the sequence numbers of all indexed messages, which are advertised to peers.
     """
 
     __slots__ = ("_entries", "_firsts", "_head", "held")
@@ -224,7 +224,7 @@ class BundleIndex(Generic[_T]):
         first = entry.first
         index = bisect_left(self._firsts, first, self._head)
         if index == self._head:
-            # Overwrite the reference to free the bundle. Slots are deleted later, in batches.
+            # Drop the reference so that the bundle is freed. Slots are deleted later, in batches.
             self._entries[index] = self._entries[-1]
             self._head += 1
             if self._head == len(self._firsts) or (

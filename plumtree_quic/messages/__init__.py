@@ -32,7 +32,7 @@ Membership (SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018)::
     B --- StateUpdates(alive B, inc+1) --> all  B refutes
 
 Bundles, state updates and member records are signed, and carry a 16-byte ID of the signer's
-certificate. A receiver that does not have it requests it from the peer that sent the frame::
+certificate. A receiver that lacks the certificate requests it from the peer that sent the frame::
 
     A --- Gossip(bundle) --------> B            signed with a certificate unknown to B
     B --- CertificatesRequest ---> A            B buffers the bundle
@@ -154,4 +154,4 @@ MIN_VERSION: dict[type | DirectKind, tuple[int, int]] = {
     DirectKind.REFUSAL: (1, 2),
     Piece: (1, 2),
 }
-"""The minimum wire version of each frame type and direct kind added after 1.1."""
+"""The minimum wire version of each frame type and `DirectKind` added after 1.1."""

@@ -34,7 +34,10 @@ class Graft:
 
 @attrs.frozen
 class Prune:
-    """Asks the receiver to stop pushing these origins. The reverse direction is unaffected."""
+    """Asks the receiver to stop eagerly pushing these origins' messages to the sender.
+
+    Pushes in the other direction are unaffected.
+    """
 
     origins: tuple[MemberKey, ...]
 
@@ -110,8 +113,9 @@ class CoverageReply:
 class Behind:
     """Lists the lagging members that the origin has stopped waiting for. Since version 1.2.
 
-    Those members are missing messages up to `seq`, and notify their application. Every receiver
-    forwards the unsigned frame once, to the listed members and down the origin's tree.
+    Those members have missed messages up to `seq`, and each notifies its application. The frame is
+    unsigned. Every receiver forwards it once, both to the listed members and down the origin's
+    tree.
 
     Attributes:
         round: distinguishes notices from the same origin.
@@ -127,7 +131,7 @@ class Behind:
 
 @attrs.frozen
 class Announcement:
-    """The sender has messages `first` to `last` of (origin, epoch), received after `hop` hops."""
+    """Announces that the sender has messages `first` to `last`, which took `hop` hops to arrive."""
 
     origin: MemberKey
     epoch: int
@@ -187,16 +191,16 @@ class DigestHashes:
     """Starts anti-entropy: hashes of the messages the sender has **seen**, bucketed by origin.
 
     Sent on every new link and periodically afterward. The receiver replies with a Digest of the
-    buckets that differ, or with an empty last page. The frame shares the graft lane, so the reply
-    also tells a version 1.1 node that its earlier grafts have been processed.
+    buckets that differ, or with an empty Digest if none do. This frame is sent on the graft lane,
+    so the reply also tells a version 1.1 node that its earlier grafts have been processed.
 
     Attributes:
         round: echoed in the reply.
         wants_reply: asks the receiver to send its own hashes back if they differ.
-        is_joining: the sender has just joined, and also needs the ranges that the receiver has seen
-            but no longer holds. Those predate the join.
-        oldest_ms: if nonzero, the sender or the receiver rejects messages signed before this time,
-            so origins with nothing newer are omitted. Since version 1.2.
+        is_joining: the sender has just joined. It also needs the ranges that the receiver has seen
+            but no longer holds, so that it knows which messages predate its join.
+        oldest_ms: if nonzero, a cutoff time. One side rejects messages signed before it, so origins
+            with no newer messages are left out. Since version 1.2.
     """
 
     hashes: bytes

@@ -10,7 +10,7 @@ class DirectKind(IntEnum):
 
     MESSAGE = 0
     REQUEST = 1
-    """A request to the node's delegate, as opposed to a named handler."""
+    """A request to the node's delegate (its callback object) rather than to a named handler."""
     REPLY = 2
     FAILURE = 3
     """The reply to a request whose handler failed. Since version 1.2."""

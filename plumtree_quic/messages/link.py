@@ -101,8 +101,8 @@ class Hello:
 class Credit:
     """Flow-control credit: the total bytes that the sender has consumed on each lane.
 
-    The peer may run ahead of these totals by one window per lane: `lane_window`, or 136 KiB on the
-    graft and ihave lanes.
+    The peer may send up to one window beyond each of these totals. The window is `lane_window`, or
+    136 KiB on the GRAFT and IHAVE lanes.
     """
 
     consumed: tuple[tuple[Lane, int], ...]
@@ -125,10 +125,10 @@ class Goodbye:
 
 @attrs.frozen
 class CertificatesRequest:
-    """Requests the certificates for signed objects that the receiver has forwarded.
+    """Requests the signers' certificates for objects that the receiver has forwarded.
 
-    The receiver verified those objects, so it replies with the certificates it still has cached.
-    `key_ids` holds up to 64 IDs of 16 bytes each.
+    The receiver needed those certificates to verify the objects, and replies with the ones that are
+    still in its cache. `key_ids` holds up to 64 certificate IDs of 16 bytes each.
     """
 
     key_ids: tuple[bytes, ...]

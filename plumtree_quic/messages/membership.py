@@ -56,7 +56,8 @@ class RecordsRequest:
 class Records:
     """The requested records and state updates. The receiver verifies each one before use.
 
-    A node that has no capacity for the link lists other members to try in `busy_addresses`.
+    A node that is too busy to keep the link sets `busy_addresses` to redirect the peer. These are
+    the addresses of other members to try instead.
     """
 
     records: tuple[Record, ...]

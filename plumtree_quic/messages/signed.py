@@ -53,6 +53,8 @@ class Record:
     Attributes:
         minor: the member's highest minor version of wire version 1. Absent before 1.2.
         handlers: the names of the member's RPC handlers.
+        meta: application metadata.
+        signed_span: the (start, end) offsets of the signed bytes within `raw`.
         policy_digest: a hash of the policy and CRLs that the member claims to use, or empty.
     """
 
@@ -103,7 +105,8 @@ class StateUpdate:
     ALIVE and LEFT must be signed by the target. SUSPECT counts as one vote by the signer. A
     receiver applies a new update and forwards `raw` to the peers it has not received it from.
 
-    `signer` is derived from the certificate's identity and `instance`, the signer's instance name.
+    `signer` is the signer's member key, derived from its certificate's identity and from
+    `instance`, its instance name.
     """
 
     target: MemberKey
@@ -190,7 +193,7 @@ class Bundle:
 
     @property
     def instance(self) -> str:
-        """The origin's instance name, if any. `origin` hashes the identity and this name."""
+        """The origin's instance name, if any. `origin` is a hash of the identity and this name."""
         return self.extras.instance
 
     @property
@@ -263,7 +266,7 @@ class Bundle:
 Decode = Callable[[bytes], Bundle]
 """The type of `wire.parse_bundle`, injected into layers that do not import the codec."""
 
-# Limits on partially received large messages, per link and per node.
+# Memory limits for partially received large messages, as multiples of the maximum message size.
 MAX_PARTIALS_PER_LINK = 3
 MAX_PARTIALS_PER_NODE = 4
 

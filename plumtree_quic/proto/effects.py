@@ -1,4 +1,4 @@
-"""Effects returned by the sans-I/O core: commands to perform, and events that only report.
+"""Effects returned by the sans-I/O core: commands to perform, and notifications of events.
 
 Every input to the core returns a list of effects. The driver performs them, and derives its
 counters, logs and traces from them.
@@ -123,7 +123,11 @@ class Skipped:
 
 @attrs.frozen
 class FloorMoved:
-    """`floor` now lists the messages that predate this node's join, and are not fetched."""
+    """The set of messages from (origin, epoch) that predate this node's join has changed.
+
+    `floor` holds their sequence number ranges. They count as seen and are never fetched. Under
+    reserved keys, it instead holds a signing time; see broadcast/streams.py.
+    """
 
     origin: MemberKey
     epoch: int
@@ -132,7 +136,7 @@ class FloorMoved:
 
 @attrs.frozen
 class BaselineSet:
-    """This node knows where its history starts, and from now on fetches every message it misses."""
+    """This node now knows which messages predate its join, and will fetch any others it misses."""
 
 
 @attrs.frozen
@@ -152,7 +156,7 @@ class OriginExpired:
 
 @attrs.frozen
 class Covered:
-    """The members that have this node's message `seq`, as found by coverage query `number`.
+    """The result of coverage query `number`: the members that have this node's message `seq`.
 
     `keys` holds member key prefixes. The replies are unauthenticated; see flow/coverage.py.
     """
@@ -172,7 +176,7 @@ class MemberLagging:
 
 @attrs.frozen
 class CaughtUp:
-    """`node_id` has caught up and is subject to this node's flow control again."""
+    """`node_id` has caught up, so this node's publishers wait for it again (backpressure)."""
 
     node_id: NodeId
 
@@ -218,7 +222,7 @@ class GraftFailed:
 
 @attrs.frozen
 class PruneSent:
-    """`peer` was asked to stop pushing this origin."""
+    """`peer` was asked to stop eagerly pushing this origin's messages."""
 
     peer: NodeId
     origin: MemberKey

@@ -53,8 +53,8 @@ MAX_ZSTD_WINDOW_BYTES = 1 << 17
 _compressors: dict[int, zstandard.ZstdCompressor] = {}
 _decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES)
 
-# Interns the header fields that an origin's bundles have in common, which saves a fifth of a small
-# cached bundle's memory. The table is kept small because any member can fill it.
+# Interns the header fields that an origin's bundles have in common. This cuts the memory used by a
+# small cached bundle by a fifth. The table is kept small because any member can fill it.
 _CommonFields = tuple[MemberKey, int, tuple[str, ...], bytes]
 _interned: dict[_CommonFields, _CommonFields] = {}
 _MAX_INTERNED = 512
@@ -110,7 +110,7 @@ def build_bundle(
     packed_traces = b"".join(index.to_bytes(2, "big") + context for index, context in traces)
     fields: list[object] = [origin, epoch, first, len(messages), topic_names, *chunk]
     fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
-    # The extension array ends with its last nonempty field.
+    # Trailing empty fields are omitted from the extension array.
     if headers:
         fields.append((packed_traces, instance, pack_runs(headers)))
     elif instance:
@@ -264,7 +264,8 @@ def _chunk_body_bytes(index: int, count: int, total: int) -> int:
 def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
     """Return the origin's previous epoch and its last sequence number.
 
-    Both are nil if there is no previous epoch but a newer minor version appends more fields.
+    Both fields are nil if there is no previous epoch and they only serve as padding before fields
+    added by a newer minor version.
     """
     if fields[0] is None and fields[1] is None:
         return None

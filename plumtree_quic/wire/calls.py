@@ -35,7 +35,7 @@ _NAME_BYTES = re.compile(rb"[A-Za-z0-9._-]{1,63}\Z")
 
 @attrs.frozen
 class CallPayload:
-    """A request to the handler `name`, with packed `headers` and the caller's remaining timeout."""
+    """A call to the handler `name`. `timeout_s` is the time left until the caller's deadline."""
 
     name: str
     timeout_s: float
@@ -82,7 +82,7 @@ def read_call(data: bytes) -> CallPayload:
 
 
 def pack_large(size: int, call: bytes = b"") -> bytes:
-    """Return the payload of a LARGE_REPLY, or of a LARGE_CALL with this packed `call`."""
+    """Return the payload of a LARGE_REPLY, or of a LARGE_CALL if the packed `call` is given."""
     return varint(size) + call
 
 

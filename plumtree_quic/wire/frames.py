@@ -90,7 +90,7 @@ MAX_COVERAGE_ROUND = (1 << 32) - 1
 MAX_COVERAGE_MS = 60_000
 MAX_COVERAGE_KEYS = 4_096
 
-# Type bytes. The high nibble is the lane; datagrams have 0x7_.
+# Frame type bytes. The high nibble is the lane number, or 7 for datagrams.
 _HELLO, _CREDIT, _LINK_WANTED, _STATE_UPDATES, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
 _CERTIFICATES_REQUEST, _CERTIFICATES, _UNDIALABLE = 0x06, 0x07, 0x08
 _GRAFT, _PRUNE, _GRAFT_REFUSED = 0x11, 0x12, 0x13
@@ -110,7 +110,7 @@ def pack_failure(kind: str, text: str) -> bytes:
 
 
 def read_failure(payload: bytes) -> tuple[str, str]:
-    """Return the class name and message of a peer's error, escaped. Never raises."""
+    """Return the class name and message of a peer's error, escaped for display. Never raises."""
     kind, _, text = payload[:MAX_FAILURE_BYTES].decode("utf-8", "replace").partition("\n")
     return _escaped(kind), _escaped(text)
 

@@ -1,7 +1,7 @@
 """Encodes and decodes message headers: short application-defined string pairs.
 
-Each header is packed as a UTF-8 ``name:value`` line. Messages are sent in batches (bundles), in
-which a run of consecutive messages with identical headers shares one copy.
+Each header is packed as a UTF-8 ``name:value`` line. Messages are sent in batches (bundles). Within
+a bundle, consecutive messages with identical headers form a "run" and share one copy.
 """
 
 import re
@@ -17,7 +17,7 @@ MAX_HEADERS_BYTES = 1_024
 HeaderRun = tuple[int, int, bytes]
 """(first index, last index, packed headers) of consecutive messages with identical headers."""
 
-# First index, last index, and the length of the headers that follow.
+# The prefix of a run: first index, last index, and the length of the headers that follow.
 _RUN = struct.Struct(">HHH")
 RUN_BYTES = _RUN.size
 
@@ -54,7 +54,7 @@ def _pack_header(name: object, value: object) -> bytes:
             raise ConfigError(
                 f"headers: invalid name {name!r:.80}: it {rule}; use {name.lower()!r:.80}"
             )
-        # Do not quote the key: it may be a whole header, like "Authorization: Bearer ...".
+        # Do not quote the name: it may be a whole header line, like "Authorization: Bearer ...".
         raise ConfigError(f"headers: invalid name: it must be a string and {rule}")
     # Values may be secret and errors get logged, so report only the type.
     if not isinstance(value, str):

@@ -1,9 +1,9 @@
 """The stateful per-link codec, which replaces repeated origin keys with small indexes.
 
 An origin is a publishing node, identified by its key and epoch (start time). IHave and Digest
-encode an origin as a varint: 0 assigns the next index to the key and epoch that follow, 1 resets
-the table, and n + 2 refers to index n. The two frame types use different lanes (QUIC streams),
-which are not ordered relative to each other, so each type has its own table.
+encode an origin as a varint. The value 0 is followed by a key and epoch, and assigns them the next
+index; 1 clears the index table; and n + 2 refers to index n. The two frame types use different
+lanes (QUIC streams), which are not ordered relative to each other, so each type has its own table.
 """
 
 from plumtree_quic.errors import WireError

@@ -33,9 +33,10 @@ from plumtree_quic.wire.values import (
     unpack_array,
 )
 
-# Two must fit in a Hello: the sender's record and its copy of the receiver's.
+# Two records must fit in a Hello: the sender's own, and its copy of the receiver's.
 MAX_RECORD_BYTES = 8_000
-# Version 1.1 accepts 640 bytes, and is never sent updates whose signer has an instance name.
+# Version 1.1 accepts only 640 bytes. The rest is room for the signer's instance name; updates that
+# have one are never sent to version 1.1 nodes.
 MAX_UPDATE_BYTES = 640 + 1 + MAX_INSTANCE_BYTES
 MAX_META_BYTES = 512
 POLICY_DIGEST_BYTES = 8
@@ -44,8 +45,8 @@ MAX_ADDRESS_BYTES = 262
 MAX_CHAIN_CERTIFICATES = 4
 MAX_CERTIFICATE_BYTES = 4_096
 
-# Every neighbor sends the same records and updates, so parse results are cached. With at most 8,000
-# bytes per record and 704 per update, these counts also bound the memory.
+# The same records and updates arrive from every neighbor, so parse results are cached. With at most
+# 8,000 bytes per record and 704 per update, these counts also bound the memory.
 RECORD_CACHE_SIZE = 1_024
 UPDATE_CACHE_SIZE = 4_096
 _MAX_ALGORITHM = max(SignatureAlgorithm)
@@ -161,8 +162,8 @@ def build_record(
     if len(raw) > MAX_RECORD_BYTES:
         raise ConfigError(
             f"this node's record is {len(raw)} bytes long, the limit is {MAX_RECORD_BYTES}; its "
-            f"certificate chain takes {sum(map(len, chain))}: use smaller keys (P-256), or move "
-            "the upper intermediates to ca_path on every node"
+            f"certificate chain takes {sum(map(len, chain))} bytes: use smaller keys (P-256), or "
+            "move the upper intermediates to ca_path on every node"
         )
     try:
         return parse_record(raw)

@@ -16,13 +16,13 @@ MAJOR, MINOR = 1, 2
 VERSIONS = Versions(MAJOR, (MINOR,))
 
 # Limits of the wire format. Settings can lower them but never raise them.
-MAX_PAYLOAD_BYTES = 65_536
-MAX_MESSAGE_BYTES = 64 << 20
+MAX_PAYLOAD_BYTES = 65_536  # one payload that is not split into chunks or pieces
+MAX_MESSAGE_BYTES = 64 << 20  # a large message, after reassembly
 MAX_BUNDLE_BYTES = 65_536 + 1_024
 MAX_BUNDLE_MESSAGES = 1_024
 MAX_FRAME_BYTES = 65_536 + 2_048
 MAX_SIGNATURE_BYTES = 512
-MAX_ITEMS = 4_096
+MAX_ITEMS = 4_096  # per array
 MAX_NESTING = 8
 MAX_RANGES = 64
 MAX_CHUNKS = 4_096

@@ -12,7 +12,7 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.signed import Record
 
 _FULL_ID_MINOR = 2
-"""The first minor version of wire version 1 that supports all node IDs."""
+"""The first minor version of wire protocol 1 that has no legacy restrictions on node IDs."""
 
 
 @attrs.define(eq=False)
@@ -20,7 +20,7 @@ class LegacyVisibility:
     """The legacy members, and the members that are invisible to them.
 
     Args:
-        is_monitor: whether the first member normally monitors the second for failure.
+        is_monitor: called as `is_monitor(voter, suspect)`; whether `voter` monitors `suspect`.
 
     Attributes:
         unaware_peers: live legacy members that cannot see this node.
@@ -60,8 +60,9 @@ class LegacyVisibility:
     def may_suspect(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether a SUSPECT vote by `voter` against `suspect` counts.
 
-        Normally only monitors may vote. Most monitors of a legacy member may be unable to link to
-        it, so in a mixed cluster every compatible member may vote.
+        Normally only the suspect's monitors (nearby members in the overlay) may vote. Most monitors
+        of a legacy member may be unable to link to it, so in a mixed cluster any member that legacy
+        nodes can see may vote against it.
         """
         if self._is_monitor(voter, suspect):
             return True

@@ -15,9 +15,13 @@ MAX_RECHECKS_PER_S = 10
 class SwimCounters:
     """Cumulative counters, whose names appear in `stats()`.
 
-    `accusations_made` counts this node's SUSPECT votes, and `facts_*` count state updates.
-    `late_ms` is the time lost to event loop stalls, and `slept_ms` the time lost to system
-    suspends.
+    Attributes:
+        accusations_made: SUSPECT votes cast by this node.
+        facts_relayed, facts_refused: state updates sent to peers, and ones rejected.
+        records_withheld: requested member records not sent because of the rate limit.
+        links_failed: links that were redialed because they went silent.
+        late_ms: time lost to event loop stalls.
+        slept_ms: time lost to system suspends.
     """
 
     pings_sent: int = 0
@@ -38,7 +42,7 @@ class SwimCounters:
 
 @attrs.define
 class Timer:
-    """The earliest deadline set by any component.
+    """The next wakeup, which is the earliest deadline set by any component.
 
     A postponed or canceled deadline still causes a spurious wakeup, unless `Swim.refresh_timer`
     recomputes `wake_at` first.

@@ -3,8 +3,8 @@
 Bucket hashes summarize the member table for push-pull (anti-entropy). Ring positions place each
 member on the hash rings from which neighbors are chosen.
 
-A node that starts with a `Directory` already knows all of its members and stores only later changes
-itself, so that a simulation can run thousands of nodes. Real nodes have no directory.
+A `Directory` lets a simulation run thousands of nodes: they all start with the same member list,
+and each stores only its own later changes. Real nodes have no directory.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ def new_bucket_hasher() -> "hashlib.blake2b":
 
 
 def entry_bytes(key: MemberKey, epoch: int, incarnation: int, state: MemberState) -> bytes:
-    """Return the bytes that one entry contributes to its bucket's hash."""
+    """Return the bytes that one member table entry contributes to its bucket's hash."""
     return key + epoch.to_bytes(8, "big") + incarnation.to_bytes(8, "big") + bytes((state.value,))
 
 
@@ -33,7 +33,8 @@ def entry_bytes(key: MemberKey, epoch: int, incarnation: int, state: MemberState
 def key_positions(key: MemberKey, rings: int) -> tuple[int, ...]:
     """Return a member's 64-bit position on each ring: BLAKE2b(member key, ring number).
 
-    Positions depend only on the key, so a joining node can find its neighbors without records.
+    Positions depend only on the key, so a joining node can work out who its neighbors are before it
+    has fetched their records.
     """
     salts = (ring.to_bytes(2, "big") for ring in range(rings))
     digests = (hashlib.blake2b(key, digest_size=8, salt=salt).digest() for salt in salts)
@@ -56,7 +57,7 @@ def is_zoned(ring: int, ring_count: int) -> bool:
 
 
 RingMembers = dict[str, list[tuple[int, NodeId]]]
-"""The sorted (position, NodeId) pairs of one ring, by zone. A global ring uses the zone ""."""
+"""One ring's sorted (position, NodeId) pairs, by zone. A global ring has the single key ""."""
 
 
 class Directory:

@@ -1,11 +1,12 @@
 """Dissemination of SWIM state updates, by flooding and by piggybacking on probes.
 
-Each update is sent once to every peer it was not received from, on the link's control stream. It is
-also piggybacked on a bounded number of probes (SWIM, section 4.1), which bypass congested streams.
+Each update is sent once on the control stream of every link, except to peers that it came from. It
+is also piggybacked on a limited number of probes (SWIM, section 4.1), which are datagrams and so
+bypass congested streams.
 
 An update spreads faster than the matching record (the member's signed addresses and metadata). A
-node that has fetched a changed record therefore sends its neighbors an "offer": a Records frame
-that contains only the update.
+node that has fetched a changed record therefore tells its neighbors that they can now fetch it too.
+This "offer" is a Records frame that contains the update but no record.
 """
 
 import math
@@ -23,7 +24,7 @@ from plumtree_quic.proto.membership.context import SwimContext
 # If half of 1,000 members fail, each survivor relays 2,000 SUSPECT votes within a second or two.
 # The value is a heuristic: even summed over all hops, it is small compared to a suspicion timeout.
 FLUSH_INTERVAL_S = 0.05
-# Update bytes per frame, within the control stream's frame size limit.
+# The maximum total size of the updates in one frame. It fits the control stream's frame limit.
 MAX_BATCH_BYTES = 30_000
 
 # What remains of a 1,100-byte probe after the type, nonce and array header.

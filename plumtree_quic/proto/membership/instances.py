@@ -1,8 +1,9 @@
 """Limits the number of instances per identity in the member table.
 
 An identity is the URI in a certificate, and its instances are the processes that share it. Anyone
-with the private key can create any number of instances. Each node keeps the live instances that
-started first, so that all nodes agree, and the tombstones of the instances that departed last.
+with the private key can create any number of instances. When there are too many, each node keeps
+the live instances that started first, so that all nodes make the same choice. Of the instances that
+have failed or left, it keeps tombstones only for the most recent.
 """
 
 from bisect import bisect_left, insort
@@ -25,7 +26,7 @@ class InstanceLimiter:
     """Counts instances per identity. Members without an instance name are ignored.
 
     Args:
-        limit: the maximum number of live instances per identity, and also of departed ones.
+        limit: the maximum per identity, applied separately to live and departed instances.
     """
 
     def __init__(self, limit: int) -> None:

@@ -6,8 +6,8 @@ timeouts by 1 to 9.
 
 The score rises on a local stall (event loop lag, garbage collection, system suspend), on a clock
 jump, when this node has to refute a suspicion, and when a probe fails while all other links are
-silent too. That last rule replaces Lifeguard's missed nacks: if other peers respond, the fault is
-not local. Traffic on any link lowers the score.
+silent too. The last rule takes the place of Lifeguard's penalty for missed nacks: if other peers
+respond, the fault is not local. Traffic on any link lowers the score.
 """
 
 MAX_SCORE = 8
@@ -19,7 +19,7 @@ class LocalHealth:
 
     Args:
         probe_interval_s: the score drops by one point per interval while traffic arrives.
-        probe_timeout_s: a stall adds one point per half timeout. Shorter stalls are harmless.
+        probe_timeout_s: a stall adds one point for every half of this; shorter ones are harmless.
     """
 
     def __init__(self, probe_interval_s: float, probe_timeout_s: float) -> None:
@@ -47,8 +47,8 @@ class LocalHealth:
     def on_refutation(self, now: float) -> None:
         """Record that this node had to refute a suspicion.
 
-        This adds at most one point per probe interval, so that a malicious member cannot outweigh
-        healthy traffic with repeated suspicions.
+        This adds at most one point per probe interval, so that a malicious member cannot drive the
+        score up faster than healthy traffic brings it down.
         """
         if now - self._refuted_at >= self._interval_s:
             self._refuted_at = now

@@ -4,8 +4,8 @@ A record is a member's signed description of itself. A member's rank is (epoch, 
 the epoch is its start time; the rank never decreases. Within a rank, the state moves from ALIVE to
 SUSPECT to DEAD, and LEFT is final for the epoch. "Live" means ALIVE or SUSPECT.
 
-Dead and departed members remain as tombstones until their latest record expires. After that, no
-record from the same epoch is accepted, so the tombstone can safely be removed.
+Members that are dead or have left remain as tombstones until their latest record expires. By then
+any record from the same epoch would be rejected as expired, so the tombstone can safely be removed.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +22,8 @@ from plumtree_quic.proto.membership.instances import InstanceLimiter
 MAX_MEMBERS = 10_000
 # Records with an epoch further in the future than this are rejected.
 MAX_EPOCH_SKEW_MS = 24 * 3600 * 1000
-# An honest member raises its incarnation by one, or to just above the value that a peer reports.
+# The largest accepted jump in incarnation. An honest member raises its incarnation by one, or to
+# just above the value that a peer reports for it.
 MAX_INCARNATION_STEP = 1 << 16
 # Rejection reasons that can indicate a misbehaving peer.
 KEY_COLLISION = "member key collision"
@@ -39,7 +40,7 @@ class MemberInfo:
 
     Attributes:
         record: the latest record. A state update can raise the member's rank above the record's.
-        reported_state: the state last reported to the application, or None if there was none.
+        reported_state: the state last reported to the application, or None if never reported.
         self_update: the latest update signed by the member itself (ALIVE or LEFT).
         relayed_rank: the rank of the latest `self_update` that this node relayed.
         needs_offer: the record has changed, and the neighbors have not been notified yet.
@@ -134,7 +135,7 @@ class MemberTable:
         return member
 
     def __iter__(self) -> Iterator[MemberInfo]:
-        """Iterate over all members, for reading only."""
+        """Iterate over all members. Do not modify them: some may be temporary copies."""
         yield from self._members.values()
         for key, record in self._shared_records.items():
             if key not in self._members and key not in self._dropped:
@@ -291,7 +292,7 @@ class MemberTable:
         self._invalidate_hash(member.key)
 
     def _count_instance(self, member: MemberInfo) -> None:
-        # Epoch 0 sorts first, so a node never evicts itself.
+        # Count this node under epoch 0, which sorts first, so that it never evicts itself.
         epoch = 0 if member is self.local_member else member.epoch
         self._instances.update(member.node_id, member.key, epoch, is_live=member.is_live)
         excess = self._instances.excess_departed(member.node_id)
@@ -304,9 +305,10 @@ class MemberTable:
     # --- hashes and entries for push-pull (anti-entropy) ------------------------------------------
 
     def bucket_hashes(self) -> bytes:
-        """Return one 8-byte hash per bucket (first key byte) of its live members, concatenated.
+        """Return the concatenated 8-byte hashes of the live members in each bucket.
 
-        Tombstones are excluded because new nodes never learn about them.
+        A member's bucket is the first byte of its key. Tombstones are excluded because new nodes
+        never learn about them.
         """
         if self._all_hashes is None:
             self._all_hashes = b"".join(
@@ -323,7 +325,7 @@ class MemberTable:
         return result
 
     def _bucket(self, bucket: int) -> list[MemberInfo]:
-        """Return a bucket's members sorted by key, for reading only."""
+        """Return a bucket's members sorted by key. Some may be temporary copies."""
         local = self._buckets.get(bucket, {})
         shared = self._shared_buckets[bucket]
         keys = sorted({*local, *(key for key in shared if key not in self._dropped)})
@@ -355,6 +357,6 @@ def _initial_member(key: MemberKey, record: Record) -> MemberInfo:
     member = MemberInfo(
         key, record, record.epoch, record.incarnation, _ALIVE, reported_state=_ALIVE
     )
-    # Every other node already knows this member.
+    # Every other node already knows this member, so there is nothing to relay.
     member.relayed_rank = member.rank
     return member

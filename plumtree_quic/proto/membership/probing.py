@@ -30,11 +30,11 @@ IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
 MAX_NONCES = 8
-# Per-link rate limit on incoming pings: ten times what an honest peer sends with the most
-# aggressive preset (PINGS_PER_TIMEOUT per probe interval).
+# Per-link rate limit on incoming pings. It is ten times the rate of an honest peer that uses the
+# most aggressive preset (PINGS_PER_TIMEOUT pings per probe interval).
 PINGS_ACKED_PER_S = 100.0
 PINGS_ACKED_BURST = 200.0
-# Probe intervals that a member may go without an expected link.
+# How many probe intervals an expected link may be missing before the member is unresponsive.
 UNLINKED_INTERVALS = 3
 # If all links are silent for this many probe intervals, the fault is probably local.
 ISOLATED_INTERVALS = 2
@@ -48,7 +48,7 @@ class ProbeState:
         active_at: the time of the last liveness signal.
         check_at: when to check the link next.
         idle_s: the idle time after which the link is probed.
-        silent_after_s: how long a QUIC acknowledgment may be outstanding.
+        silent_after_s: how long to wait for a QUIC acknowledgment before the link counts as silent.
         waiting_since: the start of the current probe, or None.
         has_probed_others: the probe was extended to check whether other links respond.
         is_isolated: no other link responded either.
@@ -112,7 +112,8 @@ class Prober:
     def on_activity(self, peer: NodeId, now: float, silent_after_s: float) -> None:
         """Record a liveness signal from `peer`: a frame or a new QUIC acknowledgment.
 
-        A probe on this link will wait at least `silent_after_s` (3 PTO) before it fails.
+        A probe on this link waits at least `silent_after_s`, which is three times QUIC's probe
+        timeout (PTO), before it fails.
         """
         link = self.links.get(peer)
         if link is not None:
@@ -122,18 +123,22 @@ class Prober:
                 self.mark_active(link, now)
 
     def mark_active(self, link: ProbeState, now: float) -> None:
-        """Complete any probe in progress. If there is none, `check_at` is postponed lazily."""
+        """Record activity on a link, and complete any probe in progress.
+
+        If there is none, `check_at` stays as it is; `check` postpones the next probe when it runs.
+        """
         link.active_at = now
         self._health.on_activity(now)
         if link.waiting_since is not None:
             link.waiting_since = None
             link.nonces.clear()
-            # After a failed probe the peer may be considered dead, and must find out soon.
+            # After a failed probe, this node may consider the peer dead. Probe again sooner, so
+            # that the peer finds out and can refute.
             intervals = IDLE_INTERVALS_SHORT if link.has_failed else IDLE_INTERVALS_LONG
             link.idle_s = self._random_idle_s(intervals)
             link.has_failed = False
             link.check_at = self._timer.set(now + link.idle_s)
-            # Let the timer discard the wakeup for this probe's next ping.
+            # The wakeup for this probe's next ping is no longer needed; let the timer drop it.
             self._timer.recheck_at = now
 
     def is_active_since(self, peer: NodeId, since: float) -> bool:
@@ -159,7 +164,7 @@ class Prober:
         return any(other != peer for other in self.links)
 
     def watch_unlinked(self, key: MemberKey, now: float) -> None:
-        """Start the timeout for a live member whose expected link is missing."""
+        """Start the reconnect timeout for a live member whose expected link is missing."""
         if key not in self._unlinked and self._table.is_live(key):
             self._unlinked[key] = self._timer.set(now + self._unlinked_timeout_s())
 
@@ -172,7 +177,10 @@ class Prober:
         self._unlinked.clear()
 
     def pop_overdue_unlinked(self, now: float) -> list[MemberKey]:
-        """Pop the members whose link has been missing too long. A failed dial re-adds them."""
+        """Remove and return the members that did not reconnect in time.
+
+        The next failed dial to such a member starts a new timeout.
+        """
         unresponsive: list[MemberKey] = []
         for key in [key for key, due in self._unlinked.items() if due <= now]:
             if self._table.is_live(key) and now < self.grace_until:
@@ -197,7 +205,7 @@ class Prober:
         return [self._start_probe(link, now)]
 
     def check(self, link: ProbeState, now: float) -> tuple[list[Effect], bool]:
-        """Advance the probe of a due link. Return the effects and whether the probe has failed."""
+        """Advance the probe on a link whose check is due. Return (effects, whether it failed)."""
         if link.waiting_since is None:
             if link.active_at + link.idle_s > now:
                 link.check_at = link.active_at + link.idle_s
@@ -238,8 +246,8 @@ class Prober:
         """Rule out a local fault before failing a probe. Return None to let it fail.
 
         If no other link has been active after `since` either, this node may be isolated. It probes
-        the other links immediately. If they all stay silent, it redials them and waits as long as
-        it would for a missing link.
+        the other links immediately. If they all stay silent, it redials them and waits for one
+        reconnect timeout.
         """
         others = [other for other in self.links.values() if other is not link]
         others = [other for other in others if self._table.is_live(other.key)]

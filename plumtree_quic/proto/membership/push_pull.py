@@ -23,12 +23,13 @@ from plumtree_quic.rates import TokenBucket
 
 # If the expected initiator has not started a push-pull within this time, the other side does.
 INITIATOR_TIMEOUT_S = 1.0
-# A new link to a known member skips its push-pull if another push-pull started this recently.
+# Skip the push-pull on a new link to a known member if another one started within this time.
 COOLDOWN_S = 0.5
 # Hashes that arrive on a link more often than this are ignored.
 MIN_REPLY_INTERVAL_S = 0.1
 MAX_ENTRIES_PER_FRAME = 1_500
-# Per-link rate limit, chosen heuristically: a full table at once, then a tenth of it per second.
+# Per-link limit on records sent in reply to requests, chosen heuristically: a burst of one full
+# member table, then a tenth of a table per second.
 RECORDS_SERVED_PER_S = 1_000.0
 RECORDS_SERVED_BURST = 10_000.0
 MAX_RECORDS_PER_REQUEST = 256
@@ -93,7 +94,7 @@ class PushPull:
             initiate: whether this side initiates. If None, the side with the smaller ID does.
             is_known: the peer was a live member before the link came up.
         """
-        self._exchanges[peer] = link = _Exchange()
+        self._exchanges[peer] = exchange = _Exchange()
         is_joining = self._fetcher.is_joining
         needs_reply = is_joining or bool(initiate)
         if initiate is None:
@@ -104,9 +105,9 @@ class PushPull:
                 has_smaller_id = self._table.local_record.node_id < peer
                 initiate = has_smaller_id and not (is_known and is_recent)
         if initiate and not self._local.has_left:
-            return [self._initiate(peer, link, now, needs_reply=needs_reply)]
+            return [self._initiate(peer, exchange, now, needs_reply=needs_reply)]
         if is_joining or not is_known:
-            self._initiate_later(link, now)
+            self._initiate_later(exchange, now)
         return []
 
     def link_down(self, peer: NodeId) -> None:
@@ -116,26 +117,26 @@ class PushPull:
             self._last_started_at = float("-inf")
 
     def catch_up(self, peer: NodeId, now: float) -> None:
-        """Schedule a push-pull on a link that was used only for joining, and so got no updates."""
-        link = self._exchanges[peer]
-        if not link.is_done and link.start_at is None:
-            self._initiate_later(link, now)
+        """Schedule a push-pull on a link that has missed updates because it was join-only."""
+        exchange = self._exchanges[peer]
+        if not exchange.is_done and exchange.start_at is None:
+            self._initiate_later(exchange, now)
 
     def has_synced(self) -> bool:
         """Whether a push-pull has completed on any open link."""
-        return any(link.is_done for link in self._exchanges.values())
+        return any(exchange.is_done for exchange in self._exchanges.values())
 
     def has_synced_with(self, peer: NodeId) -> bool:
         """Whether a push-pull with `peer` has completed."""
         return peer in self._exchanges and self._exchanges[peer].is_done
 
-    def _initiate_later(self, link: _Exchange, now: float) -> None:
-        link.start_at = self._timer.set(now + INITIATOR_TIMEOUT_S)
+    def _initiate_later(self, exchange: _Exchange, now: float) -> None:
+        exchange.start_at = self._timer.set(now + INITIATOR_TIMEOUT_S)
 
     def _initiate(
-        self, peer: NodeId, link: _Exchange, now: float, *, needs_reply: bool = False
+        self, peer: NodeId, exchange: _Exchange, now: float, *, needs_reply: bool = False
     ) -> Effect:
-        link.start_at = None
+        exchange.start_at = None
         self._last_started_at = now
         hashes = self._table.bucket_hashes()
         if needs_reply:
@@ -146,9 +147,9 @@ class PushPull:
     def advance(self, now: float) -> list[Effect]:
         """Start the exchanges that are due."""
         effects = [
-            self._initiate(peer, link, now)
-            for peer, link in self._exchanges.items()
-            if link.start_at is not None and link.start_at <= now
+            self._initiate(peer, exchange, now)
+            for peer, exchange in self._exchanges.items()
+            if exchange.start_at is not None and exchange.start_at <= now
         ]
         if self._next_periodic_at is None or self._next_periodic_at > now:
             return effects
@@ -162,19 +163,19 @@ class PushPull:
 
     def deadlines(self) -> list[float]:
         """Return the times at which `advance` has work to do."""
-        start_times = [link.start_at for link in self._exchanges.values()]
+        start_times = [exchange.start_at for exchange in self._exchanges.values()]
         return [when for when in (self._next_periodic_at, *start_times) if when is not None]
 
     def on_hashes(self, peer: NodeId, hashes: bytes, now: float) -> list[Effect]:
         """Reply to a peer's hashes with the entries of the buckets that differ."""
-        link = self._exchanges[peer]
-        if now - link.replied_at < MIN_REPLY_INTERVAL_S:
+        exchange = self._exchanges[peer]
+        if now - exchange.replied_at < MIN_REPLY_INTERVAL_S:
             return []
-        link.replied_at = now
-        link.start_at = None
+        exchange.replied_at = now
+        exchange.start_at = None
         differing = self._table.differing_buckets(hashes)
         # If nothing differs, no entries will follow.
-        link.is_done = link.is_done or not differing
+        exchange.is_done = exchange.is_done or not differing
         return self._send_entries(peer, differing, wants_reply=True)
 
     def _send_entries(
@@ -196,8 +197,8 @@ class PushPull:
 
     def on_entries(self, peer: NodeId, frame: MemberEntries, now: float) -> list[Effect]:
         """Fetch newer records, send any SUSPECT votes the peer is missing, and reply if asked."""
-        link = self._exchanges[peer]
-        link.is_done, link.start_at = True, None
+        exchange = self._exchanges[peer]
+        exchange.is_done, exchange.start_at = True, None
         votes: list[StateUpdate] = []
         offload = self._fetcher.should_offload(peer, now)
         for entry in frame.entries:
@@ -215,7 +216,7 @@ class PushPull:
             self._fetcher.fetch_neighbors(peer, now)
         effects = update_frames(peer, votes)
         if frame.wants_reply:
-            # The peer may have repeated buckets.
+            # Deduplicate, since the peer may list a bucket more than once.
             buckets = tuple(dict.fromkeys(frame.buckets))
             effects += self._send_entries(peer, buckets, wants_reply=False)
         return effects
@@ -239,17 +240,17 @@ class PushPull:
         self, peer: NodeId, keys: tuple[MemberKey, ...], now: float
     ) -> list[Effect]:
         """Send the requested records, along with the updates that justify each member's state."""
-        link = self._exchanges[peer]
+        exchange = self._exchanges[peer]
         effects: list[Effect] = []
         records: list[Record] = []
         updates: list[StateUpdate] = []
         size = 0
-        # The peer may have repeated keys.
+        # Deduplicate, since the peer may list a key more than once.
         for key in dict.fromkeys(keys[:MAX_RECORDS_PER_REQUEST]):
             member = self._table.get(key)
             if member is None or self._table.is_expired(member.record):
                 continue
-            if not link.record_budget.take(now):
+            if not exchange.record_budget.take(now):
                 # The peer will retry.
                 self._counters.records_withheld += 1
                 continue

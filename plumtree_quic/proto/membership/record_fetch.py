@@ -17,7 +17,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 
-# Outstanding keys per link. Further keys are queued.
+# The maximum number of unanswered record requests per link. The rest are queued.
 MAX_OUTSTANDING = 64
 REQUEST_TIMEOUT_S = 2.0
 MAX_QUEUED = 10_000
@@ -25,16 +25,18 @@ MAX_QUEUED = 10_000
 MAX_SPECULATIVE_PER_LINK = 8
 # Those requests are speculative and time out sooner: a neighbor may not have the record yet.
 SPECULATIVE_TIMEOUT_S = 0.5
-# With no neighbor after this long, fall back to the peer that mentioned the member.
+# If this node still has no neighbor after this long, ask the peer that mentioned the member.
 NEIGHBOR_WAIT_S = 2.0
 # Keep diverting requests away from the seeds for this long after joining. In a mass join, a seed's
 # table keeps growing during the push-pull.
 SEED_OFFLOAD_S = 10.0
-# Stale records (older than the member's latest update) to refresh per push-pull.
+# How many stale records to refresh per push-pull. A record is stale if it is older than the
+# member's latest state update.
 MAX_STALE_BATCH = 32
 MAX_STALE_RECORDS = 10_000
 
-# A queued request is dropped once the local record reaches this (epoch, incarnation).
+# The (epoch, incarnation) that a request needs. A queued request is dropped once this node has a
+# record that is at least as new.
 _Rank = tuple[float, float]
 _ANY_RECORD: _Rank = (0, 0)
 _ALWAYS_REQUEST: _Rank = (inf, inf)
@@ -60,7 +62,7 @@ class RecordFetcher:
     """Queues, sends and retries record requests.
 
     Args:
-        pick_neighbors: selects the likely neighbors of this node from a list of unknown members.
+        pick_neighbors: given member keys, returns those likely to be this node's neighbors.
 
     Attributes:
         is_joining: the node has no member list yet and requests only its likely neighbors.
@@ -94,17 +96,17 @@ class RecordFetcher:
         self._sources[peer] = _Source(peer, joining)
         self._wake_for_new_neighbor(joining, now)
 
-    def set_joining(self, peer: NodeId, joining: bool, now: float) -> bool:
-        """Mark or unmark a join link, and return whether that changed anything."""
+    def set_joining(self, peer: NodeId, join_only: bool, now: float) -> bool:
+        """Set whether the link to `peer` is used only for joining. Return whether that changed."""
         source = self._sources.get(peer)
-        if source is None or source.is_join_link == joining:
+        if source is None or source.is_join_link == join_only:
             return False
-        source.is_join_link = joining
-        self._wake_for_new_neighbor(joining, now)
+        source.is_join_link = join_only
+        self._wake_for_new_neighbor(join_only, now)
         return True
 
-    def _wake_for_new_neighbor(self, joining: bool, now: float) -> None:
-        if self._unknown and not joining:
+    def _wake_for_new_neighbor(self, join_only: bool, now: float) -> None:
+        if self._unknown and not join_only:
             self._timer.set(now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
@@ -138,8 +140,8 @@ class RecordFetcher:
 
     def unknown_count(self) -> int:
         """Return the number of members that have been mentioned but have no record here."""
-        # A member may be in several queues, or its record may have arrived. Counting it twice would
-        # make a 16-member cluster look too large to become a full mesh.
+        # Count each member once, even if it is in several queues, and skip those whose record has
+        # arrived. Overcounting would make a 16-member cluster look too large for a full mesh.
         keys = dict.fromkeys(self._unknown)
         for source in self._sources.values():
             keys |= dict.fromkeys((*source.queue, *source.outstanding))

@@ -18,9 +18,9 @@ from plumtree_quic.rates import TokenBucket
 UpdateFactory = Callable[[MemberKey, int, int, MemberState], StateUpdate]
 """Builds and signs a state update from (target, epoch, incarnation, state)."""
 
-# Rate limit on incarnation increases caused by unverified claims. It keeps the increase over a
-# record's lifetime within MAX_INCARNATION_STEP, so that a peer that was offline that long still
-# accepts this node's updates.
+# Rate limit on incarnation increases caused by peers' unverified claims. It keeps the total
+# increase during one record lifetime within MAX_INCARNATION_STEP, so that a peer that was offline
+# for that long still accepts this node's updates.
 REFUTATION_BURST = 256.0
 REFUTATION_INTERVAL_S = 2.0
 
@@ -71,7 +71,7 @@ class LocalMember:
         self._schedule_renewal(now)
 
     def advance(self, now: float) -> None:
-        """Renew the record halfway to its expiry, and send any rate-limited refutation."""
+        """Renew the record halfway to its expiry, and send any refutation that was deferred."""
         if self._renew_at is not None and self._renew_at <= now:
             self.renew(now)
         if self._refute_at is not None and self._refute_at <= now:
@@ -82,7 +82,10 @@ class LocalMember:
         return [when for when in (self._renew_at, self._refute_at) if when is not None]
 
     def on_record(self, record: Record | None, now: float) -> list[Effect]:
-        """Check a peer's copy of this node's record. A later epoch supersedes this process."""
+        """Check a peer's copy of this node's record.
+
+        A later epoch means that another process has taken over this node's ID.
+        """
         local = self._table.local_member
         if record is None or member_key(record.node_id) != local.key:
             return []
@@ -93,7 +96,10 @@ class LocalMember:
         return []
 
     def on_update(self, update: StateUpdate, now: float) -> StateUpdate | None:
-        """Refute a SUSPECT vote against this node. For a stale vote, return the latest update."""
+        """Refute a SUSPECT vote against this node.
+
+        If the vote is stale or this node has left, return its latest update to send back instead.
+        """
         local = self._table.local_member
         if update.state is not MemberState.SUSPECT or update.epoch > local.epoch:
             return None
@@ -128,7 +134,8 @@ class LocalMember:
     def refute(self, incarnation: int, now: float, *, verified: bool = False) -> None:
         """Announce ALIVE with an incarnation higher than `incarnation`.
 
-        `verified` means that this node itself signed `incarnation`, and bypasses the rate limit.
+        If `verified`, the incarnation comes from a record that this node itself signed, and the
+        rate limit does not apply.
         """
         lag = incarnation - self._table.local_member.incarnation
         if self.has_left or lag > MAX_INCARNATION_STEP:

@@ -27,8 +27,9 @@ MAX_JOINED_BACKOFF_S = 300.0
 DIAL_TIMEOUT_S = 30.0
 MIN_DEAD_BACKOFF_S = 5.0
 MAX_DEAD_BACKOFF_S = 300.0
-# A dead member is dialed mainly by the nodes that would be its neighbors. Those may have joined
-# later and not know it, so the other nodes dial it too, but rarely: there can be a thousand.
+# A dead member is redialed mainly by the nodes that would be its neighbors. Those may have joined
+# after it died and never heard of it, so all other nodes redial it too, but only this often, since
+# there can be a thousand of them.
 DEAD_BACKOFF_NON_NEIGHBOR_S = 3_600.0
 # The minimum time between redials, across all seeds and dead members.
 DIAL_INTERVAL_S = 1.0
@@ -36,16 +37,16 @@ DIAL_INTERVAL_S = 1.0
 DEAD_TTL_S = 24 * 3600.0
 # Same as the capacity of the member table, so that no member is evicted early.
 MAX_DEAD_MEMBERS = 10_000
-# Dead instances (processes that share a certificate identity) to keep per identity. Most never
-# return, and one is enough to heal a partition. Eviction is random, so the cluster as a whole keeps
-# more. The limit is a heuristic.
+# How many dead instances (processes that share a certificate identity) to keep per identity. Most
+# never return, and one is enough to heal a partition. Each node evicts at random, so the cluster as
+# a whole remembers more than this. The limit is a heuristic.
 MAX_DEAD_INSTANCES = 8
 # Backoff while following an overloaded seed's redirects. The values are heuristics.
 REDIRECT_BACKOFF_S = (0.1, 0.4)
 MAX_REDIRECT_BACKOFF_S = 5.0
 REDIRECT_BACKOFF_FACTOR = 1.3
 MAX_REDIRECTS = 64  # addresses to remember
-# This many members from the previous run are dialed immediately, like seeds.
+# How many members known from the previous run are dialed immediately, like seeds.
 KNOWN_PEERS_BURST = 3
 
 
@@ -68,7 +69,7 @@ class _Seed:
 
 @attrs.define
 class _DeadMember:
-    """A dead member, dialed at `due` by would-be neighbors and at `non_neighbor_due` by others."""
+    """A dead member, redialed at `due` if it would be a neighbor, else at `non_neighbor_due`."""
 
     addresses: tuple[str, ...]
     died_at: float
@@ -202,7 +203,8 @@ class Seeds:
         seed.attempts = 0
         seed.due = None
         if address not in self._address_counts:
-            # The seed may be a DNS name, which can also resolve to nodes across a partition.
+            # The seed may be a DNS name that also resolves to nodes on the other side of a
+            # partition, so dial it again occasionally.
             seed.due = self._timer.set(now + MAX_JOINED_BACKOFF_S * self._rng.uniform(0.5, 1))
 
     def on_failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
@@ -246,7 +248,7 @@ class Seeds:
             for node_id, addresses in peers
             if addresses and node_id not in self._live_addresses and node_id not in self._dead
         ]
-        # Avoid every node starting with the same member.
+        # Shuffle so that nodes do not all dial the same member first.
         self._rng.shuffle(unknown)
         effects: list[DialSeed] = []
         for number, (node_id, addresses) in enumerate(
@@ -422,9 +424,9 @@ class Seeds:
     def _resume_seeds(self, now: float) -> None:
         """Resume dialing seeds whose address no longer belongs to a live member.
 
-        A seed given as a DNS name never matches a member's address. Once it has responded, it is
-        re-resolved only occasionally, or promptly if this node is alone. The member behind it is
-        redialed at its own address.
+        A seed given as a DNS name never matches a member's address. Once such a seed has responded,
+        it is re-resolved only occasionally, unless this node is alone. That is enough because dead
+        members are also redialed at their own addresses.
         """
         for address, seed in self._seeds.items():
             if address in self._address_counts:

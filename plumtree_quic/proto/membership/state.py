@@ -7,7 +7,8 @@ Both are ordered by rank, which is (epoch, incarnation); the epoch is the member
 - A SUSPECT update is one vote. It counts only if the signer is one of the suspect's monitors, the
   members near it in the overlay. Votes from members that share a certificate identity are capped.
 - Every node with a link to the suspect probes it immediately. This replaces SWIM's ping-req.
-- A node whose vote was refuted blames its own link for the next failure, and redials.
+- If a member refutes this node's vote, the node blames the next failed probe on the link instead of
+  the member, and redials.
 - Each new update is applied and relayed once.
 """
 
@@ -47,8 +48,8 @@ from plumtree_quic.proto.membership.suspicion import (
 )
 
 MAX_VOTES = 8
-# Only the first confirmations are relayed, since more would not shorten the timeout (Lifeguard,
-# section IV-B). The extra one is for unhealthy nodes, which do not count their own vote.
+# Only the first few votes are relayed, since more would not shorten the timeout (Lifeguard, section
+# IV-B). One extra is relayed because an unhealthy node does not count its own vote.
 MAX_VOTES_RELAYED = VOTES_EXPECTED + 1
 # A suspicion is extended by the length of a local stall, but to at most this many probe intervals
 # from now. That is enough to read buffered refutations or receive piggybacked ones.
@@ -72,7 +73,7 @@ class StateMachine:
         local: LocalMember,
         backoff: SuspicionBackoff,
         make_update: UpdateFactory,
-        is_monitor: Callable[[NodeId, NodeId], bool],
+        may_suspect: Callable[[NodeId, NodeId], bool],
     ) -> None:
         self._table = context.table
         self._health = context.health
@@ -86,7 +87,7 @@ class StateMachine:
         self._local = local
         self._backoff = backoff
         self._make_update = make_update
-        self._is_monitor = is_monitor
+        self._is_monitor = may_suspect
         self._suspicions: dict[MemberKey, Suspicion] = {}
         self._report_delay = ReportDelay(context.config.probe_timeout, self._suspicion_s)
         # The latest update of each member whose record is pending, and the peer that sent it.
@@ -170,7 +171,7 @@ class StateMachine:
         self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float
     ) -> list[Effect]:
         if update.incarnation > member.incarnation:
-            # Only a member raises its own incarnation, and that update is still in transit.
+            # Only a member can raise its own incarnation, and that update has not arrived yet.
             return []
         if update.signer in member.votes:
             # A duplicate from another neighbor.
@@ -201,7 +202,7 @@ class StateMachine:
     def _on_alive(
         self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float, *, pulled: bool
     ) -> None:
-        """Apply an ALIVE update. A `pulled` one is relayed only if it raises the rank."""
+        """Apply an ALIVE update. If `pulled` (requested), relay it only if it raises the rank."""
         rank = _rank(update)
         if update.incarnation - member.incarnation > MAX_INCARNATION_STEP:
             self._counters.facts_refused += 1
@@ -224,7 +225,7 @@ class StateMachine:
         self._offer(member, now)
 
     def _offer(self, member: MemberInfo, now: float) -> None:
-        """Advertise a changed record to the neighbors, once its update has arrived too."""
+        """Tell the neighbors about a changed record, once the matching update has also arrived."""
         update = member.self_update
         if member.needs_offer and update is not None and _rank(update) >= member.record.rank:
             member.needs_offer = False
@@ -255,7 +256,7 @@ class StateMachine:
             if member is not None:
                 effects += self._apply_pulled(peer, member, target_updates, now)
                 effects += self.report(member)
-                # An update without its record advertises that the peer has the record.
+                # An update sent without its record is an offer: the peer has the record.
                 offered_rank = max(map(_rank, target_updates))
                 if member.is_live and offered_rank > member.record.rank:
                     self._fetcher.request(peer, key, now, offered_rank)
@@ -280,15 +281,15 @@ class StateMachine:
             )
             return [Strike(peer, reason)] if is_violation else []
         member = self._table.get(key)
-        renewed = False
+        has_changed = False
         if member is None:
             member = self._table.add(record)
-            # A member that has just joined may have sent other nodes an earlier record, without its
-            # current metadata.
+            # A member that has just joined may already have sent other nodes an earlier record that
+            # lacks its current metadata. If so, they need to hear about this one.
             is_recent = peer == record.node_id or key in self._buffered
             member.needs_offer = is_recent and record.incarnation > 0 and any(_app_fields(record))
         elif record.rank > member.record.rank:
-            renewed = _reported_fields(record) != _reported_fields(member.record)
+            has_changed = _reported_fields(record) != _reported_fields(member.record)
             member.needs_offer |= _app_fields(record) != _app_fields(member.record)
             self._renew(member, record, now)
         if member.record.rank == member.rank:
@@ -300,7 +301,7 @@ class StateMachine:
             if update.incarnation >= member.incarnation:
                 self._on_alive(source, member, update, now, pulled=False)
         self._offer(member, now)
-        return effects + self.report(member, renewed=renewed)
+        return effects + self.report(member, renewed=has_changed)
 
     def _renew(self, member: MemberInfo, record: Record, now: float) -> None:
         is_newer = record.rank > member.rank
@@ -316,7 +317,7 @@ class StateMachine:
     def _apply_pulled(
         self, peer: NodeId, member: MemberInfo, updates: Iterable[StateUpdate], now: float
     ) -> list[Effect]:
-        """Apply the updates about one member that came with a reply."""
+        """Apply the updates about one member that arrived in a Records frame."""
         effects: list[Effect] = []
         for update in updates:
             if update.epoch != member.epoch or member.state is _LEFT:
@@ -328,7 +329,10 @@ class StateMachine:
     # --- suspicion and failure --------------------------------------------------------------------
 
     def suspect(self, key: MemberKey, now: float) -> list[Effect]:
-        """Vote to suspect a member, once per incarnation, unless it refuted a recent vote."""
+        """Cast a SUSPECT vote, at most once per incarnation of the member.
+
+        No vote is cast if the member has recently refuted one from this node.
+        """
         member = self._table.get(key)
         if member is None or not member.is_live or self._table.local_key in member.votes:
             return []
@@ -415,7 +419,7 @@ class StateMachine:
         if not self._has_expired(suspicion, member, now):
             return []
         if self._prober.is_active_since(member.node_id, suspicion.started_at):
-            # Direct evidence of life overrides any votes, until the link goes silent.
+            # Traffic from the member overrides any votes for as long as it keeps arriving.
             suspicion.deadline = now + self._interval_s
             return []
         self._set_state(member, _DEAD)
@@ -515,22 +519,22 @@ class StateMachine:
 
     def on_stall(self, seconds: float, now: float) -> None:
         """Extend suspicions to compensate for a local stall of `seconds`."""
-        target = now + STALL_GRACE_INTERVALS * self._interval_s
+        latest_deadline = now + STALL_GRACE_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
-            suspicion.extend(min(seconds, max(0.0, target - suspicion.deadline)))
+            suspicion.extend(min(seconds, max(0.0, latest_deadline - suspicion.deadline)))
 
     def on_suspend(self, now: float) -> None:
         """After a possible system suspend, give each suspect enough time to reconnect."""
-        target = now + UNLINKED_INTERVALS * self._interval_s
+        earliest_deadline = now + UNLINKED_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
-            suspicion.extend(max(0.0, target - suspicion.deadline))
+            suspicion.extend(max(0.0, earliest_deadline - suspicion.deadline))
 
     def leave(self) -> None:
         """Cancel all suspicions, since a leaving node declares no member dead."""
         self._suspicions.clear()
 
     def expire(self, now: float) -> None:
-        """Drop expired report delays."""
+        """Drop the report delays of members that have not refuted a suspicion recently."""
         self._report_delay.expire(now)
 
     def deadlines(self) -> list[float]:

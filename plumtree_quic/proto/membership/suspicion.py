@@ -19,7 +19,7 @@ VOTES_EXPECTED = 3
 MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
 MAX_VOTES_PER_IDENTITY = 2
-"""Votes counted per identity (certificate URI), other than the suspect's own identity.
+"""The most votes that count from one identity (certificate URI), unless it is the suspect's.
 
 This limits Sybil attacks: anyone with an identity's private key can create any number of members.
 """
@@ -46,8 +46,8 @@ def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
 def suspicion_timeout_s(min_s: float, votes: int, member_count: int, multiplier: int = 1) -> float:
     """Return the suspicion timeout, given the number of votes and of live members.
 
-    The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. With
-    three members or fewer, one vote is enough for the minimum.
+    The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. In a
+    cluster of up to three members, one vote is enough to reach the minimum.
 
     `multiplier` is the local health multiplier. An unhealthy node does not count its own vote, so
     `votes` may be 0.
@@ -84,7 +84,7 @@ class Suspicion:
         return self.deadline if self.report_at is None else min(self.deadline, self.report_at)
 
     def confirm(self, min_s: float, votes: int, member_count: int) -> None:
-        """Apply a confirmation, which can only bring the deadline forward."""
+        """Apply a confirmation, which can only shorten the timeout."""
         deadline = self.counted_from + suspicion_timeout_s(min_s, votes, member_count)
         self.deadline = min(self.deadline, deadline)
 
@@ -155,8 +155,8 @@ class SuspicionBackoff:
     def may_reconnect(self, key: MemberKey, now: float) -> bool:
         """Whether to redial an unresponsive member instead of suspecting it.
 
-        This is allowed once per backoff, because handshakes do not help a member that keeps
-        stalling.
+        This returns True at most once per backoff, because repeated handshakes do not help a member
+        that keeps stalling.
         """
         backoff = self._backoffs.get(key)
         if backoff is None or now >= backoff.until or backoff.has_reconnected:

@@ -53,8 +53,8 @@ class Swim:
     Args:
         table: the member table, which only this class and its components modify.
         make_record: builds and signs this node's record for a given incarnation.
-        is_monitor: whether a SUSPECT vote by the first member against the second counts.
-        pick_neighbors: selects the likely neighbors of this node from a list of unknown members.
+        may_suspect: called as `may_suspect(voter, suspect)`; whether that SUSPECT vote counts.
+        pick_neighbors: given member keys, returns those likely to be this node's neighbors.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Swim:
         rng: Random,
         make_record: Callable[[int], Record],
         make_update: UpdateFactory,
-        is_monitor: Callable[[NodeId, NodeId], bool],
+        may_suspect: Callable[[NodeId, NodeId], bool],
         pick_neighbors: Callable[[Sequence[MemberKey]], list[MemberKey]],
     ) -> None:
         self._table = table
@@ -86,7 +86,7 @@ class Swim:
             self._local,
             self._backoff,
             make_update,
-            is_monitor,
+            may_suspect,
         )
         self._push_pull = PushPull(context, self.fetcher, self._states, self._local)
         self._expire_at = float("inf")
@@ -115,7 +115,7 @@ class Swim:
     ) -> list[Effect]:
         """Handle a new link: apply the peer's record, announce this node, start a push-pull.
 
-        See `PushPull.link_up` for `initiate`. `joining` marks a join link; see `set_joining`.
+        See `PushPull.link_up` for `initiate`, and `set_join_only` for `join_only`.
         """
         key = member_key(peer)
         is_known = self._table.is_live(key)
@@ -132,7 +132,10 @@ class Swim:
         return effects + self._push_pull.link_up(peer, now, initiate=initiate, is_known=is_known)
 
     def link_down(self, peer: NodeId, now: float, *, expect_reconnect: bool = True) -> None:
-        """Handle the loss of the last link to `peer`. If `expect_reconnect`, start a timeout."""
+        """Handle the loss of the last link to `peer`.
+
+        If `expect_reconnect`, the peer is suspected unless a new link comes up in time.
+        """
         if self._prober.links.pop(peer, None) is None:
             return
         self.fetcher.link_down(peer, now)
@@ -149,12 +152,13 @@ class Swim:
         """Stop expecting a link to this member."""
         self._prober.unwatch(member_key(peer))
 
-    def set_joining(self, peer: NodeId, joining: bool, now: float) -> None:
-        """Mark or unmark a join link: one used only for joining, not as a link between neighbors.
+    def set_joining(self, peer: NodeId, join_only: bool, now: float) -> None:
+        """Set whether the link to `peer` is used only for joining, rather than between neighbors.
 
-        Join links do not relay state updates. A joining node gets those from its own neighbors.
+        State updates are not relayed over join-only links. A joining node gets them from its own
+        neighbors.
         """
-        if self.fetcher.set_joining(peer, joining, now) and not joining:
+        if self.fetcher.set_joining(peer, join_only, now) and not join_only:
             self._push_pull.catch_up(peer, now)
 
     def has_synced(self) -> bool:
@@ -200,7 +204,7 @@ class Swim:
 
     def on_stall(self, seconds: float, now: float) -> None:
         """Handle an event loop stall of `seconds`, which must not count against any member."""
-        self.counters.late_ms += round(seconds * 1000)
+        self.counters.late_ms += round(seconds * 1000)  # total stall time
         if self.health.on_stall(seconds, now):
             self._prober.start_grace_period(now)
         if self._timer.wake_at is not None:
@@ -215,7 +219,7 @@ class Swim:
         Either the system was suspended or the wall clock jumped, which can indicate a paused
         virtual machine. Probes restart, and suspects get extra time to refute.
         """
-        self.counters.slept_ms += round(seconds * 1000)
+        self.counters.slept_ms += round(seconds * 1000)  # total suspend time
         if self.health.on_stall(seconds, now):
             self._prober.start_grace_period(now)
             self._prober.on_suspend(now)
@@ -285,7 +289,8 @@ class Swim:
         member = self._table.get(link.key)
         if member is not None and not member.is_live:
             if self._prober.poll_revived(link, now):
-                # The member resumed on its old link. Send it the votes so that it can refute.
+                # A member considered dead is sending on its old link again. Send it the SUSPECT
+                # votes against it, so that it can refute them.
                 return update_frames(link.peer, self._states.evidence(member))
             return []
         effects, has_failed = self._prober.check(link, now)
@@ -303,7 +308,8 @@ class Swim:
 
     def _flush(self, now: float) -> list[Effect]:
         """Send the queued updates and record requests."""
-        # Join links normally get updates by push-pull, which a leaving node no longer initiates.
+        # Join-only links normally get updates by push-pull. A leaving node no longer starts one, so
+        # it sends its updates on those links too.
         get_peers = partial(
             self.fetcher.dissemination_peers, include_join_links=self._local.has_left
         )

@@ -18,7 +18,7 @@ RANDOM_PEERS = 2
 
 
 def dominant_identity(node_id: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
-    """Return the identity, other than that of `node_id`, that has a majority of `neighbors`.
+    """Return the identity that holds a majority of `neighbors`, unless it is `node_id`'s own.
 
     Return None if there is no such identity, or if it accounts for only one neighbor.
     """
@@ -30,7 +30,7 @@ def dominant_identity(node_id: NodeId, neighbors: Collection[NodeId]) -> NodeId 
 
 
 def pick_link_to_shed(links: Sequence[NodeId]) -> NodeId:
-    """Return the peer to disconnect: the last one of the identity that has the most links."""
+    """Return the peer to disconnect: the last in `links` from the identity with the most links."""
     by_identity = Counter(peer.identity for peer in links)
     max_links = max(by_identity.values())
     return next(peer for peer in reversed(links) if by_identity[peer.identity] == max_links)

@@ -1,7 +1,7 @@
 """Neighbor selection: a full mesh in a small cluster, otherwise adjacent members on K rings.
 
-The hash rings are in rings.py. A substitute is the next member on a ring, linked in place of a
-neighbor that is suspect or unreachable. If one certificate identity dominates the neighbors,
+The hash rings are in rings.py. If a neighbor is suspect or unreachable, the node links to the next
+member on that ring as a substitute. If most neighbors share one certificate identity,
 anti_eclipse.py adds random peers.
 """
 
@@ -38,7 +38,7 @@ class Overlay:
         directory: in simulations, the members known from the start.
 
     Attributes:
-        max_links: above this many links, those that only the peer wants are closed.
+        max_links: the link limit. Above it, links that only the peer wants are closed.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Overlay:
         if config.max_lazy_peers is not None:
             self._max_mesh_links = config.eager_fanout + config.max_lazy_peers
             self._max_neighbors = min(self._max_neighbors, self._max_mesh_links)
-        # The limit including random peers.
+        # From here on, `degree` includes the random peers.
         degree += RANDOM_PEERS
         self._max_desired = min(config.max_peers or degree, self._max_mesh_links or degree)
         self._linked: dict[NodeId, None] = {}
@@ -91,7 +91,7 @@ class Overlay:
         return self._reconcile(now)
 
     def pause(self) -> None:
-        """Request no links until `resume`, while this node learns who its neighbors are."""
+        """Stop requesting links until `resume`, while this node learns who its neighbors are."""
         self._is_paused = True
 
     def resume(self, size_estimate: int, now: float) -> list[Effect]:
@@ -169,7 +169,7 @@ class Overlay:
         return self._reconcile(now)
 
     def unreachable(self, peer: NodeId, now: float) -> list[Effect]:
-        """Handle a failed dial. The member remains a candidate while a substitute is dialed."""
+        """Handle a failed dial: keep trying the member, and dial a substitute as well."""
         if peer not in self._addresses or peer in self._linked:
             return []
         self._hello_deadlines.pop(peer, None)
@@ -229,7 +229,8 @@ class Overlay:
     def missing_neighbors(self) -> list[NodeId]:
         """Return the desired neighbors that have no link, excluding suspects.
 
-        On the rings, unreachable members are also excluded because they have substitutes.
+        Unless the overlay is a full mesh, unreachable members are excluded too, because they have
+        substitutes.
         """
         absent = [peer for peer in self._desired if peer not in self._linked]
         if self._is_mesh:
@@ -241,7 +242,7 @@ class Overlay:
         return self._is_mesh
 
     def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Return the likely neighbors among these unknown members, based on their keys."""
+        """Return those of `keys` that are likely to be neighbors, without needing their records."""
         if len(self._addresses) + len(keys) <= self._max_mesh_size:
             return list(keys)
         return self.rings.likely_neighbors(keys)
@@ -249,8 +250,8 @@ class Overlay:
     def is_monitor(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether `voter` is close enough to `suspect` for its SUSPECT votes to count.
 
-        If one identity has eclipsed the suspect, those neighbors could conceal its failure, so
-        every member may vote.
+        If most of the suspect's neighbors share one identity (an eclipse), they could conceal its
+        failure, so in that case every member may vote.
         """
         if self._is_mesh or self.rings.is_near(voter, suspect):
             return True
@@ -342,7 +343,8 @@ class Overlay:
         for node_id in [peer for peer in self._surplus if peer not in self._linked]:
             effects += self._drop(node_id)
         if self._is_fully_linked():
-            # In a growing cluster, neighbors change more often than once per second.
+            # In a growing cluster, neighbors change faster than one drop per second can keep up
+            # with, so drop several links if too many are open.
             excess = len(self._linked) - LINK_LIMIT_FACTOR * self._max_neighbors // 2
             for oldest in list(self._surplus)[: max(1, excess)]:
                 effects += self._drop(oldest)

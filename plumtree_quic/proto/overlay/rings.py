@@ -43,7 +43,7 @@ class _Ring:
     """One ring, and the neighbor slots found by the last walk outward from this node.
 
     Attributes:
-        is_zoned: the ring is split by zone, and this node is on the part for `zone`.
+        is_zoned: each zone has its own version of this ring, and this node's zone is `zone`.
         slots_per_side: the number of slots in each direction.
         position: this node's position.
         visited: the members that the last walk visited.
@@ -116,8 +116,8 @@ class Rings:
 
     Attributes:
         suspects, unreachable: members that cannot fill a slot.
-        is_partial: most members are known only by key so far. Zoned rings are skipped because they
-            need each member's zone.
+        is_partial: most members' records have not arrived yet. Zoned rings are skipped, because a
+            member's zone is known only from its record.
     """
 
     def __init__(
@@ -228,7 +228,8 @@ class Rings:
     def walk(self, current_peers: dict[NodeId, None]) -> bool:
         """Recompute the slots of the dirty rings, and return whether there were any.
 
-        `current_peers` are linked or being dialed. Only those remain candidates while suspect.
+        `current_peers` are the members that are linked or being dialed. A suspect member remains a
+        candidate only if it is one of them.
         """
         if not self.is_partial:
             self._rebalance_slots()
@@ -247,7 +248,7 @@ class Rings:
         return bool(dirty)
 
     def _rebalance_slots(self) -> None:
-        """Use more slots on the global rings if this node's zone is too small to fill its own."""
+        """Add slots on the global rings if this node's zone is too small to fill the zoned ones."""
         zoned_count = sum(ring.is_zoned for ring in self._rings)
         zone_size = self.zone_size()
         is_small = zone_size <= 2 * zoned_count and zone_size < len(self)
@@ -266,7 +267,7 @@ class Rings:
         """
         slots: list[_Slot] = []
         skipped: list[NodeId] = []
-        spare = 0
+        unreachable_count = 0
         members = ring.members
         local_index = bisect_left(members, (ring.position, self.local_id))
         position, steps = ring.position, 0
@@ -278,9 +279,9 @@ class Rings:
                 if member in current_peers:
                     skipped.append(member)
             elif member in self.unreachable:
-                if spare < MAX_SPARE_DIALS:
+                if unreachable_count < MAX_SPARE_DIALS:
                     skipped.append(member)
-                    spare += 1
+                    unreachable_count += 1
             else:
                 slots.append((*skipped, member))
                 skipped = []
@@ -310,10 +311,11 @@ class Rings:
     def is_near(self, first: NodeId, second: NodeId) -> bool:
         """Whether two members are within 2K steps of each other on any ring.
 
-        Ring neighbors monitor each other. The margin allows for differing views and for substitutes
-        of failed members. Members of different zones share only the global rings.
+        Ring neighbors monitor each other. The distance is generous (K is the number of rings) to
+        allow for differing member lists and for substitutes of failed members. Members of different
+        zones share only the global rings.
         """
-        distance_max = 2 * len(self._rings)
+        max_distance = 2 * len(self._rings)
         zone = self.zone_of(second)
         same_zone = zone == self.zone_of(first)
         first_positions = ring_positions(first, len(self._rings))
@@ -323,7 +325,7 @@ class Rings:
             members = ring.members_of(zone)
             first_index = bisect_left(members, (first_positions[number], first))
             distance = abs(first_index - bisect_left(members, (position, second)))
-            if min(distance, len(members) - distance) <= distance_max:
+            if min(distance, len(members) - distance) <= max_distance:
                 return True
         return False
 
@@ -357,8 +359,9 @@ class Rings:
     def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
         """Return the likely neighbors among these members, of which only the keys are known.
 
-        The result holds the nearest in each direction on each ring, plus one spare, unless known
-        members are nearer. Keys do not reveal zones, so all are assumed to be in this node's zone.
+        For each ring and direction, the result holds enough of the nearest keys to fill the slots,
+        plus one spare, unless known members are nearer. Keys do not reveal zones, so all are
+        assumed to be in this node's zone.
         """
         count = len(self._rings)
         chosen: dict[MemberKey, None] = {}
