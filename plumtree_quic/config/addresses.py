@@ -86,7 +86,7 @@ def _address_problem(text: str, example_port: int) -> str:
 
 
 def _syntax_problem(text: str) -> str:
-    """Return the problem if `text` is not an address at all, but a URL or list, say. Or ""."""
+    """Describe the problem if `text` is not an address at all (such as a URL), or return ""."""
     if is_document(text):
         return "it has several lines or fields; specify one address"
     if reason := placeholder_problem(text):
@@ -212,7 +212,7 @@ def check_seeds(seeds: object) -> tuple[str, ...]:
 
 
 def check_addresses(settings: Settings) -> None:
-    """Validate the addresses in `settings`. `naming` prefixes errors with the value's source."""
+    """Validate the addresses in `settings`. Errors start with the source of the value."""
     node = settings.node
     with settings.naming("listen"):
         parse_address(node.listen)

@@ -187,7 +187,7 @@ def check_path(name: str, value: object) -> str:
         path = None
     if not isinstance(path, str) or not path or "\0" in path:
         raise invalid_argument(name, value, "a path, as a string or pathlib.Path")
-    # Later errors quote the path, so reject a secret that was passed instead of one.
+    # Later errors quote the path, so reject a secret that was passed in place of a path.
     if looks_like_pem(path):
         raise ConfigError(f"{name} contains PEM data, not a file path; see QuicConfig.from_pem")
     if (is_document(path) or redact(path) != path) and not os.path.lexists(path):

@@ -1,4 +1,4 @@
-"""Suggests how to serialize a value, for the error about a payload that is not bytes."""
+"""Suggests how to serialize a payload that is not bytes, for use in the error message."""
 
 import contextlib
 import dataclasses

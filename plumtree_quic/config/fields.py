@@ -19,7 +19,7 @@ def invalid_setting(field: str, value: object, allowed: str) -> ConfigError:
 
 
 def _to_float(value: object) -> object:
-    """Convert an int that cannot overflow a float. Leave other values for the validator."""
+    """Convert an int to a float if it fits. Leave other values for the validator to reject."""
     return float(value) if type(value) is int and value.bit_length() < 1_000 else value
 
 

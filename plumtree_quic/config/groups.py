@@ -13,7 +13,9 @@ _DEFAULT_PERMISSIONS = PERMISSIONS[:3]
 
 
 def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries into permissions, in PERMISSIONS order.
+    """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries. A RIGHT is one of PERMISSIONS.
+
+    Returns each group's permissions, in the order of PERMISSIONS.
 
     Raises:
         ConfigError: An entry is malformed or names an unknown permission.

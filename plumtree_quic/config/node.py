@@ -87,7 +87,7 @@ class NodeSettings:
     cert: str | None = _setting(None, "FILE", "This node's certificate.")
     key: str | None = _setting(None, "FILE", "This node's private key.")
     key_password: str | None = _setting(None, "", "", flag=None, repr=False)
-    """The password of an encrypted key. Environment only: other users can see flags and files."""
+    """The key's password. It has no flag or file key, because other users could read those."""
     ca: str | None = _setting(None, "FILE", "The CA certificates to trust.")
     crl: str | None = _setting(None, "PATH", "CRLs, one from each CA: a file or a directory.")
     crl_on_stale: str = _setting(

@@ -46,7 +46,7 @@ def clean(text: str) -> str:
 
 
 def normalize_text(text: str) -> str:
-    """Clean `text` and normalize its Unicode form and spaces: nodes compare names byte by byte."""
+    """Apply `clean` and normalize Unicode and spaces, because nodes compare names bytewise."""
     return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", clean(text)))
 
 
@@ -152,7 +152,7 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Expanded
         raise
     if path == text or os.path.lexists(path) or not os.path.lexists(text):
         return ExpandedPath(path)
-    advice = f"probably from an earlier version; move it to the expanded path {path!r}"
+    advice = f"probably created by an earlier version; move it to the expanded path {path!r}"
     return ExpandedPath(text, f"using {text!r} literally because it exists, {advice}")
 
 

@@ -15,7 +15,7 @@ _PLAIN_PATTERN = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
 _MAX_WARNINGS = 3
 _REGEX_SYNTAX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
 _LIST_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+(?=\S*[.*])|(?<=\*)\s+")
-# NATS has >, MQTT # and +, AMQP #, and SQL %.
+# Wildcards of other systems: ">" in NATS, "#" and "+" in MQTT, "#" in AMQP and "%" in SQL.
 _FOREIGN_WILDCARD = re.compile(r"(?<![^./])[>#%+](?![^./])|[>#%]+$")
 _UNSUPPORTED_SYNTAX = re.compile(r"[?\[\]{}<]|^!|^/.*\*.*/$|^(?:re|regex|glob):")
 

@@ -14,7 +14,7 @@ MAX_SUBSCRIPTION_PATTERNS = 65_536
 MAX_NODE_SEGMENTS = 524_288
 """The limit on pattern segments across a node's subscriptions. Each takes about 400 bytes."""
 MAX_GUEST_SEGMENTS = 65_536
-"""A separate limit on the segments subscribed by the local clients of each other OS user."""
+"""A separate limit for the local clients of each guest (an OS user other than the node's own)."""
 # Results are cached for this many strings, so that a frequently used topic costs one lookup.
 MAX_CACHED_MATCHES = 1_024
 
@@ -41,7 +41,8 @@ class _Shape:
     Such segments differ only in their prefix and suffix, so one dictionary lookup tests them all.
 
     Attributes:
-        prefix_length, suffix_length: The characters before the first ``*`` and after the last.
+        prefix_length, suffix_length: The number of characters before the first ``*`` and after the
+            last.
         middle: The literals between the wildcards.
     """
 
@@ -91,8 +92,7 @@ class PatternTree(Generic[_T]):
     """A trie that finds the items whose patterns match a string.
 
     Lookup time depends on how many patterns match the leading segments, and on their wildcard
-    shapes. At worst, it is proportional to the segments in all patterns times the segments in the
-    string.
+    shapes. The worst case is O(total pattern segments * segments in the string).
     """
 
     def __init__(self, separator: str = ".") -> None:

@@ -2,8 +2,8 @@
 
 Defaults marked "(guide)" come from the deployment guide of the Rust crate memberlist-plumtree, and
 those marked "(estimate)" have not been measured. A bundle is a signed batch of messages from one
-publisher (their origin). A link is a QUIC connection between two members. Outside a full mesh, a
-node's neighbors are the members next to it on several hash rings.
+publisher (their origin). A link is a QUIC connection between two members. Unless the cluster is a
+full mesh, a node's neighbors are the members next to it on several hash rings.
 """
 
 import os

@@ -1,7 +1,4 @@
-"""Raw setting values with their sources, and their conversion to typed values.
-
-`RawValue` is a value as the user wrote it. The names of its members are public API.
-"""
+"""Raw setting values with their sources, and their conversion to typed values."""
 
 import contextlib
 import difflib
@@ -55,8 +52,8 @@ class RawValue:
 
     Attributes:
         place: The source, such as ``--listen``, ``PLUMTREE_LISTEN`` or a key in a file.
-        subject: The name used in errors. Defaults to `place`; override it if `place` includes
-            the value.
+        subject: What error messages call this value. Defaults to `place`; override it if `place`
+            includes the value.
         note: A warning to log, or "".
     """
 
@@ -145,7 +142,7 @@ class RawValue:
         raise ConfigError(f"{self.subject} is {quote(text)}, which is not {type_name}{hint}")
 
 
-Written = RawValue  # Its name in 0.1.0 and 0.2.0.
+Written = RawValue  # The name of RawValue in releases 0.1.0 and 0.2.0.
 
 
 @functools.cache

@@ -1,6 +1,6 @@
 """A node's effective settings, each with its source: a flag, variable, file key or preset.
 
-The public API calls a source a `place`. A `RawValue` is a raw value together with its source.
+The public API calls a source a `place`.
 """
 
 import contextlib

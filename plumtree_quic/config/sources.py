@@ -1,7 +1,7 @@
 """Merges settings from arguments, environment, file and preset, in that order of precedence.
 
 A setting is identified by its dotted path, such as "linger", "sync.enabled" or "node.listen". Until
-it is parsed, its value is a `RawValue`: the raw value and its source (`place`), for error messages.
+it is parsed, its value is a `RawValue`, which records its source (`place`) for error messages.
 
 `cls` is always `PlumtreeConfig` or a subclass. It is passed in to avoid a circular import.
 """

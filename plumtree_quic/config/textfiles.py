@@ -26,7 +26,7 @@ PIPE_TIMEOUT_S = 5.0
 MAX_TOML_DEPTH = 32
 """The maximum nesting of dotted keys, arrays and inline tables in one TOML statement."""
 MAX_TOML_DOTS = 100_000
-"""The maximum number of dots outside strings and comments. Each can cost tomllib a 1 KB table."""
+"""The maximum number of dots outside strings and comments. tomllib may allocate 1 KB for each."""
 
 # Longer marks come first, because the UTF-32 BOM starts with the UTF-16 BOM.
 _BOMS = (

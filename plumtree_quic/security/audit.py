@@ -40,7 +40,7 @@ KINDS: dict[str, str] = {
     "stored.revoked": "stored messages were not delivered because their signer is now rejected",
     "stored.waiting": "a subscription is waiting for a CRL that covers a stored message's signer",
 }
-"""The event kinds, with their descriptions for the dashboard."""
+"""The event kinds, with their descriptions for the dashboard. "stored" means the message store."""
 
 OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 """Events caused by the operator, which are not logged as warnings."""
@@ -48,8 +48,9 @@ OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 RECORDS_PER_MINUTE = 10
 MAX_SOURCES = 4_096
 MAX_TEXT_CHARACTERS = 300
-# Evidence fields prove that a member signed conflicting messages, and are useless if truncated. The
-# signature of the largest RSA key takes 1,024 characters.
+# These fields hold two conflicting signed messages: the one just received and the one already
+# "held". They prove equivocation, and are useless if truncated. The signature of the largest RSA
+# key takes 1,024 characters.
 MAX_EVIDENCE_CHARACTERS = 8_192
 _EVIDENCE_FIELDS = frozenset({"header", "signature", "held_header", "held_signature"})
 MAX_FILE_BYTES = 16 << 20

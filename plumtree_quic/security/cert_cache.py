@@ -1,9 +1,10 @@
 """Cache of signing certificates, and verification of the messages signed with them.
 
 Three things are signed: bundles (batches of messages from one origin), records (a member's identity
-and addresses) and SWIM state updates. Each names its certificate by a hash, `key_id`, so a cache
-entry is called a key. Entries are retained for as long as messages may refer to them, even after
-the signer rotates its key, leaves or fails. verifier.py fetches missing certificates.
+and addresses) and SWIM state updates. Each refers to its certificate by a hash, `key_id`, so "key"
+in the names below means a cached certificate. Entries are retained for as long as messages may
+refer to them, even after the signer rotates its key, leaves or fails. verifier.py fetches missing
+certificates.
 
 A certificate must be valid at signing time (`signed_at`), so old messages remain valid after it
 expires. An attacker with an expired key can backdate `signed_at`, but such a message ages out like
@@ -46,15 +47,16 @@ LIFETIME_MS = 24 * 3600 * 1000
 MAX_KEYS = 16_384
 """The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
 MAX_KEYS_PER_IDENTITY = 1_000
-"""Stops one identity from evicting all others. Certificates of live members do not count. It is
-high enough for all processes that share an identity to rotate their keys at once.
+"""Stops one identity from evicting all others. Certificates in use by live members are exempt.
+The limit is high enough for all processes that share an identity to rotate their keys at once.
 """
 # Grace period for messages that arrive after the retention window.
 RETENTION_GRACE_S = 60.0
 # A store may keep a bundle 5% longer than its retention period, and verifies it on every replay.
 RETENTION_FACTOR = 1.1
 _CLOCK_SKEW_S = CLOCK_SKEW_MS // 1000
-# The `used_at` of this node's certificate. After a rotation, `expire` sets it to the current time.
+# The `used_at` value of this node's own certificate, which keeps it from being evicted. Once the
+# certificate has been replaced, `expire` resets `used_at` to the current time.
 _IN_USE = float("inf")
 
 
@@ -74,7 +76,7 @@ class SignatureVerdict(Enum):
 
     @property
     def is_strike(self) -> bool:
-        """Whether this verdict proves misbehavior: no honest peer forwards such a message."""
+        """Whether the sender is penalized: no honest peer forwards a message with this verdict."""
         return self is SignatureVerdict.BAD_SIGNATURE
 
 
@@ -85,7 +87,7 @@ class _PathSpan:
     Attributes:
         first_s, last_s: Inclusive bounds, in Unix seconds.
         path: From leaf to trust anchor. Empty if no path is valid during the period.
-        revoked: None until checked.
+        revoked: Whether the path is revoked, or None until that has been checked.
     """
 
     first_s: int
@@ -121,7 +123,11 @@ class CachedCertificate:
 
 @attrs.define
 class KeyCounters:
-    """Counters since node start. `keys_good` and the following fields each count one verdict."""
+    """Counters since node start. The names are `stats()` keys.
+
+    "learnt" and "forgotten" count cache insertions and evictions. `keys_good` and the following
+    fields each count one `SignatureVerdict`.
+    """
 
     keys_signatures_checked: int = 0
     keys_chains_checked: int = 0
@@ -197,8 +203,8 @@ class CertificateCache:
 
     def invalidate_revocation(self) -> None:
         """Discard the cached revocation status of every path."""
-        for key in self._keys.values():
-            for span in key.spans:
+        for entry in self._keys.values():
+            for span in entry.spans:
                 span.revoked = None
 
     # --- certificates ---------------------------------------------------------------------------
@@ -215,32 +221,32 @@ class CertificateCache:
             self._touch(cached, now)
             return True
         try:
-            key = self._parse(tuple(chain))
+            entry = self._parse(tuple(chain))
         except CheckFailed:
             return False
-        span = self._latest_span(key)
-        if span is None or (cached is not None and self._revoked(key, span)):
+        span = self._latest_span(entry)
+        if span is None or (cached is not None and self._revoked(entry, span)):
             return cached is not None
-        key.chain = (chain[0], *self._prune_intermediates(key, span.path))
-        key.used_at = now
-        self._insert(key)
+        entry.chain = (chain[0], *self._prune_intermediates(entry, span.path))
+        entry.used_at = now
+        self._insert(entry)
         return True
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
         """Return the chain to send to a peer that requests `key_id`, leaf first."""
-        key = self._keys.get(key_id)
-        return key.chain if key is not None else None
+        entry = self._keys.get(key_id)
+        return entry.chain if entry is not None else None
 
     def path_of(self, key_id: bytes) -> tuple[x509.Certificate, ...]:
         """Return the path from this certificate to a trust anchor, or () if none is known."""
-        key = self._keys.get(key_id)
-        span = self._latest_span(key) if key is not None else None
+        entry = self._keys.get(key_id)
+        span = self._latest_span(entry) if entry is not None else None
         return span.path if span is not None else ()
 
     def identity_of(self, key_id: bytes) -> NodeId | None:
         """Return the identity in this certificate, or None if it is not cached."""
-        key = self._keys.get(key_id)
-        return key.node_id if key is not None else None
+        entry = self._keys.get(key_id)
+        return entry.node_id if entry is not None else None
 
     def expire(self, now: float, pinned: Collection[bytes] = ()) -> None:
         """Evict certificates that have been unused for slightly longer than the retention window.
@@ -249,12 +255,12 @@ class CertificateCache:
         never evicted.
         """
         self._pinned = pinned
-        for key in list(self._keys.values()):
-            if key.used_at == _IN_USE:
-                if key.key_id != self._local_key_id:
-                    key.used_at = now
-            elif key.used_at + self._ttl_s <= now and not self._is_pinned(key):
-                self._evict(key)
+        for entry in list(self._keys.values()):
+            if entry.used_at == _IN_USE:
+                if entry.key_id != self._local_key_id:
+                    entry.used_at = now
+            elif entry.used_at + self._ttl_s <= now and not self._is_pinned(entry):
+                self._evict(entry)
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -278,42 +284,42 @@ class CertificateCache:
         )
 
     def _prune_intermediates(
-        self, key: CachedCertificate, path: tuple[x509.Certificate, ...]
+        self, entry: CachedCertificate, path: tuple[x509.Certificate, ...]
     ) -> list[bytes]:
         """Drop intermediates that are neither on `path` nor issued by a trusted CA.
 
-        Those off the path let other nodes reach their own anchors during a CA rollover. Returns the
-        remaining intermediates as DER.
+        Intermediates that are not on `path` can still help other nodes reach their own anchors
+        during a CA rollover. Returns the remaining intermediates as DER.
         """
         trusted = (*self._credentials.anchors, *path)
-        leaf, *intermediates = key.certificates
+        leaf, *intermediates = entry.certificates
         useful = [
             cert
             for cert in intermediates
-            if not is_issued_by(cert, cert)  # peers either have a root or do not trust it
+            if not is_issued_by(cert, cert)  # a root adds nothing: peers must already have it
             and (cert in path or any(is_issued_by(cert, issuer) for issuer in trusted))
         ]
-        key.certificates = (leaf, *useful)
+        entry.certificates = (leaf, *useful)
         return [cert.public_bytes(serialization.Encoding.DER) for cert in useful]
 
     # --- eviction ---------------------------------------------------------------------------------
 
-    def _touch(self, key: CachedCertificate, now: float) -> None:
-        if key.key_id != self._local_key_id:
-            key.used_at = now
-        self._keys.move_to_end(key.key_id)
+    def _touch(self, entry: CachedCertificate, now: float) -> None:
+        if entry.key_id != self._local_key_id:
+            entry.used_at = now
+        self._keys.move_to_end(entry.key_id)
 
-    def _insert(self, key: CachedCertificate) -> None:
-        previous = self._keys.get(key.key_id)
+    def _insert(self, entry: CachedCertificate) -> None:
+        previous = self._keys.get(entry.key_id)
         if previous is not None:
             self._remove(previous)
-        siblings = self._by_member.get(key.member, ())
+        siblings = self._by_member.get(entry.member, ())
         if len(siblings) >= MAX_KEYS_PER_IDENTITY:
             evictable = [sibling for sibling in siblings if not self._is_pinned(sibling)]
             if len(evictable) >= MAX_KEYS_PER_IDENTITY:
                 self._evict(min(evictable, key=lambda sibling: sibling.used_at))
-        self._keys[key.key_id] = key
-        self._by_member.setdefault(key.member, []).append(key)
+        self._keys[entry.key_id] = entry
+        self._by_member.setdefault(entry.member, []).append(entry)
         self.counters.keys_learnt += 1
         if len(self._keys) > MAX_KEYS:
             self._evict_oldest()
@@ -321,41 +327,41 @@ class CertificateCache:
     def _evict_oldest(self) -> None:
         """Evict the least recently used certificate that is not pinned."""
         for _ in range(len(self._keys)):
-            key = next(iter(self._keys.values()))
-            if not self._is_pinned(key):
-                self._evict(key)
+            entry = next(iter(self._keys.values()))
+            if not self._is_pinned(entry):
+                self._evict(entry)
                 return
-            self._keys.move_to_end(key.key_id)
+            self._keys.move_to_end(entry.key_id)
 
-    def _is_pinned(self, key: CachedCertificate) -> bool:
-        return key.key_id == self._local_key_id or key.key_id in self._pinned
+    def _is_pinned(self, entry: CachedCertificate) -> bool:
+        return entry.key_id == self._local_key_id or entry.key_id in self._pinned
 
-    def _evict(self, key: CachedCertificate) -> None:
-        self._remove(key)
+    def _evict(self, entry: CachedCertificate) -> None:
+        self._remove(entry)
         self.counters.keys_forgotten += 1
 
-    def _remove(self, key: CachedCertificate) -> None:
-        del self._keys[key.key_id]
-        siblings = self._by_member[key.member]
-        siblings.remove(key)
+    def _remove(self, entry: CachedCertificate) -> None:
+        del self._keys[entry.key_id]
+        siblings = self._by_member[entry.member]
+        siblings.remove(entry)
         if not siblings:
-            del self._by_member[key.member]
+            del self._by_member[entry.member]
 
     # --- path validation --------------------------------------------------------------------------
 
-    def _span_at(self, key: CachedCertificate, at_s: int) -> _PathSpan:
+    def _span_at(self, entry: CachedCertificate, at_s: int) -> _PathSpan:
         """Return the path that is valid at `at_s`, cached until the trust anchors change.
 
         The result can only change when one of the certificates becomes valid or expires.
         """
-        if key.generation != self._generation:
-            key.generation = self._generation
-            key.spans.clear()
-        for span in key.spans:
+        if entry.generation != self._generation:
+            entry.generation = self._generation
+            entry.spans.clear()
+        for span in entry.spans:
             if span.first_s <= at_s <= span.last_s:
                 return span
         self.counters.keys_chains_checked += 1
-        leaf, *issuers = key.certificates
+        leaf, *issuers = entry.certificates
         anchors = self._credentials.anchors
         when = datetime.datetime.fromtimestamp(at_s, datetime.UTC)
         try:
@@ -368,32 +374,32 @@ class CertificateCache:
         first_s = max((item for item in boundaries if item <= at_s), default=at_s)
         last_s = min((item for item in boundaries if item > at_s), default=at_s + 1) - 1
         span = _PathSpan(first_s, last_s, path)
-        key.spans.append(span)
+        entry.spans.append(span)
         return span
 
-    def _latest_span(self, key: CachedCertificate) -> _PathSpan | None:
+    def _latest_span(self, entry: CachedCertificate) -> _PathSpan | None:
         """Return the most recent span with a valid path, or None if there has never been one."""
-        until_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, key.not_after_s)
+        until_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, entry.not_after_s)
         candidate_times_s = {until_s}
-        for cert in (*key.certificates[1:], *self._credentials.anchors):
+        for cert in (*entry.certificates[1:], *self._credentials.anchors):
             end_s = _unix_seconds(cert.not_valid_after_utc)
-            if key.not_before_s <= end_s < until_s:
+            if entry.not_before_s <= end_s < until_s:
                 candidate_times_s.add(end_s)
         for end_s in sorted(candidate_times_s, reverse=True):
-            span = self._span_at(key, max(end_s, key.not_before_s))
+            span = self._span_at(entry, max(end_s, entry.not_before_s))
             if span.path:
                 return span
         return None
 
-    def _has_usable_path(self, key: CachedCertificate) -> bool:
-        span = self._latest_span(key)
-        return span is not None and not self._revoked(key, span)
+    def _has_usable_path(self, entry: CachedCertificate) -> bool:
+        span = self._latest_span(entry)
+        return span is not None and not self._revoked(entry, span)
 
-    def _revoked(self, key: CachedCertificate, span: _PathSpan) -> bool:
+    def _revoked(self, entry: CachedCertificate, span: _PathSpan) -> bool:
         if self._is_revoked is None:
             return False
         if span.revoked is None:
-            span.revoked = self._is_revoked(span.path or key.certificates[:1], key.node_id)
+            span.revoked = self._is_revoked(span.path or entry.certificates[:1], entry.node_id)
         return span.revoked
 
     # --- signature checks -------------------------------------------------------------------------
@@ -441,29 +447,29 @@ class CertificateCache:
             return SignatureVerdict.TOO_OLD
         if signed.signed_at > self._wall_ms() + CLOCK_SKEW_MS:
             return SignatureVerdict.TOO_NEW
-        key = self._keys.get(signed.key_id)
-        if key is None:
+        entry = self._keys.get(signed.key_id)
+        if entry is None:
             return SignatureVerdict.UNKNOWN_KEY
-        member = key.member
+        member = entry.member
         if signed.instance:
             # One certificate covers all instances of its identity.
-            member = member_key(key.node_id.with_instance(signed.instance))
+            member = member_key(entry.node_id.with_instance(signed.instance))
         if member != claimed_signer:
             return SignatureVerdict.UNTRUSTED
         at_s = signed.signed_at // 1000
         # A signature can predate its certificate if the signer's clock is slightly behind the CA's.
-        span = self._span_at(key, min(max(at_s, key.not_before_s), key.not_after_s))
-        if self._revoked(key, span):
+        span = self._span_at(entry, min(max(at_s, entry.not_before_s), entry.not_after_s))
+        if self._revoked(entry, span):
             return SignatureVerdict.REVOKED
-        if not key.not_before_s - _CLOCK_SKEW_S <= at_s <= key.not_after_s:
+        if not entry.not_before_s - _CLOCK_SKEW_S <= at_s <= entry.not_after_s:
             return SignatureVerdict.OUT_OF_DATES
         if not span.path:
             return SignatureVerdict.UNTRUSTED
         self.counters.keys_signatures_checked += 1
         (header, body), context = signed.signed_parts, self._context[kind]
-        if not verify(key.public_key, signed.algorithm, context, header, body, signed.signature):
+        if not verify(entry.public_key, signed.algorithm, context, header, body, signed.signature):
             return SignatureVerdict.BAD_SIGNATURE
-        self._touch(key, now)
+        self._touch(entry, now)
         return SignatureVerdict.GOOD
 
     def _count(self, verdict: SignatureVerdict) -> SignatureVerdict:

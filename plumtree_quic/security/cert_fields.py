@@ -106,18 +106,18 @@ def _split_attributes(text: str) -> list[str]:
             parts.append(token)
         else:
             parts[-1] += token
-    merged: list[str] = []
+    attributes: list[str] = []
     for part in parts:
-        if not merged or _ATTRIBUTE.fullmatch(part[1:]):
-            merged.append(part.lstrip(",;+\n"))
+        if not attributes or _ATTRIBUTE.fullmatch(part[1:]):
+            attributes.append(part.lstrip(",;+\n"))
         else:
-            merged[-1] += part
-    return [part.strip(" \t\n,;") for part in merged if part.strip(" \t\n,;")]
+            attributes[-1] += part
+    return [part.strip(" \t\n,;") for part in attributes if part.strip(" \t\n,;")]
 
 
 def _unescape(value: str) -> str:
     if re.fullmatch(r"#(?:[0-9A-Fa-f]{2}){2,}", value):
-        tag, _, *content = bytes.fromhex(value[1:])  # a short DER string
+        tag, _, *content = bytes.fromhex(value[1:])  # a DER string with a one-byte length
         return bytes(content).decode("utf-16-be" if tag == 0x1E else "utf-8", "replace")
     if len(value) > 1 and value[0] == value[-1] == '"':
         value = value[1:-1].replace('""', '"')

@@ -50,7 +50,8 @@ def find_paths(
     """
     issuers = {cert.issuer for cert in (leaf, *chain)}
     candidates = [cert for cert in anchors if cert.subject in issuers]
-    # Comparing names rejects most chains from other CAs at a tenth of the cost of a validation.
+    # Comparing names first rejects most chains from other CAs, for a tenth of the cost of
+    # validation.
     reason = "" if candidates else "not issued by a trusted CA"
     found = False
     for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), MAX_ATTEMPTS):
@@ -71,7 +72,7 @@ def find_paths(
 def _candidate_sets(
     chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> Iterator[tuple[Sequence[x509.Certificate], Sequence[x509.Certificate]]]:
-    """Yield the (intermediates, anchors) to try: first all of them, then each alternative."""
+    """Yield (intermediates, anchors) pairs: all certificates first, then one per subject name."""
     if not anchors:
         return
     yield chain, anchors

@@ -23,12 +23,12 @@ __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
 CRL_DAYS = 30
-"""Long enough that renewal is no burden, but short enough that an overdue CRL is noticed."""
+"""The default CRL lifetime: renewal is rare, but an overdue CRL is still noticed."""
 CA_DAYS = 3650
 """Longer than any development cluster is likely to live."""
 MAX_DAYS = 3650
 
-# Assumed maximum clock skew between machines that share a development CA.
+# Certificates are backdated by this much, to allow for clock skew between machines.
 _BACKDATE = datetime.timedelta(minutes=5)
 
 
@@ -338,7 +338,7 @@ def check_name(name: str) -> None:
         raise ConfigError("name 'ca' is reserved for the CA's own files; choose another")
     if "/" in name:
         raise ConfigError(f"name {name!r}: '/' is not allowed; a name is one path segment")
-    # `is_plain` means that the ID has only the characters and length that release 0.1.0 accepts.
+    # `is_plain` means valid in release 0.1.0, which allows fewer characters and shorter IDs.
     if not NodeId.parse(f"spiffe://dev/node/{name}").is_plain:
         raise ConfigError(
             f"name {name!r:.80} must have at most 110 lower-case letters, digits, '.', '_' or '-'"

@@ -52,7 +52,7 @@ MAX_CLUSTER_BYTES = 64
 MAX_FILE_BYTES = 1 << 20
 """The maximum size of a certificate, key or CA file."""
 TOO_LARGE = "is too large to sign with"
-"""Part of the warning about an oversized chain. `plumtree-quic config check` matches on it."""
+"""Part of the warning about an oversized chain. `plumtree-quic config check` searches for it."""
 MAX_CAS = 1_024
 """The maximum number of certificates in `ca_path`. The Web PKI has about 150 roots."""
 
@@ -175,9 +175,11 @@ class QuicConfig:
         if self._crl_path is not None:
             self._crls = read_crls(self._crl_path), ""
         contents, key_status = self._read_files(PIPE_TIMEOUT_S)
-        notices = _key_mode_warnings(key_path, key_status)
+        file_warnings = _key_mode_warnings(key_path, key_status)
         file_names = (cert_path, key_path, ca_path)
-        self._load(contents, file_names, key_password, trust_domain, cluster, notices, crl_on_stale)
+        self._load(
+            contents, file_names, key_password, trust_domain, cluster, file_warnings, crl_on_stale
+        )
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "QuicConfig":
@@ -255,16 +257,17 @@ class QuicConfig:
         """Reread the files and apply any valid changes. Never raises.
 
         The CRLs come from the last `read_crls` call. Some tools rewrite the files in place, one at
-        a time, so a regression (a missing CA or an unusable CRL) is applied only after two
-        consecutive reads agree.
+        a time, so a change for the worse (a missing CA or an unusable CRL) is applied only after
+        two consecutive reads agree.
 
         Args:
             previous: The snapshot returned by the previous call.
             validate: Can also reject the new credentials.
 
         Returns:
-            A snapshot, which equals `previous` if nothing changed, and a problem or "". The problem
-            explains why a restart with these files would fail or miss revocations.
+            A snapshot of the files, which equals `previous` if nothing changed, and a problem
+            description or "". The description explains why a node restarted with these files would
+            fail or miss revocations.
         """
         if self._paths is None:
             return None, ""
@@ -276,13 +279,13 @@ class QuicConfig:
             return str(error), str(error)
         if contents != self._contents:
             try:
-                other = self._with_contents(contents, validate)
+                candidate = self._with_contents(contents, validate)
             except ConfigError as error:
                 self._apply_crls_only(validate)
                 return contents, str(error)
-            if contents != previous and other._is_regression_from(self):
+            if contents != previous and candidate._is_regression_from(self):
                 return contents, ""
-            self._adopt(other)
+            self._adopt(candidate)
         unusable = self._credentials.revocation.unusable
         return contents, contents.crl_error or "".join(unusable[:1]) or self._ca_problem
 
@@ -292,9 +295,9 @@ class QuicConfig:
         previous, self._last_polled_crls = self._last_polled_crls, contents.crls
         if contents != self._contents:
             with contextlib.suppress(ConfigError):
-                other = self._with_contents(contents, validate)
-                if contents.crls == previous or not other._is_regression_from(self):
-                    self._adopt(other)
+                candidate = self._with_contents(contents, validate)
+                if contents.crls == previous or not candidate._is_regression_from(self):
+                    self._adopt(candidate)
 
     @property
     def ca_problem(self) -> str:
@@ -320,8 +323,8 @@ class QuicConfig:
     ) -> "QuicConfig":
         """Return a validated copy with new file contents. Raises CredentialsError."""
         old, cert_name = self._credentials, self._file_names[0]
-        other = QuicConfig.__new__(QuicConfig)
-        other._load(
+        candidate = QuicConfig.__new__(QuicConfig)
+        candidate._load(
             contents,
             self._file_names,
             self._key_password,
@@ -332,17 +335,17 @@ class QuicConfig:
             crl_on_stale=self._crl_on_stale,
             previous=old.revocation,
         )
-        if other.node_id != old.node_id:
+        if candidate.node_id != old.node_id:
             raise CredentialsError(
-                f"{cert_name} now names {other.node_id}, but this node is {old.node_id}; a "
+                f"{cert_name} now names {candidate.node_id}, but this node is {old.node_id}; a "
                 "running node cannot change its identity: restart it"
             )
         if validate is not None:
             try:
-                validate(other._credentials)
+                validate(candidate._credentials)
             except ConfigError as error:
                 raise CredentialsError(f"{cert_name} cannot be used: {error}")
-        return other
+        return candidate
 
     def _adopt(self, other: "QuicConfig") -> None:
         self._contents, self._credentials = other._contents, other._credentials
@@ -408,7 +411,7 @@ class QuicConfig:
         key_password: str | bytes | None,
         trust_domain: str | None,
         cluster: str,
-        notices: tuple[str, ...] = (),
+        file_warnings: tuple[str, ...] = (),
         crl_on_stale: str = "open",
         *,
         generation: int = 1,
@@ -432,7 +435,7 @@ class QuicConfig:
                 f"{key_name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
             )
         anchors, skipped = load_anchors(contents.ca, ca_name, key_password)
-        notices += skipped
+        file_warnings += skipped
         leaf, chain = _split_chain(certificates, key, cert_name, key_name)
         try:
             node_id, path = _validate(leaf, chain, anchors, trust_domain)
@@ -440,9 +443,9 @@ class QuicConfig:
             message = explain(failed, leaf, chain, anchors, cert_name, ca_name)
             raise CredentialsError(message) from None
         if previous is None and (problem := chain_size_problem(leaf, chain)):
-            notices += (f"{cert_name} {TOO_LARGE}; {problem}",)
+            file_warnings += (f"{cert_name} {TOO_LARGE}; {problem}",)
             # Also use `warnings`: scripts that only validate files often do not configure logging.
-            warnings.warn(notices[-1], stacklevel=3)
+            warnings.warn(file_warnings[-1], stacklevel=3)
         revocation = Revocation.load(
             contents.crls, anchors, intermediates=path[1:], on_stale=crl_on_stale, previous=previous
         )
@@ -465,9 +468,9 @@ class QuicConfig:
         )
         self._contents = self._last_read = contents
         self._file_names = file_names
-        self.warnings = notices
+        self.warnings = file_warnings
         """Non-fatal problems with the files. Each has been logged."""
-        for warning in notices:
+        for warning in file_warnings:
             logger.warning("%s", warning, extra={"event": "credentials.warning"})
 
     @property
@@ -497,9 +500,9 @@ class QuicConfig:
 def _require_path(name: str, path: str | None) -> str:
     if path is None:
         raise ConfigError(
-            f"PLUMTREE_{name.upper()} is not set; set it, --{name} FILE, or {name} in the [node] "
-            "table of a configuration file; for development certificates run: plumtree-quic certs "
-            "NAME"
+            f"PLUMTREE_{name.upper()} is not set; set it, pass --{name} FILE, or set {name} in the "
+            "[node] table of a configuration file; for development certificates run: plumtree-quic "
+            "certs NAME"
         )
     return path
 
@@ -561,7 +564,7 @@ def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]
     if not mode & ~allowed & 0o777:
         return ()
     return (
-        f"{key_path} is open to other users (mode {mode:04o}); run: chmod 600 "
+        f"{key_path} is accessible to other users (mode {mode:04o}); run: chmod 600 "
         f"{key_path} (in Kubernetes: defaultMode: 0400 on the volume, and an fsGroup)",
     )
 
@@ -662,10 +665,10 @@ def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]
     from plumtree_quic.wire.signed import MAX_ADDRESS_BYTES, POLICY_DIGEST_BYTES, build_record
 
     key = public_key_of(leaf)
-    # the longest ECDSA signature (P-521)
+    # 139 bytes is the longest ECDSA signature (P-521).
     signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139
     try:
-        # Assume the maximum length for all other fields.
+        # Build a record with every other field at its maximum length, and see whether it fits.
         build_record(
             node_id=parse_identity(leaf, None).with_instance("x" * MAX_INSTANCE_BYTES),
             epoch=1 << 40,

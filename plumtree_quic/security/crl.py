@@ -22,7 +22,7 @@ from plumtree_quic.security.issuers import Signature, normalize_name
 
 MAX_CRL_FILE_BYTES = 4 << 20
 MAX_FILES = 256
-# The totals over all files are limited because a running node rereads them every second.
+# Limits on all files combined, because a running node rereads them every second.
 MAX_TOTAL_BYTES = 16 << 20
 MAX_CRLS = 1_024
 
@@ -40,9 +40,9 @@ class Crl:
         key_id: The authority key identifier, if present.
         scope: The issuing distribution point, if present.
         number: The CRL number, or 0.
-        defect: Why this CRL cannot prove that a certificate is unrevoked, or "". The revocations
-            that it lists still apply.
-        series: A key that is equal for successive editions of the same CRL: its scope and defect.
+        defect: Why a certificate that this CRL does not list may still be revoked, or "". The
+            revocations that it does list still apply.
+        series: The scope and defect, which together identify successive versions of the same CRL.
         digest: A hash of the issuer and the serial numbers.
         signer: The CA that signed it, once known.
     """
@@ -136,7 +136,8 @@ class Crl:
             names = _distribution_point_names(scope)
         for point in extension_of(certificate, x509.CRLDistributionPoints) or ():
             if point.crl_issuer is None and (not names or names & _distribution_point_names(point)):
-                # A point that is limited to some reasons leaves other revocations to other CRLs.
+                # If the distribution point covers only some revocation reasons, other CRLs are
+                # needed.
                 return point.reasons is None
         return not names
 
@@ -213,7 +214,9 @@ def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
         if len(files) > MAX_FILES:
             raise CredentialsError(f"{path} (crl_path) contains more than {MAX_FILES} files")
         if not files:
-            raise CredentialsError(f"{path} (crl_path) contains no CRL; add one, even an empty one")
+            raise CredentialsError(
+                f"{path} (crl_path) contains no CRL; add one, even if it is empty"
+            )
         contents = []
         remaining = MAX_TOTAL_BYTES
         for file in files:
@@ -228,7 +231,7 @@ def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
             contents.append((str(file), content))
     except FileNotFoundError as error:
         raise CredentialsError(
-            f"{error.filename or path} (crl_path) does not exist; for a development CA: "
+            f"{error.filename or path} (crl_path) does not exist; for a development CA, run: "
             "plumtree-quic certs revoke --out DIR"
         ) from None
     except OSError as error:
@@ -237,7 +240,7 @@ def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
 
 
 def _files_in(directory: Path) -> list[Path]:
-    # Skip hidden files: tools write to one first and rename it when it is complete.
+    # Skip hidden files: tools write to a hidden file first and rename it when it is complete.
     return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
 
 

@@ -193,32 +193,32 @@ def _explain_chain(
     reason: str,
 ) -> str:
     """Explain why `leaf` has no path to a trust anchor. `reason` is OpenSSL's error."""
-    current, remaining = leaf, list(chain)
+    cert, remaining = leaf, list(chain)
     path = [leaf]
     while True:
         try:
-            algorithm = current.signature_hash_algorithm
+            algorithm = cert.signature_hash_algorithm
         except UnsupportedAlgorithm:
             return f"was signed with an unsupported algorithm; {REISSUE_HINT}"
         prefix = ""
-        if current is not leaf:
-            prefix = f"chains through {_format_name(current.subject)}, which "
+        if cert is not leaf:
+            prefix = f"chains through {_format_name(cert.subject)}, which "
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
             return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
-        candidates = [ca for ca in (*anchors, *remaining) if ca.subject == current.issuer]
-        issuer = next((ca for ca in candidates if is_issued_by(current, ca)), None)
+        candidates = [ca for ca in (*anchors, *remaining) if ca.subject == cert.issuer]
+        issuer = next((ca for ca in candidates if is_issued_by(cert, ca)), None)
         if issuer is None:
             if candidates:
                 return (
-                    f"{prefix}names {_format_name(current.issuer)} as its issuer, but that CA in "
+                    f"{prefix}names {_format_name(cert.issuer)} as its issuer, but that CA in "
                     f"{ca_name} has a different key (two CAs share this name); use the issuing CA "
                     f"as ca_path, or {REISSUE_HINT}"
                 )
-            if current.subject == current.issuer:
+            if cert.subject == cert.issuer:
                 return f"{prefix}is self-signed, not issued by a CA in {ca_name}; {REISSUE_HINT}"
             anchor_names = ", ".join(_format_name(ca.subject) for ca in anchors[:4])
             return (
-                f"{prefix}was issued by {_format_name(current.issuer)}, which is not in {ca_name} "
+                f"{prefix}was issued by {_format_name(cert.issuer)}, which is not in {ca_name} "
                 f"(it contains {anchor_names}); use that CA as ca_path, add missing intermediates, "
                 f"or {REISSUE_HINT}"
             )
@@ -228,7 +228,7 @@ def _explain_chain(
         path.append(issuer)
         if issuer in anchors or issuer not in remaining:
             return _explain_path(path, ca_name, reason)
-        current = issuer
+        cert = issuer
         remaining.remove(issuer)
 
 

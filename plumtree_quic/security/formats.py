@@ -46,7 +46,7 @@ _WRONG_FILE_HINTS = {
         "have your CA sign it, and use the certificate that it returns",
     ),
     "PRIVATE KEY": ("a private key", "cert and key swapped?"),
-    "PUBLIC KEY": ("a public key", "use the private key and the certificate that belong to it"),
+    "PUBLIC KEY": ("a public key", "use the matching private key and certificate"),
     "CERTIFICATE": ("a certificate", "cert and key swapped?"),
     "PKCS7": ("certificates (PKCS#7)", "cert and key swapped?"),
     "CRL": ("a CRL", "pass it as crl_path"),
@@ -192,7 +192,7 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
     """Return the DER of every CRL in a file, including damaged ones for the parser to report.
 
     Other files, such as a README or a certificate, yield nothing. Unknown binary content counts as
-    a damaged CRL, as does text in a file that is named like a CRL.
+    a damaged CRL, and so does non-PEM text in a file with a CRL extension such as ``.crl``.
     """
     content = _unwrap(content)
     if _BEGIN in content:
@@ -294,7 +294,7 @@ def _describe_mismatch(blocks: Sequence[_Block], content_type: str) -> str:
 # --- DER ------------------------------------------------------------------------------------------
 
 _PKCS7_SIGNED_DATA_OID = bytes.fromhex("06092a864886f70d010702")
-_REJECTED_USES_TAG = 0xA0  # in OpenSSL's trust settings
+_REJECTED_USES_TAG = 0xA0  # the list of rejected uses in OpenSSL's trust settings
 _PKCS12_VERSION = b"\x02\x01\x03\x30"
 _KUBERNETES_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
 _JAVA_KEYSTORE_MAGIC = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")

@@ -29,7 +29,7 @@ MAX_CHAIN_BYTES = 16_384
 MIN_RSA_BITS = 2048
 MAX_RSA_BITS = 4096
 MAX_RSA_EXPONENT = 1 << 32
-"""Keys normally use 65537 or 3. An exponent as long as the modulus verifies 60 times slower."""
+"""Keys normally use 65537 or 3. A modulus-sized exponent makes verification 60 times slower."""
 OWN_IDENTITY = "that is our own identity"
 """The failure reason if the peer has our NodeId: this node dialed itself or its key was copied."""
 
@@ -79,13 +79,17 @@ _WRONG_PROTOCOL = "is this a plumtree-quic node?"
 _STEPS = (
     (1, "handshake messages are well-formed and in order", _WRONG_PROTOCOL),
     (2, "application protocol and transport parameters", _WRONG_PROTOCOL),
-    (3, "the acceptor requests our certificate", "the peer must require client certificates"),
+    (3, "the server requests our certificate", "the peer must require client certificates"),
     (4, "a certificate was sent and parses", "configure a certificate on the peer"),
     (5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"),
     (6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"),
     (7, "the peer holds the private key", "the peer's key does not match its certificate"),
     (8, "validity dates", "issue a new certificate, or set the clock"),
-    (9, "chain to our CA and key usages", "issue it from the same CA, with both usages"),
+    (
+        9,
+        "chain to our CA and key usages",
+        "issue it from the same CA, with serverAuth and clientAuth",
+    ),
     (
         10,
         "exactly one identity in our trust domain",
@@ -96,7 +100,7 @@ _STEPS = (
         "not revoked",
         "issue a new certificate; with crl_on_stale 'closed', also check that the CRLs are current",
     ),
-    (12, "identity is expected and admitted", "dial the right address, or admit it"),
+    (12, "identity is expected and admitted", "dial the right address, or allow it in the policy"),
     (13, "handshake finished with an identity", _WRONG_PROTOCOL),
 )
 CHECKS = tuple(ValidationStep(*step) for step in _STEPS)
@@ -285,7 +289,8 @@ def _check_usages(leaf: x509.Certificate) -> None:
 def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     """Step 10: return the single URI in the subjectAltName as a NodeId.
 
-    A `trust_domain` of None accepts any domain: the node's own certificate defines it.
+    If `trust_domain` is None, any domain is accepted. This is for the node's own certificate, which
+    defines the domain.
 
     Raises:
         CheckFailed: There is not exactly one URI, or it is malformed or in another trust domain.
@@ -316,8 +321,8 @@ def check_expected_peer(node_id: NodeId, local_id: NodeId | None, dialed_id: Nod
     """Step 12, first part: check that the peer is the node we dialed, and not this node itself.
 
     `local_id` is None if other processes (instances) may share our identity. `dialed_id` is None to
-    accept any peer. Its instance name is checked after the handshake, against the peer's Hello
-    frame.
+    accept any peer. Any instance name in `dialed_id` is checked after the handshake, against the
+    peer's Hello frame.
 
     Raises:
         CheckFailed: The peer is unexpected. If it has our NodeId, the reason is OWN_IDENTITY.

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from plumtree_quic.security.cert_fields import attributes_of
 
-# The number of CAs for which a signature caches its verification result.
+# The maximum number of verification results (one per CA) that a `Signature` caches.
 MAX_CACHED_RESULTS = 1_024
 
 
@@ -96,7 +96,7 @@ def _issuer_of(
     """Return the trust anchor that issued `certificate`. A trusted root is its own issuer."""
     name = normalize_name(certificate.issuer)
     candidates = [ca for ca in anchors if normalize_name(ca.subject) == name]
-    # Prefer a root to a cross-certificate with the same key, which is only an alternative path.
+    # Prefer a root to a cross-certificate with the same key, which only adds an alternative path.
     candidates.sort(key=lambda ca: (ca != certificate, ca.subject != ca.issuer))
     with suppress(UnsupportedAlgorithm, ValueError):
         signature = Signature(certificate)

@@ -39,8 +39,8 @@ segment and ``**`` matches one or more segments. The separator is ``/`` in ident
 topics and handlers. Denied identities are matched case-insensitively.
 
 Several processes (instances) can share one identity, and all of them have the same permissions.
-Only ``deny_certificates`` can name a single instance, and that process can rejoin under another
-instance name.
+Only ``deny_certificates`` can name a single instance, but a denied process can still rejoin under
+another instance name.
 """
 
 import hashlib
@@ -62,8 +62,8 @@ from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_pat
 
 __all__ = ["ACTIONS", "Policy", "Rule"]
 
-# Decisions are cached so that a batch of messages costs one lookup. Only authenticated members are
-# looked up.
+# Decisions are cached so that a batch of messages costs one lookup. Only authenticated members can
+# add entries to the cache.
 MAX_DECISIONS = 65_536
 
 logger = logging.getLogger("plumtree_quic")
@@ -154,7 +154,7 @@ class Policy:
         return all(self._may(node_id, "publish", topic) for topic in topics)
 
     def may_call(self, node_id: NodeId, handler: str) -> bool:
-        """Whether `node_id` may send requests to `handler`. The name "" denotes the delegate."""
+        """Whether `node_id` may send requests to `handler` ("" for the application's delegate)."""
         return self._may(node_id, "call", handler)
 
     def may_serve(self, node_id: NodeId, handler: str) -> bool:

@@ -123,15 +123,17 @@ def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_de
                 raise ConfigError(problem)
             warnings.append(problem)
         elif re.search(r"[-_]\.\*", pattern):  # probably meant as a regular expression
-            warnings.append(f"{prefix} needs a literal dot; write {pattern.replace('.*', '*')!r}")
+            warnings.append(
+                f"{prefix} treats the dot literally; write {pattern.replace('.*', '*')!r}"
+            )
     actions = frozenset(_parse_strings(table["may"], f"{label}.may"))
     if unknown := actions.difference(ALL_ACTIONS):
         choices = ", ".join(ALL_ACTIONS)
         raise ConfigError(f"{label}.may: {quote(min(unknown))} is not one of {choices}")
     if "topics" in table and "publish" not in actions:
-        raise ConfigError(f"{label}.topics applies only to 'publish'; add it to may")
+        raise ConfigError(f"{label}.topics applies only to 'publish'; add that to `may`")
     if "handlers" in table and actions.isdisjoint(RPC_ACTIONS):
-        raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to may")
+        raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to `may`")
     return Rule(
         # A stray capital letter must not defeat a deny rule.
         tuple(identity.lower() for identity in identities) if is_deny else identities,
@@ -172,7 +174,7 @@ def _warn_about_public_handlers(
     is_private = compile_patterns(private).find
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():
-            # Build sample names that the pattern matches, treating * as a literal character.
+            # Build sample names that the pattern matches. Each * is left in as a placeholder.
             examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
             if pattern.strip("*") and not all(map(is_private, examples)):
                 warnings.append(
@@ -198,7 +200,7 @@ def _unmatchable_reason(pattern: str) -> str:
                 "wildcards are * and **"
             )
         if segment.startswith(".*"):
-            return f"a bare * matches any characters; write {pattern.replace('.*', '*')!r}"
+            return f"* needs no dot to match any text; write {pattern.replace('.*', '*')!r}"
     return ""
 
 

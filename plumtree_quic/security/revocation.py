@@ -47,8 +47,8 @@ class Revocation:
         crls: The CRLs in the files, plus earlier ones that have not been superseded.
         problems: Warnings for the operator. None of them prevents a node from starting.
         unusable: The subset of `problems` that would cause a restarted node to miss revocations.
-        unread: Error messages by file name, for damaged files that have never been read. Such a
-            file might revoke any certificate, so no chain counts as good.
+        unread: Error messages by file name, for damaged files that have never been parsed
+            successfully. Such a file might revoke any certificate, so no chain counts as good.
     """
 
     crls: tuple[Crl, ...] = ()
@@ -98,7 +98,8 @@ class Revocation:
         if certificate in self.anchors:
             # A root can revoke itself.
             return crl.is_signed_by(certificate)
-        # The issuer was removed from ca_path, so compare by name. Stored messages outlive CAs.
+        # The issuer was removed from ca_path (stored messages outlive CAs), so accept a match by
+        # name, unless the CRL was signed by a CA that is still trusted.
         return crl.signer not in self.anchors
 
     def _unknown_reason(
@@ -140,7 +141,7 @@ class Revocation:
             files: The result of `read_crls`, or empty if no CRLs are configured.
             intermediates: The node's own intermediates. A CRL from any other CA is verified when a
                 peer presents that CA's certificate.
-            on_stale: See `ON_STALE`.
+            on_stale: See `ON_STALE_CHOICES`.
             previous: The state so far. Each of its CRLs stays in use until it is superseded, so a
                 damaged, deleted or rolled-back file never lifts a revocation.
         """
@@ -168,7 +169,8 @@ class Revocation:
             crls.append(old)
             if old.source not in damaged:
                 problem = "was rolled back" if is_rolled_back else "a CRL has disappeared"
-                # The CRL of a retired intermediate is expected to disappear from a shared file.
+                # When an intermediate CA is retired, its CRL is expected to disappear from a file
+                # that holds several CRLs, so that is only a warning.
                 is_error = is_trusted or is_rolled_back or old.source not in file_names
                 (unusable if is_error else warnings).append(
                     f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
@@ -243,7 +245,7 @@ def _not_superseded(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tupl
     current = set(loaded)
 
     def supersedes(new: Crl, old: Crl) -> bool:
-        # One previous CRL can supersede another, so that repeated rollbacks do not accumulate CRLs.
+        # A previous CRL can also supersede another, so that CRLs do not pile up after rollbacks.
         if new in current:
             return new.issue_order >= old.issue_order and _can_supersede(new, old)
         return new.issue_order > old.issue_order and _can_supersede(new, old)

@@ -49,7 +49,10 @@ class Rule:
         return trees
 
     def concerns(self, node_id: NodeId, action: str, topic: str | None) -> bool:
-        """Whether the rule matches `node_id` doing `action` on a topic or handler (None: any)."""
+        """Whether the rule applies when `node_id` performs `action`.
+
+        `topic` is a topic or handler name. None matches any name.
+        """
         path = node_id.path.lower() if self.ignores_case else node_id.path
         if action not in self.may or not self._trees["identities"].find(path):
             return False

@@ -1,9 +1,9 @@
 """Verifies incoming frames before they reach the protocol core. Performs no I/O.
 
 Frames carry signed bundles (message batches), member records and SWIM state updates. The driver
-passes every decoded frame to `admit` and hands the result to the core. A frame signed with an
-unknown certificate waits in a bounded queue while the certificate is requested over the same link.
-The peer must have the certificate, because it verified the frame itself.
+(the I/O layer) passes every decoded frame to `admit` and hands the result to the core. A frame
+signed with an unknown certificate waits in a bounded queue while the certificate is requested over
+the same link. The peer must have the certificate, because it verified the frame itself.
 
 An invalid signature earns the link a strike (a penalty point), because no honest peer forwards one.
 Other rejections (unknown, expired or revoked certificates, future timestamps) are only counted,
@@ -92,8 +92,8 @@ class UnsignedChecker:
 def _strip_relayed(frame: Frame, peer_key: MemberKey) -> Frame | None:
     """Filter a frame from a peer that may not relay. Return None if nothing is left.
 
-    Only bundles, announcements and digest entries that originate at the peer pass. DigestHashes
-    frames are queries, so they pass unchanged.
+    Only bundles, announcements and digest entries that originate at the peer are kept. DigestHashes
+    frames are only queries, so they are not filtered.
     """
     match frame:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
@@ -139,7 +139,11 @@ class AdmitResult:
 
 @attrs.define
 class VerifierCounters:
-    """Counters since node start. The names are `stats()` keys, in which "gate" is the verifier."""
+    """Counters since node start. The names are `stats()` keys, in which "gate" is the verifier.
+
+    The first three count frames that were queued to wait for a certificate, that timed out, and
+    that were dropped because the queue was full. "asked" means requested from a peer.
+    """
 
     gate_waited: int = 0
     gate_wait_expired: int = 0
@@ -175,7 +179,7 @@ class MessageVerifier:
     Args:
         checker: Checks signatures.
         seen: Whether every message of a bundle was already delivered or rejected. Such a duplicate
-            is not verified, because it can only affect the shape of its origin's tree.
+            is not verified, because it can only affect the shape of its origin's broadcast tree.
         differs: Whether a duplicate differs from the local copy. If so, it is verified: either the
             peer forged it or the origin equivocated (reused a sequence number).
     """
@@ -290,7 +294,7 @@ class MessageVerifier:
     def _check(
         self, check: Callable[[_Signed, float], SignatureVerdict], item: _Signed, now: float
     ) -> SignatureVerdict:
-        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the signer."""
+        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies this instance."""
         verdict, policy = check(item, now), self._policy
         if verdict is SignatureVerdict.GOOD and item.instance and policy is not None:
             # A record carries its NodeId, so this also works with signing disabled.

@@ -16,7 +16,7 @@ from plumtree_quic.sim.network import LinkEnd
 POLL_INTERVAL_S = 0.01
 """The interval at which each node's member count is sampled."""
 SETTLE_S = 10.0
-"""By this time surplus links have closed and any false suspicions have appeared."""
+"""The time after convergence for surplus links to close and any false suspicions to appear."""
 
 
 @attrs.frozen(kw_only=True)
@@ -31,7 +31,7 @@ class BootstrapResult:
         bytes_per_node: Average bytes sent per node.
         max_overlay_links: The peak number of overlay links on any node.
         max_join_links: The peak number of joiners served by any node.
-        shed: The number of links shed because a node was at capacity.
+        shed: The number of links that a node closed because it was at capacity.
         suspected: The number of suspicions and failure declarations, all of them false.
     """
 

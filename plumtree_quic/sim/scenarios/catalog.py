@@ -1,8 +1,8 @@
 """The scenarios of `plumtree-quic sim`, and the bounds that their metrics must meet.
 
-The simulator's journal also checks the safety invariants while a scenario runs. An origin is a node
-that publishes, and a bundle is a batch of its messages. "rmr" is the relative message redundancy of
-the Plumtree paper.
+The simulator's journal (its event history) also checks the safety invariants while a
+scenario runs. An origin is a node that publishes, and a bundle is a batch of its messages. "rmr" is
+the relative message redundancy of the Plumtree paper.
 """
 
 import gc
@@ -29,12 +29,13 @@ ORIGINS = 100
 PAYLOAD = bytes(64)
 # The garbage collector's threshold, in allocations.
 GC_THRESHOLD = 200_000
-# From this cluster size on, huge pages cut the run time by about 5%.
+# For clusters of at least this size, huge pages cut the run time by about 5%.
 MIN_HUGE_PAGES_NODES = 500
 # An estimate of how long operators will wait for a new cluster.
 BOOTSTRAP_TIMEOUT_S = 30.0
 
-# A metric's key in the JSON output is its label, except for these, which keep their released keys.
+# A metric's key in the JSON output is its label, except for these, which keep the keys of earlier
+# releases. A "border" is a zone boundary.
 _JSON_KEY_BY_LABEL = {
     "max hops with flooding": "largest hop of flooding",
     "last delivery with flooding": "last delivery of flooding",
@@ -363,11 +364,11 @@ def paths(run: ScenarioRun) -> ScenarioResult:
 def crashes(run: ScenarioRun) -> ScenarioResult:
     """Nodes crash one at a time while 4 of 100 stall at random."""
     times = detection.crashes(run.seed, nodes=run.nodes, count=20, config=run.config())
-    known, known_to_healthy = times.known_to_all_s, times.known_to_healthy_s
+    known_to_all, known_to_healthy = times.known_to_all_s, times.known_to_healthy_s
     metrics = [
-        Metric("crashes", len(known)),
-        Metric("known to all, median", quantile(known, 0.5), "s", bound=10.0),
-        Metric("known to all, p99", quantile(known, 0.99), "s", bound=20.0),
+        Metric("crashes", len(known_to_all)),
+        Metric("known to all, median", quantile(known_to_all, 0.5), "s", bound=10.0),
+        Metric("known to all, p99", quantile(known_to_all, 0.99), "s", bound=20.0),
         Metric("known to all healthy nodes, median", quantile(known_to_healthy, 0.5), "s"),
         Metric("first suspicion, median", quantile(times.suspected_s, 0.5), "s"),
         Metric("healthy nodes declared failed", times.failed_healthy, bound=0),

@@ -40,7 +40,7 @@ from plumtree_quic.store.contract import StoredBundle
 CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
 """50 to 150 ms of latency between any two nodes, and 20% packet loss."""
 CHAOS_S = 60.0
-# Pairs are ranges from which a value is drawn at random.
+# In the constants below, a pair is a range from which a value is drawn at random.
 PARTITION_S = (1.0, 30.0)
 DOWN_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
@@ -60,7 +60,7 @@ CONSUMER_NAME = "log"
 CONSUMER_BUFFER = 50
 # How long a consumer waits for a message that may be lost. If a node with a full disk is killed
 # after sending only some of its messages, the rest are gone for good. RECOVERY_S must exceed two
-# such timeouts, one for each start of the node.
+# such timeouts, because one can elapse for each start of the node.
 GAP_TIMEOUT_S = 100.0
 QUIET_S = 2.0
 # A consumer's processing time per message, and its delay before acknowledging.
@@ -89,7 +89,7 @@ class _ConsumerLog:
 class _Consumer:
     """The consumer for one run of a node. It logs each message and acknowledges it later.
 
-    It also implements the callbacks of `CatchUp`, which replays stored bundles (`StoredBundle`).
+    It also implements the callbacks of `CatchUp`, which replays stored bundles.
     """
 
     def __init__(self, host: Host, log: _ConsumerLog) -> None:
@@ -224,7 +224,7 @@ class ConsumerLogs:
 
 
 def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
-    """Generate CHAOS_S of random crashes, partitions, disk faults, slow links and quota abuse."""
+    """Generate random crashes, partitions, disk faults, slow links and quota abuse."""
     faults: list[Fault] = []
     time = 0.0
     while (time := time + rng.expovariate(1 / 8)) < CHAOS_S:
@@ -240,6 +240,7 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
         faults.append(Fault(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 10)) < CHAOS_S:
+        # Both kinds put one node over its quota at another; see `Fault`.
         kind = rng.choice(("flood", "debt"))
         faults.append(Fault(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
     time = 0.0
@@ -247,7 +248,7 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
         slow = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
         faults.append(Fault(time, "conditions", conditions=slow))
         time += rng.uniform(*SLOW_LINKS_S)
-        if time < CHAOS_S:  # the network is restored at CHAOS_S anyway
+        if time < CHAOS_S:  # the network is restored at the end anyway
             faults.append(Fault(time, "conditions", conditions=CHAOS_CONDITIONS))
     return FaultSchedule(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
 

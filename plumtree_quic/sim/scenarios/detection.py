@@ -33,8 +33,8 @@ BAD_PATH_PEERS = 3
 """The number of peers affected by a bad path."""
 FLAP_S = 1.0
 LOSSY_FRACTION = 0.3
-# The drop decision is redrawn this often. It is shorter than any timeout, so that retransmissions
-# can get through.
+# How often a lossy path decides anew whether to drop packets. This is shorter than any timeout, so
+# that retransmissions can get through.
 LOSSY_S = 0.02
 # The deadline for all nodes to detect a crash.
 DETECTION_TIMEOUT_S = 120.0

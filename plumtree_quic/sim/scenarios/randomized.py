@@ -22,16 +22,19 @@ FAULT_PHASE_S = (5.0, 60.0)
 # The time allowed for convergence after the faults stop. Within 80 s, each node redials a dead
 # member and then exchanges member tables and digests with it.
 RECOVERY_S = 180.0
-# Keeps a run to seconds rather than minutes.
+# A cap on messages times nodes, so that a run takes seconds rather than minutes.
 MAX_DELIVERIES = 8_000
-# The fraction of messages that are followed by a large one, and the range of its size.
+# Choices for the fraction of messages that are followed by a large one, and that one's size range.
 LARGE_FRACTIONS = (0.0, 0.0, 0.02)
 LARGE_BYTES = (33_000, 300_000)
 
 
 @attrs.frozen
 class RunResult:
-    """The result for one seed. `violation` describes the violated invariant, or is ""."""
+    """The result for one seed.
+
+    `options` describes the run. `violation` describes the violated invariant, or is "".
+    """
 
     seed: int
     options: str
@@ -128,7 +131,7 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
             f"{len(missing)} deliveries are missing {RECOVERY_S:g} s after the faults, the first "
             f"at {process.name}: {bundle.first}..{bundle.last} of epoch {bundle.epoch}"
         )
-    # FIFO subscriptions skip missing messages within this time.
+    # FIFO subscriptions give up on missing messages within this time, and release those held back.
     cluster.run(2 * HOLD_S, lambda: not fifo_checker.held_count(), poll_s=1.0)
     if fifo_checker.held_count():
         raise Violation(

@@ -20,7 +20,7 @@ DRAIN_S = 3.0
 HEAL_TIMEOUT_S = 60.0
 """The deadline for a zone to recover after losing its bridges."""
 SETTLE_S = 20.0
-"""By this time all nodes have detected the crashes and replaced their links."""
+"""The time for all nodes to detect the crashes and replace their links."""
 
 
 @attrs.frozen
@@ -31,7 +31,8 @@ class Crossings:
         crossed: For each broadcast, the number of pushed copies that crossed a zone boundary.
         lost, lost_after: Missing deliveries before and after the bridges were killed.
         bridges: The number of bridges killed.
-        healed_s: Time until the broadcasts sent right after the kill arrived, or None on timeout.
+        recovery_s: The time until the broadcasts sent right after the kill arrived, or None on
+            timeout.
         crossed_after: Like `crossed`, for later broadcasts from the same origins.
     """
 
