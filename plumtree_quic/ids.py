@@ -127,10 +127,7 @@ class NodeId(str):
 
 
 def instance_from_address(address: str) -> str:
-    """Derive an instance name from an advertised address.
-
-    If the address cannot be turned into a valid name, its hash is used instead.
-    """
+    """Turn an advertised address into an instance name, falling back to a hash of it."""
     name = address.lower().translate(_TO_INSTANCE).strip("-")
     if len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:
         return hashlib.sha256(address.encode()).hexdigest()[:32]

@@ -34,10 +34,7 @@ class Graft:
 
 @attrs.frozen
 class Prune:
-    """Asks the receiver to stop eagerly pushing these origins' messages to the sender.
-
-    Pushes in the other direction are unaffected.
-    """
+    """Asks the receiver to stop eager push for these origins. Affects this direction only."""
 
     origins: tuple[MemberKey, ...]
 

@@ -123,10 +123,7 @@ class Prober:
                 self.mark_active(link, now)
 
     def mark_active(self, link: ProbeState, now: float) -> None:
-        """Record activity on a link, and complete any probe in progress.
-
-        If there is none, `check_at` stays as it is; `check` postpones the next probe when it runs.
-        """
+        """Record activity, and complete any probe in progress. `check` postpones the next one."""
         link.active_at = now
         self._health.on_activity(now)
         if link.waiting_since is not None:
@@ -177,10 +174,7 @@ class Prober:
         self._unlinked.clear()
 
     def pop_overdue_unlinked(self, now: float) -> list[MemberKey]:
-        """Remove and return the members that did not reconnect in time.
-
-        The next failed dial to such a member starts a new timeout.
-        """
+        """Pop the members that did not reconnect in time. A failed dial starts a new timeout."""
         unresponsive: list[MemberKey] = []
         for key in [key for key, due in self._unlinked.items() if due <= now]:
             if self._table.is_live(key) and now < self.grace_until:

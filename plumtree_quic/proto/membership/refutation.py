@@ -82,10 +82,7 @@ class LocalMember:
         return [when for when in (self._renew_at, self._refute_at) if when is not None]
 
     def on_record(self, record: Record | None, now: float) -> list[Effect]:
-        """Check a peer's copy of this node's record.
-
-        A later epoch means that another process has taken over this node's ID.
-        """
+        """Check a peer's copy of this node's record for a later epoch or incarnation."""
         local = self._table.local_member
         if record is None or member_key(record.node_id) != local.key:
             return []

@@ -329,10 +329,7 @@ class StateMachine:
     # --- suspicion and failure --------------------------------------------------------------------
 
     def suspect(self, key: MemberKey, now: float) -> list[Effect]:
-        """Cast a SUSPECT vote, at most once per incarnation of the member.
-
-        No vote is cast if the member has recently refuted one from this node.
-        """
+        """Cast one SUSPECT vote per incarnation, unless the member recently refuted such a vote."""
         member = self._table.get(key)
         if member is None or not member.is_live or self._table.local_key in member.votes:
             return []
