@@ -563,8 +563,9 @@ def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]
     allowed = 0o700 if status.st_uid == os.geteuid() else 0o740
     if not mode & ~allowed & 0o777:
         return ()
+    # cli/preflight.py recognizes this warning by its first words.
     return (
-        f"{key_path} is accessible to other users (mode {mode:04o}); run: chmod 600 "
+        f"{key_path} is open to other users (mode {mode:04o}); run: chmod 600 "
         f"{key_path} (in Kubernetes: defaultMode: 0400 on the volume, and an fsGroup)",
     )
 
