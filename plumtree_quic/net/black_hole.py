@@ -1,8 +1,8 @@
 """MTU black hole recovery: replaces a link whose large packets no longer arrive.
 
-The qh3 engine cannot reduce the packet size of a link (a QUIC connection), so a second link is
-dialed with small packets. A stalled or unreachable peer looks the same as a black hole, so the
-stuck link gets one more probe before it is closed.
+qh3, one of the QUIC implementations, cannot reduce the packet size of an existing link (a QUIC
+connection), so a second link is dialed with small packets. A stalled or unreachable peer looks the
+same as a black hole, so the original, stuck link is probed once more before it is closed.
 """
 
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class BlackHoleDetector:
     _redial_at: WeakKeyDictionary[Link, float] = attrs.field(factory=WeakKeyDictionary)
 
     def is_replacement(self, link: Link) -> bool:
-        """Whether `link` was dialed to replace a stuck link, and has not done so yet."""
+        """Whether `link` was dialed to replace a stuck link and has not yet taken over from it."""
         return link in self._stuck_by_replacement
 
     def dial_replacement(self, stuck: Link, dial: Callable[..., Link], now: float) -> None:
@@ -45,9 +45,10 @@ class BlackHoleDetector:
     ) -> bool:
         """Return whether a new link may continue its setup. Only replacements are held back.
 
-        A replacement proves that the peer is reachable, so the stuck link is probed once more, and
-        the caller must call again at `link.resume_hello_at`. If the probe is still unacknowledged
-        then, the stuck link is closed with `close_link` and its queued data is lost.
+        A replacement's handshake proves that the peer is reachable, so the stuck link is probed
+        once more. The caller must call this method again at `link.resume_hello_at`. If the probe is
+        still unacknowledged by then, the stuck link is closed with `close_link` and its queued data
+        is lost.
         """
         stuck = self._stuck_by_replacement.get(link)
         if stuck is None:

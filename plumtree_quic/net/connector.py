@@ -13,7 +13,10 @@ from plumtree_quic.net.settings import NetSettings
 
 
 class Connector:
-    """Creates the links of one endpoint. `make_policy` takes the expected peer, or None for any."""
+    """Creates the links of one endpoint.
+
+    `make_policy` returns the handshake policy for an expected peer, or for any peer if given None.
+    """
 
     def __init__(
         self,
@@ -24,8 +27,8 @@ class Connector:
         self._settings, self._make_policy, self._delegate = settings, make_policy, delegate
         self._engine_settings = EngineSettings(
             idle_timeout_s=settings.idle_s,
-            # 1.5 times the application's window per stream: QUIC raises its limit in steps of half
-            # a window, and must not block a sender that the application would let continue.
+            # The QUIC stream window is 1.5 times our own credit window (`lane_window`). QUIC raises
+            # its limit only in steps of half a window, and must not block a sender that has credit.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             connection_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             inspect_only=settings.inspect_only,
@@ -44,8 +47,8 @@ class Connector:
         Set `small_packets` if the path is known to drop large packets.
         """
         policy = self._make_policy(peer)
-        choose = self._chooser(now, peer, small_packets=small_packets)
-        engine = engines.dial(policy, settings=self._engine_settings, choose=choose)
+        select_engine = self._chooser(now, peer, small_packets=small_packets)
+        engine = engines.dial(policy, settings=self._engine_settings, choose=select_engine)
         engine.connect(address, now)
         return Link(engine, self._settings, policy, address, now, dialed=True)
 
@@ -93,10 +96,11 @@ class Connector:
         if selector is None:
             return None
 
-        def choose(
+        def select_engine(
             peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int, speaks_wire_1_2: bool
         ) -> PathSettings:
-            # The handshake only proves an identity, which several processes may share.
+            # Prefer the full node ID that we dialed: the handshake proves only the certificate
+            # identity, which several processes may share.
             peer = dialed_peer or peer
             record = self._delegate.peer_record(peer)
             confirmed_bytes = min(max(confirmed_bytes, packet_bytes), self._settings.packet_bytes)
@@ -110,7 +114,7 @@ class Connector:
                 now=now,
             )
 
-        return choose
+        return select_engine
 
     def avoid_large_packets(self, peer: NodeId, now: float) -> None:
         """Make later links to `peer` start with small packets, after an MTU black hole."""

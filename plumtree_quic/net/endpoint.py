@@ -62,7 +62,7 @@ class Endpoint:
         features: this node's feature flags, for the Hello.
         wall_clock: returns the current time; used only for certificate validity.
         allow_own_identity: whether to accept another process with this node's identity, so that the
-            driver can compare the two records.
+            driver can compare the two processes' member records and detect the conflict.
     """
 
     def __init__(
@@ -80,9 +80,11 @@ class Endpoint:
         self._settings = settings
         self._by_cid: dict[bytes, Link] = {}
         self._links: dict[Link, None] = {}
-        # Links with data to send. Shared with `PeerLinks`, so never rebind it.
+        # Links with data to send (a dict used as an ordered set). Shared with `PeerLinks`, so never
+        # rebind it.
         self._dirty: dict[Link, None] = {}
-        # Links with unprocessed events from received packets, and when the last packet arrived.
+        # Links that have received packets whose events are not processed yet, and the arrival time
+        # of the latest packet.
         self._links_with_input: dict[Link, None] = {}
         self._last_input_at = 0.0
         self._timers = Timers()
@@ -150,7 +152,7 @@ class Endpoint:
     ) -> Link:
         """Make a single connection attempt; see `Connector.dial` for the arguments."""
         self._check_clock(now)
-        # Reduce a `ReturnAddress` to a plain tuple: its local address may no longer exist.
+        # Keep only host and port: a `ReturnAddress` also pins a local address, which may be gone.
         address = (address[0], address[1])
         link = self._connector.dial(address, peer, now, small_packets=small_packets)
         self.counters.dialled += 1
@@ -208,7 +210,7 @@ class Endpoint:
     def revalidate_links(self, now: float) -> None:
         """Close the links that are now revoked or denied by the admission policy.
 
-        Frames they received since the last `poll` are discarded.
+        Any frames that those links have received since the last `poll` are discarded.
         """
         for link in tuple(self._links):
             if link.authenticated_id is None or link.state in (LinkState.CLOSING, LinkState.CLOSED):
@@ -298,7 +300,8 @@ class Endpoint:
         self._dirty[link] = self._links_with_input[link] = None
         self._last_input_at = now
         try:
-            # If the engine stops partway, the batch is replayed and duplicates are discarded.
+            # If the engine stops partway, the caller resubmits every datagram individually, and
+            # QUIC discards the duplicates.
             if not link.engine.receive_batch(data, batch.segment_size, now):
                 return False
         except Exception:
@@ -362,9 +365,9 @@ class Endpoint:
     def _receive_on_link(self, link: Link, data: bytes, address: Address, now: float) -> None:
         self._dirty[link] = None
         try:
-            changes = link.engine.address_changes
+            previous_address_changes = link.engine.address_changes
             link.receive(data, address, now)
-            if link.engine.address_changes > changes:
+            if link.engine.address_changes > previous_address_changes:
                 self.counters.moved += 1
                 peer, new_address = link.authenticated_id, join_address(*address)
                 self._emit_security_event("link.address_changed", peer=peer, address=new_address)
@@ -423,7 +426,7 @@ class Endpoint:
         return deadline
 
     def reschedule_timers(self) -> None:
-        """Make `next_deadline` exact. Without this call, it may return too early a time."""
+        """Make `next_deadline` exact. Otherwise it may be earlier than necessary."""
         self._timers.reschedule()
 
     def advance(self, now: float) -> None:
@@ -500,8 +503,9 @@ class Endpoint:
     def _on_handshake_completed(self, link: Link, now: float) -> None:
         """Start the Hello exchange.
 
-        The dialer goes first: processes may share a certificate, and the acceptor's Hello includes
-        its record of the one that dialed. Before wire version 1.2, the acceptor goes first.
+        The dialer sends its Hello first. Several processes may share a certificate, so the acceptor
+        needs that Hello to know which one dialed, and whose member record to include in its reply.
+        Before wire version 1.2, the acceptor goes first.
         """
         if not link.engine.speaks_wire_1_2:
             if not self._has_legacy_id:
@@ -514,15 +518,15 @@ class Endpoint:
             link.send_hello(self._hello.build(link))
 
     def _refresh_cids(self, link: Link) -> None:
-        current = link.engine.connection_ids
-        routed = link.connection_ids
-        for cid in current:
-            if cid not in routed:
-                routed.add(cid)
+        active_cids = link.engine.connection_ids
+        routed_cids = link.connection_ids
+        for cid in active_cids:
+            if cid not in routed_cids:
+                routed_cids.add(cid)
                 self._by_cid[cid] = link
-        if len(routed) > len(current) + 2:
-            for cid in routed.difference(current):
-                routed.discard(cid)
+        if len(routed_cids) > len(active_cids) + 2:
+            for cid in routed_cids.difference(active_cids):
+                routed_cids.discard(cid)
                 if self._by_cid.get(cid) is link:
                     del self._by_cid[cid]
 
@@ -603,7 +607,7 @@ class Endpoint:
         try:
             link.release()
         except Exception:
-            # The link may have been dropped because its engine raises.
+            # An engine that has already failed may raise again here.
             self._log_error()
 
     def _abort(self, link: Link, now: float) -> None:

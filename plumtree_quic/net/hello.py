@@ -19,7 +19,10 @@ from plumtree_quic.security.credentials import Credentials
 
 @attrs.define(eq=False)
 class HelloExchange:
-    """Builds and validates Hello frames. Both sides must agree on cluster name and signing."""
+    """Builds and validates Hello frames.
+
+    Both nodes must have the same cluster name and agree on whether messages are signed.
+    """
 
     _credentials: Callable[[], Credentials]
     _settings: NetSettings
@@ -54,7 +57,7 @@ class HelloExchange:
         supported = self._settings.versions
         version = supported.common(hello.versions)
         if version is None:
-            # The reason is truncated to 32 bytes on the wire.
+            # Kept terse, because close reasons are truncated to 32 bytes.
             reason = f"wire {supported} here, {hello.versions} there"
             link.close(CloseCode.VERSION, reason, now)
             return False
@@ -73,9 +76,9 @@ class HelloExchange:
         if (hello.features ^ self._features) & Feature.UNSIGNED:
             link.close(CloseCode.VERSION, SIGNING_MISMATCH, now)
             return False
-        hello, rejection = self._delegate.validate_hello(hello, now)
-        if rejection:
-            link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection}", now)
+        hello, rejection_reason = self._delegate.validate_hello(hello, now)
+        if rejection_reason:
+            link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection_reason}", now)
             return False
         link.hello = hello
         return True

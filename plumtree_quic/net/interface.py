@@ -108,7 +108,7 @@ class EndpointDelegate(Protocol):
         """Return the latest known record of a peer, for the Hello."""
 
     def is_wanted(self, peer: NodeId) -> bool:
-        """Return whether to keep a link to `peer` even without a `maintain_link` call for it."""
+        """Return whether to keep a link to `peer` even if `maintain_link` was not called for it."""
 
     def admit(self, peer: NodeId, key_id: bytes) -> bool:
         """Return whether this identity and certificate may connect."""
@@ -117,7 +117,7 @@ class EndpointDelegate(Protocol):
         """Return whether a certificate path (leaf first) or its identity is revoked."""
 
     def validate_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
-        """Return the verified part of `hello`, and the reason to reject the link ("" to accept)."""
+        """Return `hello` without its unverified parts, and a rejection reason ("" to accept it)."""
 
     def filter_for_legacy(self, frame: Frame) -> Frame | None:
         """Convert a frame for a peer that runs release 0.1.0, or return None to drop it."""
@@ -272,11 +272,11 @@ class Counters:
     retries: int = 0  # QUIC Retry packets sent
     bad_tokens: int = 0  # invalid Retry tokens
     over_budget: int = 0  # incoming connections refused by a limit
-    accepted: int = 0
-    dialled: int = 0
+    accepted: int = 0  # incoming handshakes started
+    dialled: int = 0  # outgoing handshakes started
     rejected: int = 0  # peers that failed our certificate check
     greeted: int = 0  # completed Hello exchanges
     moved: int = 0  # peer address changes
     hard_dropped: int = 0  # connections dropped after an internal error
     replaced: int = 0  # links replaced by a newer one
-    links_over_pair: int = 0  # links closed by the per-peer limit
+    links_over_pair: int = 0  # links closed because one peer had too many

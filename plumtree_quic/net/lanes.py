@@ -21,9 +21,10 @@ from plumtree_quic.net.framing import FrameReader, add_length_prefix, pop_bytes
 # The window of the control, graft and IHAVE lanes: just over two maximum-size frames. Credit is
 # granted after half a window, and an incomplete frame must fit in the other half.
 SMALL_LANE_WINDOW = 139_264
-# Window sizes are not negotiated, so credit is granted after half of the smallest window.
+# The receiver grants more credit each time it has consumed this many bytes. It does not know the
+# sender's window size, so this is half of the smallest possible window.
 CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
-# Cap on the configured window; below the engine's per-stream buffer limit.
+# Upper limit for `lane_window`. It must stay below the QUIC engine's per-stream buffer limit.
 MAX_WINDOW_BYTES = 2 << 20
 MAX_CONTROL_BACKLOG_BYTES = 1 << 20
 MAX_BACKLOG_BYTES = 4 << 20
@@ -63,7 +64,7 @@ class SendingLanes:
     """Queues frames and passes them to the engine as the peer's credit allows.
 
     Attributes:
-        engine: the packet engine; replaced when the handshake completes.
+        engine: the link's QUIC implementation; replaced when the handshake completes.
         is_blocked: whether any lane is blocked.
         queued: bytes on all lanes not yet passed to the engine.
         over_limit: the name of the buffer limit that was exceeded, or an empty string.
@@ -80,24 +81,26 @@ class SendingLanes:
             _SendingLane(lane, first_stream + 4 * lane, windows.get(lane, SMALL_LANE_WINDOW))
             for lane in Lane
         ]
-        self._max_in_flight = MAX_CONTROL_BACKLOG_BYTES + sum(out.window for out in self._lanes)
+        self._max_in_flight = MAX_CONTROL_BACKLOG_BYTES + sum(
+            stream.window for stream in self._lanes
+        )
         self.is_blocked = False
         self.queued = 0
         self.over_limit = ""
 
     def open(self) -> None:
         """Open the streams by writing the lane number as the first byte of each."""
-        for out in self._lanes:
-            self.engine.send_stream_data(out.stream_id, bytes((out.lane,)))
+        for stream in self._lanes:
+            self.engine.send_stream_data(stream.stream_id, bytes((stream.lane,)))
 
     def add(self, message: Frame) -> None:
         """Queue `message` on its lane."""
         parts = add_length_prefix(self._encoder.encode(message))
-        out = self._lanes[Lane.CONTROL if isinstance(message, Hello) else LANE_OF[type(message)]]
+        stream = self._lanes[Lane.CONTROL if isinstance(message, Hello) else LANE_OF[type(message)]]
         size = sum(map(len, parts))
-        out.queued += size
+        stream.queued += size
         self.queued += size
-        out.queue.extend(parts)
+        stream.queue.extend(parts)
         if self.queued > MAX_BACKLOG_BYTES:
             self.over_limit = "send backlog"
         elif self._lanes[Lane.CONTROL].queued > MAX_CONTROL_BACKLOG_BYTES:
@@ -105,31 +108,31 @@ class SendingLanes:
 
     def write(self) -> None:
         """Pass queued frames to the engine, highest priority first."""
-        for out in self._lanes:
-            if out.queue:
-                self._write_lane(out)
+        for stream in self._lanes:
+            if stream.queue:
+                self._write_lane(stream)
         control = self._lanes[Lane.CONTROL]
         unacknowledged = control.sent - self.engine.acknowledged_bytes(control.stream_id)
         if unacknowledged > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
         elif self.engine.unacknowledged_bytes() > self._max_in_flight:
-            # The peer granted credit for bytes that it never acknowledged.
+            # This can only happen if the peer grants credit for bytes that it never acknowledges.
             self.over_limit = "unacknowledged data"
 
-    def _write_lane(self, out: _SendingLane) -> None:
+    def _write_lane(self, stream: _SendingLane) -> None:
         # The control lane is exempt from flow control because it carries the Credit frames.
-        capacity = out.window - (out.sent - out.consumed)
-        if out.lane is Lane.CONTROL:
-            capacity = out.queued
-        if capacity < out.queued:
-            out.blocked = self.is_blocked = True
+        capacity = stream.window - (stream.sent - stream.consumed)
+        if stream.lane is Lane.CONTROL:
+            capacity = stream.queued
+        if capacity < stream.queued:
+            stream.blocked = self.is_blocked = True
             if capacity <= 0:
                 return
-        data = pop_bytes(out.queue, out.queued, capacity)
-        out.queued -= len(data)
+        data = pop_bytes(stream.queue, stream.queued, capacity)
+        stream.queued -= len(data)
         self.queued -= len(data)
-        out.sent += len(data)
-        self.engine.send_stream_data(out.stream_id, data)
+        stream.sent += len(data)
+        self.engine.send_stream_data(stream.stream_id, data)
 
     def apply_credit(self, credit: Credit) -> bool:
         """Apply a Credit frame. Return whether it advanced any lane.
@@ -139,19 +142,19 @@ class SendingLanes:
         """
         advanced = False
         for lane, consumed in credit.consumed:
-            out = self._lanes[lane]
-            if not out.consumed <= consumed <= out.sent:
+            stream = self._lanes[lane]
+            if not stream.consumed <= consumed <= stream.sent:
                 raise WireError("credit for bytes never sent")
-            advanced |= consumed > out.consumed
-            out.consumed = consumed
+            advanced |= consumed > stream.consumed
+            stream.consumed = consumed
         return advanced
 
     def send_capacity(self, lane: Lane) -> int:
         """Return the bytes that `lane` can accept without waiting for credit; may be negative."""
-        out = self._lanes[lane]
-        capacity = out.capacity
+        stream = self._lanes[lane]
+        capacity = stream.capacity
         if capacity <= 0:
-            out.blocked = self.is_blocked = True
+            stream.blocked = self.is_blocked = True
         return capacity
 
     def backlog(self, lane: Lane) -> int:
@@ -160,13 +163,13 @@ class SendingLanes:
 
     def progress(self, lane: Lane) -> int:
         """Return a counter that grows as the peer acknowledges or consumes bytes of `lane`."""
-        out = self._lanes[lane]
-        return out.consumed + self.engine.acknowledged_bytes(out.stream_id)
+        stream = self._lanes[lane]
+        return stream.consumed + self.engine.acknowledged_bytes(stream.stream_id)
 
     def written(self, lane: Lane) -> int:
         """Return the cumulative bytes written to `lane`, including those still queued."""
-        out = self._lanes[lane]
-        return out.queued + out.sent
+        stream = self._lanes[lane]
+        return stream.queued + stream.sent
 
     def acknowledged(self, lane: Lane) -> int:
         """Return the cumulative bytes of `lane` that the peer has acknowledged."""
@@ -184,28 +187,28 @@ class SendingLanes:
 
     def traffic(self) -> Iterable[tuple[Lane, int, int]]:
         """Return (lane, bytes sent, bytes queued) for each lane."""
-        return [(out.lane, out.sent, out.queued) for out in self._lanes]
+        return [(stream.lane, stream.sent, stream.queued) for stream in self._lanes]
 
     def inherit_waiters(self, older: "SendingLanes") -> None:
         """Take over the senders that are blocked on `older`."""
-        for out, old in zip(self._lanes, older._lanes, strict=True):
-            out.blocked = old.blocked
+        for stream, old in zip(self._lanes, older._lanes, strict=True):
+            stream.blocked = old.blocked
         self.is_blocked = older.is_blocked
 
     def pop_writable(self) -> list[Lane]:
         """Unblock and return the blocked lanes that now have half of their window free."""
         lanes = []
-        for out in self._lanes:
-            if out.blocked and out.capacity >= out.window // 2:
-                out.blocked = False
-                lanes.append(out.lane)
-        self.is_blocked = any(out.blocked for out in self._lanes)
+        for stream in self._lanes:
+            if stream.blocked and stream.capacity >= stream.window // 2:
+                stream.blocked = False
+                lanes.append(stream.lane)
+        self.is_blocked = any(stream.blocked for stream in self._lanes)
         return lanes
 
     def clear(self) -> None:
         """Discard all queued frames."""
-        for out in self._lanes:
-            out.queue.clear()
+        for stream in self._lanes:
+            stream.queue.clear()
 
 
 @attrs.define

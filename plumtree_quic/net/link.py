@@ -49,9 +49,10 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 
 MAX_QUEUED_DATAGRAMS = 256
-# Limit on Credit frames that grant nothing and on repeated Goodbyes. A correct peer sends none.
+# Limit on redundant frames: repeated Goodbyes, and Credit frames that add no flow control credit. A
+# well-behaved peer sends neither.
 MAX_REDUNDANT_FRAMES = 64
-PEER_ACTIVE_INTERVAL_S = 0.1
+PEER_ACTIVE_INTERVAL_S = 0.1  # minimum time between PeerActive events
 # Minimum timeout of the liveness check that runs when a newer link could replace this one.
 LIVENESS_TIMEOUT_S = 1.0
 # Identifies the PING of a liveness check.
@@ -103,7 +104,7 @@ class Link:
     Attributes:
         advertised_wanted: whether this node has told the peer that it wants a link.
         alert: the TLS alert with which the peer rejected the handshake, or None.
-        announced: whether the driver knows of the link, so that its events are no longer held.
+        announced: whether the driver has been told about the link; until then, its events are held.
         close_code, close_reason, closed_by_peer: how the link ended.
         connection_ids: the IDs that the endpoint routes to this link.
         context: reserved for the driver's own state.
@@ -196,7 +197,10 @@ class Link:
 
     @property
     def authenticated_id(self) -> NodeId | None:
-        """The peer's node ID (None before the handshake, without instance name until its Hello)."""
+        """The peer's node ID, or None until the handshake completes.
+
+        It lacks the instance name until the peer's Hello has been accepted.
+        """
         return self._peer or self.engine.peer_id
 
     @property
@@ -301,8 +305,8 @@ class Link:
     def check_liveness(self, now: float) -> None:
         """Ping the peer, and later set `liveness_confirmed` or `liveness_timed_out`.
 
-        The timeout is three PTOs (probe timeouts). On a slow path there may be no RTT sample,
-        because every handshake packet was declared lost; the handshake timeout applies then.
+        The timeout is three PTOs (probe timeouts). On a slow path, every handshake packet may have
+        been declared lost, leaving no RTT sample; the handshake timeout is then used instead.
         """
         if self._liveness_deadline is None:
             path = self.engine.path()
@@ -315,7 +319,8 @@ class Link:
     def inherit_waiters(self, older: "Link") -> None:
         """Take over the senders that are blocked on `older`."""
         self._sending.inherit_waiters(older._sending)
-        # Otherwise requests still waiting for credit on `older` would be lost when it closes.
+        # Let the peer finish sending the requests it has queued on `older`. If we kept withholding
+        # credit, they would be lost when `older` closes.
         older.withhold_credit(Lane.DIRECT, False)
 
     def pop_held_events(self) -> list[Event]:
@@ -380,7 +385,7 @@ class Link:
             elif isinstance(event, StreamReset):
                 self.close(CloseCode.PROTOCOL_ERROR, "unexpected stream reset", now)
         if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
-            # The close reason is known now, although its event only follows the closing period.
+            # Record the close reason now; ConnectionTerminated comes after the closing period.
             if engine.close_event is not None:
                 self._record_close(engine.close_event)
             self._start_closing(now)
@@ -514,9 +519,10 @@ class Link:
                 self._start_closing(now)
 
     def _update_expiry(self, now: float) -> None:
-        theirs, ours = self.engine.peer_not_after, self.policy.credentials.leaf.not_valid_after_utc
-        assert theirs is not None
-        remaining = (min(theirs, ours) - self.policy.wall_clock()).total_seconds()
+        peer_expiry = self.engine.peer_not_after
+        our_expiry = self.policy.credentials.leaf.not_valid_after_utc
+        assert peer_expiry is not None
+        remaining = (min(peer_expiry, our_expiry) - self.policy.wall_clock()).total_seconds()
         self._expires_at = now + max(0.0, remaining)
 
     # --- incoming frames --------------------------------------------------------------------------
@@ -559,7 +565,7 @@ class Link:
         return False
 
     def _count_redundant_frame(self) -> None:
-        """Enforce a limit on redundant frames, which the driver's per-peer quota never sees."""
+        """Limit redundant frames here, since they never reach the driver and its per-peer quota."""
         self._redundant_frames += 1
         if self._redundant_frames > MAX_REDUNDANT_FRAMES:
             raise WireError("too many redundant frames")

@@ -12,8 +12,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
-# Limit on a peer's links besides the active one; replacement links are exempt. All the addresses of
-# a DNS name may belong to one node, which then receives up to 16 dials at once.
+# Limit on a peer's links besides the active one; replacement links are exempt. It is generous
+# because a node may dial up to 16 addresses of a DNS name at once, all of which can be one peer.
 MAX_PEER_LINKS = 32
 
 
@@ -41,7 +41,7 @@ class PeerLinks:
     """Maintains one active link per peer.
 
     Args:
-        is_wanted: whether this node wants a link to a peer.
+        is_wanted: returns whether this node wants a link to a given peer.
         emit: receives events for the driver.
         dirty: the endpoint's set of links with data to send.
         on_link_up: called with each link that becomes active, and the current time.
@@ -96,7 +96,7 @@ class PeerLinks:
             self._dirty[older] = None
 
     def choose(self, group: LinkGroup, now: float) -> None:
-        """Pick the active link or a candidate, once the liveness check has a result."""
+        """Keep the active link or promote a candidate, once the liveness check has a result."""
         if group.active.state is not LinkState.UP or group.active.liveness_timed_out:
             self._fail_over(group, now)
             return
@@ -166,7 +166,8 @@ class PeerLinks:
         self._on_link_up(link, now)
         is_wanted = self._is_wanted(link.peer)
         if is_wanted != link.advertised_wanted:
-            # `is_wanted` changed after our Hello, and the update went out on the old link.
+            # Our interest in the peer changed after this link's Hello was sent, and the peer was
+            # told only on the old link. Repeat the update on the new one.
             link.send_wanted(is_wanted)
         if group.candidates:
             link.check_liveness(now)

@@ -4,8 +4,8 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PROBES_PER_SIZE = 2
 MAX_LARGE_LOSSES = 3
-# Delays between probe attempts; the last one repeats. A fallback to the base size resumes at the
-# last two delays (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
+# Delays between probe attempts; the last one repeats. After a fallback to the base packet size,
+# probing resumes at the second-to-last delay (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
 # Common path MTUs, including IP and UDP headers: Ethernet, cloud overlay networks (1,450 and 1,460)
 # and tunnels (1,400 and 1,420).
@@ -19,7 +19,7 @@ class MtuDiscovery:
     """Raises the packet size of one connection, and lowers it when large packets are lost.
 
     Attributes:
-        engine: the packet engine; replaced when the handshake completes.
+        engine: the connection's QUIC implementation; replaced when the handshake completes.
         current_size: the current maximum packet size (PLPMTU), in bytes.
         probe_at: when to call `probe` next.
     """

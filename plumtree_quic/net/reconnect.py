@@ -11,9 +11,9 @@ from plumtree_quic.net.link import Link
 from plumtree_quic.net.rejections import is_cert_rejected, is_rejection
 from plumtree_quic.net.settings import NetSettings
 
-FIRST_REDIAL_S = (0.05, 0.5)
-# Both sides redial a lost link. To avoid simultaneous dials, the node with the larger ID waits
-# longer, by a random time from these ranges. The second applies to the initial dial.
+FIRST_REDIAL_S = (0.05, 0.5)  # range of the random delay after losing a link
+# Both sides redial a lost link. To avoid simultaneous dials, the node with the larger ID waits an
+# extra random time: from the first range before a redial, from the second before the initial dial.
 LARGER_ID_DELAY_S = (0.5, 1.0)
 LARGER_ID_FIRST_DELAY_S = (0.05, 0.15)
 
@@ -32,8 +32,9 @@ class DesiredLink:
 class Reconnector:
     """Tracks the desired links and schedules their dials.
 
-    `is_wanted` reports whether this node wants a link to a peer that was not passed to `add`. No
-    dial is due before `next_dial_at`, which is None if none is scheduled.
+    `is_wanted` is a callback that says whether to keep a link to a peer that was never passed to
+    `add`. `next_dial_at` is the earliest time at which a dial can be due, or None if none is
+    scheduled.
     """
 
     _local_id: NodeId
@@ -108,7 +109,7 @@ class Reconnector:
         if desired is None:
             return
         if is_rejection(link.close_code):
-            # Count this as a failed dial: the link came up here before the peer rejected it.
+            # Count this as a failed dial: the link came up on our side, but was then rejected.
             delay_s = self._back_off(desired)
         else:
             desired.failures = 0

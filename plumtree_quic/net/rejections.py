@@ -1,8 +1,8 @@
-"""Counts failed handshakes by reason and explains them to the log and the application.
+"""Counts failed handshakes by reason, logs them, and turns failed dials into helpful errors.
 
-A handshake here includes the exchange of Hello frames that follows TLS. Unauthenticated peers can
-trigger rejections at will, so the security log is limited to ten lines per minute for each kind of
-event. The counters are not limited.
+A handshake here covers both TLS and the Hello frames that the two nodes exchange right after it.
+Unauthenticated peers can trigger rejections at will, so the security log is limited to ten lines
+per minute for each kind of event. Every rejection is counted, even if it is not logged.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,9 @@ from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNSUPPORTED_KEY, Alert
 
 LINES_PER_MINUTE = 10
-# Close reasons that peers compare verbatim, so they must not be reworded.
+# Close reasons that peers compare verbatim, so they must not be reworded. The first means that only
+# one of the two nodes has message signing enabled; the second, that too many processes (instances)
+# share one certificate identity.
 SIGNING_MISMATCH = "one side signs, the other not"
 TOO_MANY_INSTANCES = "too many instances"
 
@@ -36,23 +38,21 @@ _INCOMPATIBLE_CODES = {
 }
 # Other close codes after which an immediate redial would fail in the same way.
 _BACKOFF_CODES = {CloseCode.PROTOCOL_ERROR, CloseCode.LIMIT_EXCEEDED, CloseCode.OVERLOADED}
-# The rejection reason for each step of the certificate check (`CHECKS`). These are metric labels:
-# "not_asked" means that the server requested no client certificate, and "key_not_held" that the
-# peer's signature was invalid.
+# The metric label for a failure at each step of the certificate check (`CHECKS`).
 _REASON_BY_STEP = {
-    1: "malformed",
-    2: "protocol",
-    3: "not_asked",
-    4: "no_certificate",
-    5: "weak_key",
-    6: "signature_scheme",
-    7: "key_not_held",
-    8: "dates",
-    9: "untrusted",
-    10: "identity",
+    1: "malformed",  # a malformed or out-of-order TLS message
+    2: "protocol",  # wrong ALPN or invalid transport parameters
+    3: "not_asked",  # the server sent no certificate request that we can satisfy
+    4: "no_certificate",  # the certificate is missing or cannot be parsed
+    5: "weak_key",  # unsupported key type or size
+    6: "signature_scheme",  # the scheme does not match the key
+    7: "key_not_held",  # the peer did not prove possession of its private key
+    8: "dates",  # the certificate is expired or not yet valid
+    9: "untrusted",  # no chain to our CA, or wrong key usage
+    10: "identity",  # the certificate does not name exactly one identity in our trust domain
     11: "revoked",
-    12: "not_admitted",
-    13: "unfinished",
+    12: "not_admitted",  # not the expected peer, or denied by the admission policy
+    13: "unfinished",  # the TLS Finished message was premature or invalid
 }
 _REASON_BY_CLOSE_CODE = {
     CloseCode.WRONG_CLUSTER: "wrong_cluster",
@@ -60,7 +60,8 @@ _REASON_BY_CLOSE_CODE = {
     CloseCode.IDENTITY_MISMATCH: "identity_mismatch",
     CloseCode.OVERLOADED: "overloaded",
 }
-# `Endpoint.stats` reports each as refused_REASON. Only "by_peer" is not a local rejection.
+# `Endpoint.stats` reports each reason under the key `refused_<reason>`. "by_peer" counts the
+# handshakes that the peer rejected; all the others count rejections by this node.
 REJECTION_REASONS = (*_REASON_BY_STEP.values(), *_REASON_BY_CLOSE_CODE.values(), "by_peer")
 _ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
@@ -84,8 +85,9 @@ class Rejections:
         if failure is not None:
             self._counters.rejected += 1
             self.counts[_REASON_BY_STEP[failure.step]] += 1
-            # Rate limited separately, so that other rejections cannot hide a copied key.
             if failure.reason == OWN_IDENTITY:
+                # The peer presented our own identity, so our key may have been copied. This event
+                # has its own rate limit, so a flood of other rejections cannot suppress it.
                 self._log_conflict(link, now)
             if self._may_log("handshake.rejected", now):
                 fields = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
@@ -101,7 +103,7 @@ class Rejections:
                 self._log_conflict(link, now)
 
     def log_limit(self, address: Address, limit: str, now: float) -> None:
-        """Log that a connection from `address` was refused because of `limit`."""
+        """Log that a connection from `address` was refused. `limit` names the limit it exceeded."""
         if self._may_log("limit.hit", now):
             fields: dict[str, object] = {"address": join_address(*address), "what": limit}
             self._emit(SecurityEvent("limit.hit", fields))
@@ -112,11 +114,9 @@ class Rejections:
             self._emit(SecurityEvent("identity.conflict", {"address": address}))
 
     def _log_rejection(self, link: Link, details: dict[str, object]) -> None:
-        address, certificate = (
-            join_address(*link.address),
-            _certificate_fields(link.engine.peer_certificates),
-        )
-        fields = {**details, "address": address, "dialled": link.dialed, **certificate}
+        address = join_address(*link.address)
+        certificate_fields = _certificate_fields(link.engine.peer_certificates)
+        fields = {**details, "address": address, "dialled": link.dialed, **certificate_fields}
         self._emit(SecurityEvent("handshake.rejected", fields))
 
     def _may_log(self, kind: str, now: float) -> bool:
@@ -169,7 +169,9 @@ class Rejections:
                     "give both nodes the same cluster name"
                 )
             case CloseCode.VERSION if link.close_reason == SIGNING_MISMATCH:
-                return LinkError(f"{address}: {SIGNING_MISMATCH}; give all nodes the same `sign`")
+                return LinkError(
+                    f"{address}: {SIGNING_MISMATCH}; use the same `sign` setting on all nodes"
+                )
             case CloseCode.VERSION:
                 return LinkError(f"{address}: {link.close_reason}; upgrade the older node")
             case CloseCode.OVERLOADED if link.close_reason == TOO_MANY_INSTANCES:
@@ -178,7 +180,7 @@ class Rejections:
                     "max_instances on all nodes, or run fewer instances"
                 )
             case CloseCode.IDENTITY_MISMATCH if link.closed_by_peer:
-                # Close reasons are truncated on the wire.
+                # The ellipsis marks that the peer's close reason may have been truncated.
                 return IdentityError(
                     f"{address} rejected this node ({link.close_reason}...); check its policy, "
                     "revocation lists and clock"
@@ -188,7 +190,7 @@ class Rejections:
                     f"rejected the Hello from {address}: {link.close_reason}; check this node's "
                     "policy and revocation lists, and the clocks of both machines"
                 )
-            case 0:
+            case 0:  # no close code: the handshake timed out
                 return LinkError(
                     f"no answer from {address} within {self._handshake_s:g} s: nothing is "
                     "listening there, or UDP is blocked"
@@ -204,7 +206,7 @@ def is_cert_rejected(link: Link) -> bool:
 
 
 def is_rejection(code: int) -> bool:
-    """Whether an immediate redial would fail with the same close code."""
+    """Whether to back off after this close code, since an immediate redial would fail too."""
     return code in _INCOMPATIBLE_CODES or code in _BACKOFF_CODES
 
 
@@ -212,14 +214,14 @@ def _is_incompatible(link: Link) -> bool:
     """Whether a node responded, but the two cannot connect until an operator intervenes."""
     failure = link.engine.failure
     if failure is not None:
-        # A node that dialed its own address has not reached a peer.
+        # Seeing our own identity usually means that this node dialed itself, not a peer.
         return failure.reason != OWN_IDENTITY
     too_many_instances = link.close_reason == TOO_MANY_INSTANCES
     return link.alert is not None or link.close_code in _INCOMPATIBLE_CODES or too_many_instances
 
 
 def _certificate_fields(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:
-    """Return log fields that describe the subject of an unverified certificate."""
+    """Return log fields that describe the peer's unverified leaf certificate."""
     if not certificates:
         return {}
     leaf = certificates[0]

@@ -24,12 +24,13 @@ from plumtree_quic.security.identity import CheckFailed, check_chain
 UNTRUSTED_GRACE_S = 10.0
 # The fraction of links that may be replaced concurrently (at least one).
 CONCURRENT_FRACTION = 0.05
-# The node with the larger ID waits this long, so that simultaneous renewals cause only one dial.
+# The node with the larger ID delays its dial by a random time in this range, so that only one side
+# dials when both renew their certificates at once.
 LARGER_ID_DELAY_S = (0.5, 1.0)
-RECHECK_INTERVAL_S = 0.05
-BACKOFF_S = (1.0, 30.0)
-# Smaller clock steps count as routine time synchronization. Certificate validity is only enforced
-# to the minute anyway.
+RECHECK_INTERVAL_S = 0.05  # how often a replacement that is waiting for its turn checks again
+BACKOFF_S = (1.0, 30.0)  # initial and maximum delay between attempts to replace a link
+# A wall clock change larger than this is a jump; smaller ones are routine time synchronization.
+# Certificate validity is only enforced to the minute anyway.
 CLOCK_JUMP_S = 60.0
 CLOCK_CHECK_INTERVAL_S = 1.0
 
@@ -100,7 +101,7 @@ class Revalidator:
         return link.policy.credentials.link_generation != self._credentials().link_generation
 
     def _cert_path(self, link: Link) -> Sequence[x509.Certificate]:
-        """Return the peer's certificates, including our trust anchor if they chain to one."""
+        """Return the peer's validated path up to a trust anchor, or else its chain as presented."""
         return self._trusted_path(link) or link.engine.peer_certificates
 
     def _trusted_path(self, link: Link) -> Sequence[x509.Certificate] | None:

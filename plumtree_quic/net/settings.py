@@ -27,14 +27,14 @@ class NetSettings:
         idle_s: a link is closed after this long without a new acknowledgment.
         ping_s: a keepalive PING is sent after this long without a new acknowledgment.
         drain_s: how long a replaced link may take to deliver its queued frames.
-        max_half_open: limit on incoming connections that have not completed the Hello exchange. One
-            address may use half of that limit, or all of it on loopback.
+        max_half_open: limit on incoming connections that have not completed the Hello exchange. A
+            single remote address may use half of that limit, or all of it on loopback.
         max_links_per_address: limit on incoming connections per address, except on loopback.
         max_links: incoming connections are refused once the endpoint has this many.
         max_datagram_bytes: the largest UDP payload to send or accept. With None, the endpoint sends
             up to 1,452 (the Ethernet MTU minus IPv6 and UDP headers), or 16,000 on loopback.
-        engine: the packet engine used after the handshake: "aioquic", "qh3" (its Rust core), or
-            "auto" (qh3 on low-latency paths within a zone).
+        engine: the QUIC implementation used after the handshake: "aioquic", "qh3" (the Rust core of
+            the qh3 package), or "auto" (qh3 on low-latency paths within a zone, otherwise aioquic).
         redial_backoff_s: the initial and maximum reconnect backoff.
         rejected_backoff_s: the minimum backoff after a peer rejected this node's certificate.
         versions: the wire versions this node supports.
@@ -72,7 +72,7 @@ class NetSettings:
     def max_receive_bytes(self) -> int:
         """The largest UDP payload to accept.
 
-        The default is the loopback size, because a node on loopback sends large packets without
-        probing, even to a node that listens on all addresses.
+        The default is the large loopback size even if this node listens on all addresses, because a
+        peer that is bound to loopback sends it packets of that size without probing first.
         """
         return self.max_datagram_bytes or LOOPBACK_PACKET_BYTES

@@ -38,7 +38,7 @@ class Timers:
         return None
 
     def reschedule(self) -> None:
-        """Postpone timers that would fire early, until the first one in the heap is exact."""
+        """Move early timers to their links' current deadlines, until the next to fire is exact."""
         heap = self._heap
         while heap:
             due, _, link = heap[0]

@@ -65,8 +65,9 @@ class ReturnAddress(tuple[str, int]):
     """A sender's address, together with the local address that it sent to.
 
     Replies must come from that local address, because a client drops packets from any other (RFC
-    9000, section 9). `source` holds the control messages that select it. Instances compare equal to
-    the plain (host, port) tuple, so other code needs no special handling.
+    9000, section 9). `source` holds the `sendmsg` ancillary data that sets this source address.
+    Instances compare equal to the plain (host, port) tuple, so other code needs no special
+    handling.
     """
 
     source: tuple[Ancillary, ...]
@@ -87,8 +88,8 @@ class UdpSocket:
         self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
         self._is_ipv6 = sock.family is socket.AF_INET6
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
-        # per datagram would fragment the heap, which costs 10% more memory with a full message
-        # cache.
+        # per datagram would fragment the heap: a node whose broadcast message cache is full would
+        # use 10% more memory.
         self._read_buffer = memoryview(bytearray(_DATAGRAM_BYTES))
         self.dropped = 0
         self.delivers_batches = False
@@ -211,28 +212,28 @@ class UdpSocket:
         while count < DATAGRAMS_PER_WAKEUP:
             count += 1
             try:
-                total, ancillary, _flags, address = receive((buffer,), _ANCILLARY_BYTES)
+                total_bytes, ancillary, _flags, address = receive((buffer,), _ANCILLARY_BYTES)
             except (BlockingIOError, InterruptedError):
                 break
             except OSError:
                 # An ICMP error for an earlier send. These are easily spoofed, so ignore it.
                 continue
-            size, destination = total, None
+            segment_size, destination = total_bytes, None
             for message in ancillary:
                 if message[0] == socket.IPPROTO_UDP:
                     # GRO: the kernel has coalesced datagrams and reports their segment size.
-                    size = int.from_bytes(message[2], sys.byteorder) or size
+                    segment_size = int.from_bytes(message[2], sys.byteorder) or segment_size
                 else:
                     destination = message
             if destination is not None:
                 address = _return_address(address, destination)
             elif len(address) != 2:
                 address = _canonical(address)
-            if size >= total:
-                received.append((bytes(buffer[:total]), address))
+            if segment_size >= total_bytes:
+                received.append((bytes(buffer[:total_bytes]), address))
                 continue
-            batch = DatagramBatch(bytes(buffer[:total]), size)
-            count += total // size
+            batch = DatagramBatch(bytes(buffer[:total_bytes]), segment_size)
+            count += total_bytes // segment_size
             if self.delivers_batches:
                 received.append((batch, address))
             else:
@@ -284,7 +285,8 @@ def reaches_socket(address: Address, bound: Address) -> bool:
     family = socket.AF_INET6 if target.version == 6 else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            # connect() sends nothing. For a local address, the source equals the destination.
+            # connect() on a UDP socket sends nothing, but picks a source address. That equals the
+            # destination only if the destination belongs to this machine.
             sock.connect(address)
             return str(sock.getsockname()[0]) == host.partition("%")[0]
     except OSError:

@@ -1,4 +1,4 @@
-"""Admission control for incoming connections: address validation, connection and rate limits.
+"""Admission control for incoming connections: address validation, connection limits, rate limits.
 
 A client must first validate its address by returning a Retry token. No state is kept for it until
 then.
@@ -35,7 +35,7 @@ class AcceptBudget:
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def may_retry(self, now: float) -> bool:
-        """Whether another Retry may be sent. Not charged to the address, which may be spoofed."""
+        """Whether another Retry may be sent. Not limited per address, which can be spoofed."""
         return self._retries.take(now)
 
     def may_accept(self, host: str, now: float) -> bool:
@@ -60,7 +60,7 @@ class Acceptor:
     _settings: NetSettings
     _counters: Counters
     _on_limit: Callable[[Address, str, float], None]
-    # The key is rotated on first use.
+    # The creation time of 0 is a placeholder; it only makes the first key rotation come early.
     _tokens: RetryTokens = attrs.field(factory=lambda: RetryTokens(0.0))
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
     _half_open: dict[Link, None] = attrs.field(factory=dict)
@@ -123,8 +123,8 @@ class Acceptor:
             return "links"
         if self._per_host.get(address[0], 0) >= settings.max_links_per_address and not loopback:
             return "links per address"
-        # Checked last because it uses up the budget, and every datagram of a refused ClientHello
-        # repeats these checks.
+        # Checked last because it consumes a rate limit token. A refused ClientHello may span
+        # several datagrams, each of which goes through these checks again.
         if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
             return "handshakes per second"
         return None

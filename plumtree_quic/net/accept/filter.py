@@ -116,7 +116,8 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
         if header is None:
             if packet_type == 0 and len(destination_cid) < MIN_INITIAL_CID_BYTES:
                 return _DROP
-            # A server does not pad an Initial that only acknowledges part of the ClientHello.
+            # An undersized Initial cannot open a connection, but is not dropped: a server does not
+            # pad one that only acknowledges part of the ClientHello.
             is_full_initial = packet_type == 0 and size >= MIN_INITIAL_DATAGRAM_BYTES
             kind = DatagramType.INITIAL if is_full_initial else DatagramType.LONG
             header = DatagramHeader(kind, destination_cid, source_cid, token)

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 TOKEN_LIFETIME_S = 10.0
 MAX_SPENT_TOKENS = 16_384
-"""Limit on remembered used tokens; more than a node can accept within one token lifetime."""
+"""Limit on remembered used tokens. A node cannot accept this many within one token lifetime."""
 KEY_LIFETIME_S = 60.0
 _VERSION_1 = 1
 _NONCE_BYTES = 12
@@ -26,7 +26,7 @@ class RetryTokens:
     """Issues and validates the Retry tokens of one socket.
 
     Attributes:
-        rtt_s: the RTT measured by the last valid token.
+        rtt_s: the time from issuing the last valid token until it came back, which is one RTT.
         packet_bytes: the size of the datagram that triggered that token's Retry.
     """
 

@@ -52,7 +52,7 @@ class EngineSettings:
         max_streams: the number of streams that the peer may have open.
         inspect_only: the client reads the server's first frame (its Hello) and sends none.
         key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only the
-            two classical groups.
+            two groups that are not post-quantum.
     """
 
     idle_timeout_s: float = 15.0
@@ -282,7 +282,7 @@ class Engine(Protocol):
 
     @property
     def is_black_holed(self) -> bool:
-        """Whether the path seems to drop packets of the current size, which cannot be lowered."""
+        """Whether packets of the current size seem to be dropped and the size cannot be lowered."""
 
     def probe(self) -> None:
         """Retransmit unacknowledged data now. Called only when `is_black_holed` is true."""
@@ -293,7 +293,7 @@ class Engine(Protocol):
 
     @property
     def address_changes(self) -> int:
-        """How often the peer's address changed: in the last minute (aioquic), or ever (qh3)."""
+        """The number of peer address changes: in the last minute for aioquic, in total for qh3."""
 
     def get_peer_address(self) -> Address | None:
         """Return the peer's address, or None before its first packet."""

@@ -3,7 +3,7 @@
 # Limits on unacknowledged data: bytes per stream, and packets per connection.
 MAX_STREAM_BUFFER_BYTES = 4 * 1024 * 1024
 MAX_SENT_PACKETS = 8_192
-MAX_REASON_BYTES = 32
+MAX_REASON_BYTES = 32  # maximum length of a close reason
 
 # Keys are updated after this many packets or seconds, whichever comes first.
 KEY_UPDATE_PACKETS = 1 << 20
@@ -14,8 +14,8 @@ KEY_UPDATE_S = 3_600.0
 # 13.2.2). The byte threshold is below the initial window on loopback, which is two packets.
 ACK_THRESHOLD_PACKETS = 8
 ACK_THRESHOLD_BYTES = 24_000
-# The delay stays below the advertised max_ack_delay of 25 ms. An ACK that is due within ACK_EARLY_S
-# is sent when the next packet arrives, which saves a separate wakeup.
+# ACK_DELAY_S stays below the advertised max_ack_delay of 25 ms. If a packet arrives when an ACK is
+# due within ACK_EARLY_S, that ACK is sent right away, which saves a separate wakeup.
 ACK_DELAY_S = 0.02
 ACK_EARLY_S = 0.0125
 

@@ -47,8 +47,9 @@ def choose_engine(requested: str) -> EngineChoice:
 class EngineSelector:
     """Selects the engine and packet size of each connection when its handshake completes.
 
-    `requested` is the value of the `engine` setting, and `packet_bytes` the largest UDP payload to
-    send or accept. A socket that is bound to a `loopback` address can use large packets.
+    `requested` is the value of the `engine` setting, and `packet_bytes` is the largest UDP payload
+    to send or accept. `loopback` says whether the socket is bound to a loopback address, which
+    allows large packets.
     """
 
     def __init__(self, requested: str, *, loopback: bool, packet_bytes: int) -> None:
@@ -76,7 +77,8 @@ class EngineSelector:
         """
         small_packets = small_packets or now < self._black_holes.get(peer, now)
         if self._loopback and not small_packets:
-            # Release 0.1.0 accepts only Ethernet-sized packets when it listens on all addresses.
+            # A peer without wire version 1.2 runs release 0.1.0, which accepts only Ethernet-sized
+            # packets when it listens on all addresses.
             initial_bytes = self._packet_bytes if speaks_wire_1_2 else confirmed_bytes
             return PathSettings(self._engine, initial_bytes, self._packet_bytes)
         if self._is_explicit:

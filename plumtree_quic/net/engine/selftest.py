@@ -34,7 +34,8 @@ _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _MAX_ROUNDS = 20
 _MIN_VERSION, _FIRST_UNSUPPORTED_VERSION = (1, 9, 3), (1, 10, 0)
-# Acceptor settings. A dialer sends a P-256 key share only after a HelloRetryRequest.
+# The acceptor's settings for each variant, keyed by the phrase used in error messages. Accepting
+# only P-256 forces a HelloRetryRequest, because a dialer does not send that key share at first.
 _VARIANTS = {
     "": EngineSettings(),
     " after a HelloRetryRequest": EngineSettings(key_exchanges=("SECP256R1",)),
@@ -61,7 +62,7 @@ def self_test() -> None:
 def _check_version(version: str) -> None:
     """Reject aioquic versions outside the range in pyproject.toml: their internals may differ.
 
-    A prerelease counts as its release, except that it does not meet the minimum version.
+    A prerelease is treated like its final release, but those of the minimum version are too old.
     """
     match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[-_.]?(a|b|c|rc|alpha|beta|pre|dev))?", version)
     if match is not None:
@@ -186,7 +187,7 @@ class _Authority:
         )
 
     def issue(self, name: str, age_days: int = 0) -> Credentials:
-        """Issue a node's credentials. The certificate expires at an age of two days."""
+        """Issue a node's credentials, valid for two days starting `age_days` ago."""
         key = ec.generate_private_key(ec.SECP256R1())
         node_id = f"spiffe://{_DOMAIN}/node/{name}"
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

@@ -34,7 +34,8 @@ class PacketTracker:
             return False
         self._first, self.next_expected = number, number + 1
         if number < space.largest_received_packet:
-            # This packet is late, so the next ones may be duplicates and must not skip the check.
+            # This packet arrived late, so the numbers after it may have been seen already. End the
+            # range so that they go through the duplicate check too.
             self.end_range()
         return True
 
@@ -52,7 +53,7 @@ class PacketTracker:
         space.ack_queue.add(first, end)
         if len(space.ack_queue) > MAX_ACK_RANGES:
             space.ack_queue.shift()
-        # aioquic remembers no more packet numbers than this.
+        # aioquic remembers only the last 2 * MAX_ACK_RANGES packet numbers, so skip older ones.
         for number in range(max(first, end - 2 * MAX_ACK_RANGES), end):
             space.received_packets.add(number)
         self._first = end

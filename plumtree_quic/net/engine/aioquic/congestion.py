@@ -21,9 +21,9 @@ NAME = "plumtree-quic"
 
 # Paths with a lower RTT use NewReno.
 LONG_PATH_RTT_S = 0.005
-# A queue is detected when the lowest RTT of a round exceeds the minimum RTT by more than each of: a
-# fixed time, a fraction of the minimum RTT, and a multiple of the jitter. For a round with n
-# samples, that multiple is QUEUE_JITTER_FACTOR + QUEUE_JITTER_MARGIN / n.
+# The path is considered to have a queue when the lowest RTT of a round exceeds the minimum RTT by
+# more than all three of these: a fixed time, a fraction of the minimum RTT, and a multiple of the
+# jitter. For n RTT samples, that multiple is QUEUE_JITTER_FACTOR + QUEUE_JITTER_MARGIN / n.
 QUEUE_DELAY_S = 0.003
 QUEUE_RTT_FRACTION = 1 / 32
 QUEUE_JITTER_FACTOR, QUEUE_JITTER_MARGIN = 2.5, 3.0
@@ -33,7 +33,7 @@ BETA = 0.6
 PACKETS_PER_ROUND = 0.75
 # Slow start can overshoot to twice the path's capacity, so leaving it halves the window.
 SLOW_START_BETA = 0.5
-# An overshoot in slow start loses more than this fraction of the window.
+# In slow start, only losses above this fraction of the window count as an overshoot.
 SLOW_START_LOSS_FRACTION = 1 / 8
 # The rate of random loss is a moving average over BASELINE_LOSS_PACKETS packets.
 INITIAL_BASELINE_LOSS = 0.01
@@ -84,8 +84,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         # When the current queue appeared, and how many window reductions it has caused.
         self._queue_since = 0.0
         self._reductions = 0
-        # While draining: the remaining rounds, and the congestion window to restore afterward, as
-        # (if the queue persists, if it clears).
+        # While draining: the remaining rounds, and two congestion windows to resume with afterward,
+        # the first if the queue persists and the second if it clears.
         self._drain_rounds = 0
         self._resume_windows = (0, 0)
 
@@ -189,10 +189,10 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self.congestion_window = max(int(window), MIN_WINDOW_PACKETS * self._max_datagram_size)
 
     def _random_loss_threshold(self) -> float:
-        """Return the most bytes per window that random loss explains (three standard deviations).
+        """Return how many lost bytes per window can still be attributed to random loss.
 
-        The threshold is higher in slow start, where an overshoot loses far more and a false alarm
-        is most costly.
+        That is the expected loss plus three standard deviations. The threshold is higher in slow
+        start, where an overshoot loses far more and a false alarm is most costly.
         """
         expected_losses = self._baseline_loss * self.congestion_window / self._max_datagram_size
         threshold = (1 + expected_losses + 3 * sqrt(expected_losses)) * self._max_datagram_size

@@ -50,11 +50,11 @@ MAX_CRYPTO_BYTES = 64 * 1024
 MAX_FLIGHT_BYTES = 32 * 1024
 MAX_ADDRESS_CHANGES_PER_MINUTE = 4
 MAX_PEER_ACK_DELAY_MS = 100
-# Datagrams between size checks of the tables that a peer can grow.
+# After this many received datagrams, check the size of the tables that a peer can cause to grow.
 TABLE_CHECK_INTERVAL = 64
 _RESET_TOKEN_PARAMETER = 0x02
 
-# A tuple lookup avoids hashing, which for an enum is a Python-level call.
+# A tuple rather than a set, because hashing an enum member is a slow Python-level call.
 _END_STATES = tuple(quic.END_STATES)
 _SILENT = logging.Logger("silent", logging.CRITICAL + 1)
 

@@ -51,7 +51,8 @@ from plumtree_quic.net.engine.limits import (
 
 # After this many consecutive ACK-only packets, send a PING so that the peer acknowledges them.
 ACK_ONLY_PACKETS_PER_PING = 64
-# Acknowledge the first packets after a gap immediately: the sender declares a loss on the third.
+# Acknowledge this many packets after a gap immediately, because the sender declares a packet lost
+# once three later ones are acknowledged.
 ACK_AFTER_GAP_PACKETS = 3
 _SHORT_HEADER_BYTES = 1 + CONNECTION_ID_BYTES
 # The header must be followed by enough bytes for the header protection sample (RFC 9001, section
@@ -364,7 +365,7 @@ class AioquicEngine(GuardedConnection):
         self._queue = value
 
     def on_ack_eliciting_sent(self, now: float) -> None:
-        """Restart the idle timer if this is the first send since a receive (RFC 9000, 10.1)."""
+        """Restart the idle timer on the first send after a receive (RFC 9000, section 10.1)."""
         if not self._ack_eliciting_sent_since_receipt:
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = True
@@ -401,7 +402,7 @@ class AioquicEngine(GuardedConnection):
         self.send_ping(uid)
 
     def set_packet_size(self, size: int) -> None:
-        """See `Engine`. Larger packets could stall the handshake indefinitely."""
+        """See `Engine`. Not allowed during the handshake, which larger packets could stall."""
         if not self._handshake_complete:
             raise LocalProtocolError("cannot change the packet size during the handshake")
         self._max_datagram_size = size

@@ -26,7 +26,7 @@ def dial(
 ) -> AioquicEngine:
     """Create the client side of a connection. Call `connect` on it next.
 
-    `choose` selects the engine when the handshake completes; the default is aioquic.
+    `select_engine` is called when the handshake completes. Without it, aioquic is used.
     """
     configuration = _configuration(policy.credentials, settings, is_client=True)
     return _create(choose, configuration=configuration, settings=settings, policy=policy)
@@ -51,8 +51,12 @@ def accept(
     )
 
 
-def _create(choose: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
-    return AioquicEngine(**kwargs) if choose is None else Handshake(choose=choose, **kwargs)
+def _create(select_engine: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
+    return (
+        AioquicEngine(**kwargs)
+        if select_engine is None
+        else Handshake(choose=select_engine, **kwargs)
+    )
 
 
 def _configuration(

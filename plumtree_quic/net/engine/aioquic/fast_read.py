@@ -20,7 +20,7 @@ _HAS_OFFSET, _HAS_LENGTH, _FIN = 0x04, 0x02, 0x01
 
 
 class StreamCoalescer:
-    """Merges consecutive data of one stream in the queue `events`, to reduce per-event overhead."""
+    """Merges consecutive chunks of one stream into a single event, to cut per-event overhead."""
 
     __slots__ = ("_event", "_pieces", "events")
 

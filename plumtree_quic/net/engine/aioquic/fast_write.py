@@ -20,8 +20,8 @@ _STREAM, _LENGTH_BYTES = b"\x0e", 2
 _MAX_FRAME_DATA_BYTES = 0x3FFF
 _MIN_4_BYTE_VARINT, _MIN_8_BYTE_VARINT = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
-# Add a PING to one in eight ACKs that have gaps. Once the peer acknowledges that packet, the older
-# ACK ranges no longer need to be repeated.
+# Add a PING to every eighth packet if it carries an ACK with gaps. Once the peer acknowledges that
+# packet, the older ACK ranges no longer need to be repeated.
 _PING_INTERVAL_PACKETS = 8
 
 
@@ -151,7 +151,7 @@ class _Flight:
     def _fill_packets(
         self, prefix: bytes, sender: Any, view: memoryview, offset: int, end: int
     ) -> int:
-        """Build in bulk all full packets that hold only this stream's data.
+        """Build, in one pass, as many full packets as possible from this stream's data alone.
 
         This is a faster equivalent of the loop in `add_stream`. Returns the offset of the remaining
         data.
@@ -165,28 +165,28 @@ class _Flight:
         else:
             return offset
         size = self._size
-        step = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
-        count = min((end - offset) // step, self._window_left // size)
-        if count <= 0 or step > _MAX_FRAME_DATA_BYTES:
+        data_per_packet = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
+        count = min((end - offset) // data_per_packet, self._window_left // size)
+        if count <= 0 or data_per_packet > _MAX_FRAME_DATA_BYTES:
             return offset
         now, base = self._now, sender._buffer_start
-        length = (0x4000 | step).to_bytes(_LENGTH_BYTES, "big")
-        starts = range(offset, offset + count * step, step)
+        length = (0x4000 | data_per_packet).to_bytes(_LENGTH_BYTES, "big")
+        starts = range(offset, offset + count * data_per_packet, data_per_packet)
         self._payloads += [
             b"".join(
                 (
                     prefix,
                     (varint_tag | start).to_bytes(width, "big"),
                     length,
-                    view[start - base : start - base + step],
+                    view[start - base : start - base + data_per_packet],
                 )
             )
             for start in starts
         ]
         first_number = self._connection._packet_number + len(self._packets)
         self._packets += [
-            SentPacket(packet_number, now, size, True, (sender, start, start + step), None)
-            for packet_number, start in enumerate(starts, first_number)
+            SentPacket(number, now, size, True, (sender, start, start + data_per_packet), None)
+            for number, start in enumerate(starts, first_number)
         ]
         self._window_left -= count * size
         self._connection.ack_only_packets = 0

@@ -25,7 +25,7 @@ FIRST_PACKET_BYTES = 1_352
 
 
 class Handshake(AioquicEngine):
-    """A connection during its handshake. Afterward, the engine that `choose` selects takes over."""
+    """A connection during its handshake. `select_engine` picks the engine that then takes over."""
 
     def __init__(self, *, choose: SelectEngine, **kwargs: Any) -> None:
         self._choose = choose
@@ -34,7 +34,8 @@ class Handshake(AioquicEngine):
         self._flight_sent_at = 0.0
         self._flights = 0
         # The RTT and the largest datagram known to get through, both measured by the Retry
-        # exchange. Later handshake packets are delayed by signing, so they would overstate the RTT.
+        # exchange. Later handshake packets wait for signatures to be computed, so they would
+        # overstate the RTT.
         self._retry_rtt_s = 0.0
         self._confirmed_bytes = HANDSHAKE_PACKET_BYTES
         super().__init__(**kwargs)
@@ -58,7 +59,8 @@ class Handshake(AioquicEngine):
         if offset == len(data):
             super().receive_datagram(data, addr, now)
             return
-        # aioquic checks the size of the whole datagram, so replace that packet with zeros.
+        # Hide the short header packet from aioquic. Overwrite it with zeros instead of removing it,
+        # because aioquic checks the size of the whole datagram.
         super().receive_datagram(data[:offset] + bytes(len(data) - offset), addr, now)
         if self._handshake_complete and not self.ended:
             self._successor().receive_datagram(data[offset:], addr, now)

@@ -45,11 +45,12 @@ class PacketKeys(CryptoPair):
         self._previous_expires_at: float | None = None
         # The lowest packet number received with the current keys.
         self._lowest_number = 0
-        # The time, first packet number and key phase of the current write keys.
+        # When the current write keys took effect, their first packet number, and their key phase.
         self._updated_at: float | None = None
         self._first_packet = 0
         self._recorded_phase = 0
-        # Updates wait until `_may_update_at`, which is None while the last one is unconfirmed.
+        # A key update that is due must wait until `_may_update_at`, which is None as long as the
+        # peer has not confirmed the previous update.
         self._is_update_due = False
         self._may_update_at: float | None = None
 
@@ -74,7 +75,7 @@ class PacketKeys(CryptoPair):
         return self.open_packet(packet, encrypted_offset, expected_packet_number, mask)
 
     def masks(self, packets: list[bytes], encrypted_offset: int) -> list[bytes]:
-        """Return each packet's header protection mask. Each must be long enough to sample."""
+        """Return each packet's header protection mask. Packets must be long enough to sample."""
         hp = self.recv.hp
         assert hp is not None
         start = encrypted_offset + 4

@@ -8,7 +8,8 @@ from aioquic.quic import events
 from aioquic.quic.packet import QuicStreamFrame
 from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 
-# A single byte costs one block; a typical packet fills one or two.
+# The unit of allocation. Even a single out-of-order byte takes up a whole block; a typical packet
+# takes one or two.
 BLOCK_BYTES = 1_024
 # Limit on out-of-order ranges, each of which may cost a block. aioquic's own limit depends on its
 # buffer, which is unused here. For scale, 2 MiB with every fifth packet lost produces 230 ranges.

@@ -18,13 +18,13 @@ from aioquic.quic.recovery import K_GRANULARITY, K_PACKET_THRESHOLD, QuicPacketR
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.engine.aioquic.congestion import LossTolerantCongestionControl
 
-# Paths with a lower RTT are not paced. An estimate: a few ticks of the event loop's timers.
+# Paths with a lower RTT are not paced. The value is an estimate: a few event loop timer ticks.
 MIN_PACING_RTT_S = 0.005
 # The initial and maximum reordering window, in eighths of an RTT. A packet is declared lost after
 # one RTT plus this window.
 REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
-# The reordering window shrinks by one eighth after this many real losses. It can grow too large,
-# because a packet seems to arrive late if its first ACK is lost.
+# The reordering window shrinks by an eighth of an RTT after this many real losses in a row. It has
+# to shrink because it can grow too large: a packet also seems reordered if its first ACK is lost.
 LOSSES_PER_EIGHTH = 32
 # How many recently lost packets are remembered, to detect spurious losses.
 MAX_RECENT_LOSSES = 32
@@ -250,7 +250,7 @@ class Recovery(QuicPacketRecovery):
                 super()._on_packets_lost(
                     packets=probes, congestion_event=False, now=kwargs["now"], space=kwargs["space"]
                 )
-                # The persistent congestion verdict may be due to the probes alone.
+                # Lost probes alone may have caused the persistent congestion, so do not report it.
                 kwargs["persistent_congestion"] = False
         self.lost += len(packets)
         for packet in packets:

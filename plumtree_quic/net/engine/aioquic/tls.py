@@ -56,8 +56,8 @@ _SCHEMES_BY_CURVE = {
     "secp521r1": (tls.SignatureAlgorithm.ECDSA_SECP521R1_SHA512,),
 }
 
-# The encryption level of the next message in each state (RFC 9001, section 4.1.3). No message is
-# allowed in the two omitted states, since we never offer session resumption.
+# The encryption level of the next message in each state (RFC 9001, section 4.1.3). The two
+# post-handshake states are omitted: we never offer session resumption, so they allow no messages.
 _LEVEL_BY_STATE = {
     tls.State.CLIENT_EXPECT_SERVER_HELLO: tls.Epoch.INITIAL,
     tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS: tls.Epoch.HANDSHAKE,

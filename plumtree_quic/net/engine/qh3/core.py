@@ -121,8 +121,8 @@ def _install_keys(core: Any, handover: Handover) -> None:
 def wrap_error(operation: str, error: BaseException) -> EngineFailed:
     """Wrap an error from the core in an EngineFailed for the caller to raise.
 
-    A Rust panic is a BaseException. Any other BaseException, such as KeyboardInterrupt, is
-    re-raised.
+    Rust panics are wrapped too, although they derive directly from BaseException. Other exceptions
+    of that kind, such as KeyboardInterrupt, are re-raised.
     """
     if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
         raise error

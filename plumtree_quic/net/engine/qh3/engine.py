@@ -44,7 +44,8 @@ _LONG_HEADER = 0x80
 # The core delays the ACK of a single packet by 1 ms. We advance its clock by that much when
 # sending, so that the ACK is piggybacked.
 CORE_ACK_DELAY_S = 0.001_001
-# A packet larger than this contains more than ACKs, so if it produces no event, it is out of order.
+# A packet larger than this contains more than ACKs. If such a packet produces no event, we assume
+# that it arrived out of order.
 MAX_ACK_ONLY_BYTES = 100
 # Packets sent between size checks of the core's table of sent packets.
 TABLE_CHECK_INTERVAL = 1_024
@@ -65,7 +66,7 @@ class Qh3Engine:
     """The qh3 packet engine."""
 
     name = "qh3"
-    # The core does not count these; see `is_black_holed`.
+    # The core does not count losses of large packets; `is_black_holed` is used instead.
     large_losses = 0
 
     def __init__(self, handover: Handover, path_settings: PathSettings, now: float) -> None:
@@ -349,11 +350,13 @@ class Qh3Engine:
         self._in_flight = in_flight
         window_open = in_flight + self._max_packet_bytes <= core.congestion_window
         was_recovering = self._send_queue.on_transmitted(window_open=window_open)
-        # The caller may be waiting for the final ACK, which the core reports late after a loss.
+        # After a loss, the core is slow to report that everything has been acknowledged. The caller
+        # may be waiting for that, so check again shortly.
         has_recovered = was_recovering and not self._send_queue.retransmit_pending
         self._recheck_at = now + RECHECK_DELAY_S if has_recovered else None
         if was_recovering and not in_flight:
-            # `_on_received` could not record this, because lost data might still have been missing.
+            # `_on_received` could not mark the data as acknowledged earlier, because some lost data
+            # might still have needed retransmission.
             self._send_queue.on_nothing_in_flight()
         if not sent:
             return
@@ -448,8 +451,8 @@ class Qh3Engine:
     def _timers_enabled(self) -> bool:
         """Whether the core's timers may run. On a client, they wait for the first packet.
 
-        If a PTO fired earlier, the core would stay at 1,200-byte packets forever and fail on larger
-        frames.
+        If a PTO fired before that packet, the core would be stuck at 1,200-byte packets forever,
+        and would fail on larger frames.
         """
         if not self._has_received:
             self._has_received = self._core.received_authenticated_packet

@@ -30,7 +30,7 @@ _CLOSE_CODE = 0x15
 
 
 def find_fault() -> str:
-    """Return a description of the failure, or an empty string. Takes a few milliseconds."""
+    """Run the self-test, which takes a few milliseconds. Return what failed, or an empty string."""
     try:
         return _SelfTest().run()
     except Exception as error:
@@ -44,16 +44,16 @@ class _SelfTest:
         dialer_policy, acceptor_policy = map(HandshakePolicy, temporary_credentials("a", "b"))
         settings = EngineSettings()
 
-        def choose(*_: object) -> PathSettings:
+        def select_engine(*_: object) -> PathSettings:
             return PathSettings("qh3", 1_200, 1_452)
 
-        self._dialer: Any = dial(dialer_policy, settings=settings, choose=choose)
+        self._dialer: Any = dial(dialer_policy, settings=settings, choose=select_engine)
         self._accept: Callable[[bytes], Any] = lambda cid: accept(
             acceptor_policy,
             settings=settings,
             original_destination_cid=cid,
             retry_source_cid=None,
-            choose=choose,
+            choose=select_engine,
         )
         self._acceptor: Any = None
         self._now = 0.0

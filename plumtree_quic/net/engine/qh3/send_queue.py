@@ -76,10 +76,11 @@ class SendQueue:
         return self.lanes[stream_id]
 
     def feed_core(self, packet_bytes: int) -> bool:
-        """Give the core as much as fits in the congestion window. Return False if nothing did.
+        """Give the core queued data that fits in the congestion window. Return whether any did.
 
-        Each call passes one packet's worth of data, or data from a single lane, in priority order.
-        If the core had more data than the window allows, it would hold back ACKs as well.
+        Lanes are served in priority order. A call moves on to the next lane only while it has
+        passed less than one packet's worth of data. If the core had more data than the window
+        allows, it would hold back ACKs as well.
         """
         if not self.queued and not self.datagrams:
             return False
@@ -126,7 +127,8 @@ class SendQueue:
     def on_nothing_in_flight(self) -> None:
         """Mark all data as acknowledged if nothing is in flight, queued or awaiting retransmission.
 
-        Record this now: once other streams send again, `acknowledged` can no longer detect it.
+        This must be recorded right away: once any stream sends again, `acknowledged` can no longer
+        tell that all the earlier data has arrived.
         """
         if not self.queued and not self.is_recovering and not self._core.get_send_buffer_size():
             for lane in self.lanes.values():
