@@ -156,7 +156,8 @@ _NAMES_BY_MODULE = {
 }
 _LAZY_EXPORTS = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
-# Maps each 0.1.0 module to the modules that now define its names. The warning names the first.
+# Maps each module of release 0.1.0 to the modules that now define its names. The deprecation
+# warning mentions only the first of them.
 _MOVED = {
     "delegate": ("api.delegate",),
     "losses": ("observe.losses",),
@@ -215,7 +216,7 @@ class _WindowsImportGuard:
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> None:
         package, _, module = name.partition(".")
-        # The CLI reports the error itself, and pytest loads the plugin on every run.
+        # Allow these: the CLI reports the error itself, and pytest always imports the plugin.
         if package == __name__ and module not in ("__main__", "testing", "testing.plugin"):
             raise _UnsupportedPlatform(
                 "plumtree-quic needs Linux or macOS; on Windows, run it in WSL 2 (`wsl --install`) "

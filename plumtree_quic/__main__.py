@@ -15,7 +15,7 @@ def main() -> int:
         # Install the handlers first: a command's imports can take up to a second.
         exit_on_signals(is_service=sys.argv[1:2] == ["node"])
         return _run()
-    except PlumtreeError as error:  # on Windows
+    except PlumtreeError as error:  # raised by the import on Windows
         print(f"error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

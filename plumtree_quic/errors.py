@@ -117,9 +117,9 @@ def _is_number(value: object) -> bool:
 
 
 def quote_name(name: str) -> str:
-    """Format an unknown name, truncated at the first invalid character.
+    """Format an unrecognized name for an error message, cut off at the first invalid character.
 
-    If a separator was mistyped, the remainder is the value, which may be a secret.
+    If the separator in `name=value` was mistyped, the rest is the value, which may be a secret.
     """
     shown = re.split(r"[^\w.\[\]-]", redact(name)[:80], maxsplit=1)[0]
     return shown if shown == name else f"{shown}..."
@@ -132,7 +132,7 @@ class PlumtreeError(Exception):
 class ConfigError(PlumtreeError, ValueError):
     """A setting or argument is invalid."""
 
-    # A secret may end up in any setting by mistake, and errors get logged.
+    # Redact the message: a secret may end up in any setting by mistake, and errors get logged.
     def __str__(self) -> str:
         return redact(super().__str__())
 
@@ -145,7 +145,7 @@ class CredentialsError(ConfigError):
 
 
 class LocalProtocolError(PlumtreeError):
-    """The API was misused, or a subscription lost messages, such as by being read too slowly."""
+    """The API was misused, or a subscription lost messages, for example due to a slow reader."""
 
 
 class MessageTooLarge(LocalProtocolError):
@@ -175,7 +175,7 @@ class WireError(RemoteProtocolError):
 
 
 class IdentityError(PlumtreeError):
-    """This node and a peer do not trust each other. API calls raise only IdentityConflict."""
+    """This node rejected a peer's identity, or vice versa. Calls raise only IdentityConflict."""
 
 
 class IdentityConflict(IdentityError):
@@ -247,7 +247,7 @@ class NotCovered(TimedOut):
     """
 
     def __init__(self, said: str, missing: tuple[str, ...]) -> None:
-        super().__init__(said)  # the error message
+        super().__init__(said)  # `said` is the error message
         self.missing = missing
 
     def __reduce__(self) -> tuple[type, tuple[str, tuple[str, ...]]]:

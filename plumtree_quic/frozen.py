@@ -19,5 +19,5 @@ class Draft:
     __slots__ = ()
     __init__ = object.__init__
     __setattr__ = object.__setattr__
-    # CPython only uses its fast path for setting attributes if this is also the default.
+    # CPython only uses its fast path for setting attributes if `__delattr__` is also the default.
     __delattr__ = object.__delattr__

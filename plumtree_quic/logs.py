@@ -30,9 +30,9 @@ __all__ = [
     "log_uncaught",
 ]
 
-# The limits on lines per event type in each window, in total and per peer. They are estimates:
-# starting a 100-node cluster stays below them, and an endlessly repeating event logs 50 MB a day at
-# 300 bytes per line.
+# The maximum number of lines per event type in each window, in total and per peer. The values are
+# estimates: starting a 100-node cluster stays below them, and they limit an endlessly repeating
+# event to 50 MB a day, at 300 bytes per line.
 MAX_LINES = 120
 MAX_LINES_PER_PEER = 10
 WINDOW_S = 60.0
@@ -76,7 +76,7 @@ class TextLines(logging.Formatter):
         return _escape(text)
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line and its traceback, indented and escaped because it may quote a peer."""
+        """Return the line and its traceback, which is indented and escaped: it may quote a peer."""
         first, *rest = super().format(record).split("\n")
         return "\n".join((first, *(f"  {_escape(line)}" for line in rest)))
 
@@ -138,9 +138,10 @@ class _Window:
 class Limit(logging.Filter):
     """Rate-limits log records by event type.
 
-    In each window of WINDOW_S seconds, it passes at most MAX_LINES records per event, and
-    MAX_LINES_PER_PEER per event and peer. The next record to pass reports the number dropped in its
-    `suppressed` attribute. Records without an event are grouped by source line.
+    In each window of WINDOW_S seconds, it lets through at most MAX_LINES records per event, and at
+    most MAX_LINES_PER_PEER of those for any one peer. The next record that it lets through has the
+    number of dropped records in its `suppressed` attribute. Records without an event are grouped by
+    source line.
 
     Args:
         clock: returns monotonic time in seconds.

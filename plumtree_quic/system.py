@@ -157,7 +157,7 @@ def enable_segmentation(sock: socket.socket) -> bool:
 
 
 def enable_pktinfo(sock: socket.socket) -> None:
-    """Request the local destination address of each received datagram, for `reply_from`."""
+    """Request the local destination address of each datagram, for `source_address_ancillary`."""
     if sock.family is socket.AF_INET6:  # also covers IPv4, as mapped addresses
         _try_setsockopt(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
     else:
@@ -165,9 +165,9 @@ def enable_pktinfo(sock: socket.socket) -> None:
 
 
 def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
-    """Return the control messages that send a reply from the local address in `received`.
+    """Return the control messages that make a reply come from the local address in `received`.
 
-    The routing table picks the interface, because the return route may use a different one.
+    The interface is left to the routing table, because the return route may use a different one.
     """
     level, kind, data = received
     if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):

@@ -58,7 +58,7 @@ class Delegate:
         """A new member joined, or one that had failed or left came back."""
 
     def on_member_left(self, node_id: NodeId) -> None:
-        """A member left, or was evicted because its identity exceeds `max_instances`."""
+        """A member left, or was evicted because more than `max_instances` share its identity."""
 
     def on_member_failed(self, node_id: NodeId) -> None:
         """A suspected member did not refute the suspicion in time."""

@@ -16,6 +16,8 @@ class Member:
     """A cluster member, as seen by this node.
 
     Attributes:
+        epoch: identifies one run of the member; its start time in Unix milliseconds.
+        incarnation: the SWIM incarnation number.
         meta: the encoded form of `data`.
         handlers: the names of the member's RPC handlers.
         policy_digest: a self-reported hash (16 hex digits) of the member's policy and revocations.
@@ -51,7 +53,7 @@ class Peer:
         rtt_s: the smoothed round-trip time.
         score: 1 / (1 + mean frame round-trip time in milliseconds, including retransmissions).
         zone: the peer's zone, or "" if it has none or it is not known yet.
-        version: the negotiated wire version, such as "1.0". The older end determines it.
+        version: the negotiated wire protocol version, such as "1.0". The older node determines it.
         undialable: the peer's advertised "ip:port", if the peer connected from a different address
             and this node could not dial the advertised one. Otherwise "".
         engine: the link's packet engine, such as "qh3".
@@ -78,7 +80,7 @@ class Peer:
 
 @attrs.frozen
 class Branch:
-    """This node's position in one origin's broadcast tree.
+    """This node's position in the broadcast tree of one origin (publisher).
 
     Attributes:
         parent: the peer expected to push the messages; None at the origin or if there is none.

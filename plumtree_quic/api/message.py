@@ -22,7 +22,7 @@ class Message:
 
     Attributes:
         origin: the node that published it. Together with `epoch` and `seq`, this forms its `id`.
-        hops: the number of links it crossed. Often 0 in `Delegate.validate`.
+        hops: the number of links it crossed. Often reported as 0 to `Delegate.validate`.
         received_at: when it arrived or was read back from the store (`time.monotonic`).
         redelivered: whether an earlier subscription may have received it without acknowledging it.
         trace: the W3C ``traceparent`` set by the origin, or None.
@@ -50,7 +50,7 @@ class Message:
     _headers: bytes = attrs.field(default=b"", converter=_pack_headers, repr=False)
 
     def ack(self) -> Awaitable[None]:
-        """Acknowledge the message, so that this node does not redeliver it under the same name.
+        """Acknowledge the message, so that later subscriptions with the same name skip it.
 
         Awaiting the result is optional. With a durable store, await it to be sure that the
         acknowledgment survives a process crash.
@@ -94,7 +94,7 @@ class Message:
 class Gap:
     """A range of messages that did not arrive in time and that a FIFO subscription skipped.
 
-    It covers sequence numbers `first` to `last` of (`origin`, `epoch`), regardless of topic.
+    It covers sequence numbers `first` to `last` from one run (`epoch`) of `origin`, on any topic.
     """
 
     origin: NodeId
@@ -116,7 +116,7 @@ class _Draft(Draft, Message):
 
 
 def open_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
-    """Decode the messages in a bundle (an origin's batch). Raises WireError if it is malformed."""
+    """Decode the messages in a bundle (a publisher's batch). Raises WireError if malformed."""
     epoch, seq = bundle.epoch, bundle.first
     messages: list[Message] = []
     for topic, payload in wire.open_bundle(bundle):

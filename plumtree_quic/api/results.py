@@ -35,7 +35,7 @@ class Reply:
 class Coverage:
     """Delivery confirmation: which live members have received a message.
 
-    This is not cryptographic proof, because a member that relays confirmations could forge them.
+    This is not cryptographic proof: a member that relays confirmations could forge them.
 
     Attributes:
         count: the number of members that confirmed receipt, including any that rejected it.

@@ -25,7 +25,7 @@ from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
 
-# Default buffer limits for a subscription. Not tuned.
+# Default buffer limits for a subscription. The values are estimates.
 MAX_SUBSCRIPTION_MESSAGES = 262_144
 MAX_SUBSCRIPTION_BYTES = 256 << 20
 
@@ -49,7 +49,7 @@ class SubscribeOptions:
         gap_timeout_s: None for the default.
         since_ms: Unix time in milliseconds, or None.
         name: empty unless ack="manual".
-        is_stored: whether the subscription reads from the store.
+        reads_from_store: whether the subscription reads from the store.
         uid: the local user who owns `name`, or None for the node's own user.
     """
 
@@ -90,11 +90,11 @@ class SubscribeOptions:
         if is_manual and not name:
             raise ConfigError(f'name={name!r}: ack="manual" requires a non-empty name')
         since_ms = _since_ms(since)
-        is_stored = since_ms is not None or is_manual or when_full == "wait"
+        reads_from_store = since_ms is not None or is_manual or when_full == "wait"
         if when_full is None:
-            when_full = "wait" if is_stored else "disconnect"
+            when_full = "wait" if reads_from_store else "disconnect"
         when_full = check_choice("when_full", when_full, get_args(WhenFull))
-        if is_stored and when_full != "wait":
+        if reads_from_store and when_full != "wait":
             raise ConfigError(
                 f'when_full={when_full!r}: since and ack="manual" require when_full="wait"'
             )
@@ -122,7 +122,7 @@ class SubscribeOptions:
             when_full=cast(WhenFull, when_full),
             since_ms=since_ms,
             name=str(name) if is_manual else "",
-            is_stored=is_stored,
+            is_stored=reads_from_store,
             on_gap=cast("OnGap | None", on_gap),
             uid=uid,
         )
@@ -152,7 +152,8 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
             f"topic has {len(value):,} entries: the limit is {MAX_SUBSCRIPTION_PATTERNS:,} topics "
             "and patterns per subscription; use wildcards"
         )
-    # Sort patterns first: a pattern subsumes the literal topic with the same text.
+    # Sort patterns first, so that deduplication keeps a pattern over a literal `Topic` with the
+    # same text. The pattern matches that topic too.
     patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
     topics = tuple(dict.fromkeys(patterns_first))
     _warn_about_unsupported_wildcards(topics)

@@ -32,7 +32,8 @@ from plumtree_quic.observe.callback_health import CallbackMonitor
 
 logger = logging.getLogger("plumtree_quic")
 
-# Messages go to a thread in batches, because a thread switch costs as much as many short calls.
+# Messages are handed to the thread in batches, because one thread switch takes as long as many
+# calls to a fast subscriber.
 MAX_BATCH = 256
 
 
@@ -70,7 +71,7 @@ class SubscriberRunner(ABC):
         """Hook for subclasses, called when the subscriber or `on_gap` raises."""
 
     async def dispatch(self, context: Context) -> None:
-        """Process the next item, or several in a thread. Each call runs in a copy of `context`."""
+        """Process the next item (several if threaded). Each call runs in a copy of `context`."""
         first = self.batch[0]
         if not isinstance(first, Message):
             self.batch.popleft()
@@ -114,7 +115,7 @@ class SubscriberRunner(ABC):
     def _call(
         self, context: Context, function: Callable[..., object], *args: object
     ) -> CallOutcome:
-        """Call `function`. If it returns an awaitable, leave `self.context` set to run it."""
+        """Call `function`. If it returns an awaitable, keep `self.context` set for awaiting it."""
         self.context = isolate(context)
         outcome = call(self.context, function, *args)
         if not is_awaitable(outcome[0]):
@@ -154,7 +155,7 @@ class SubscriberRunner(ABC):
             if isinstance(error, asyncio.CancelledError):
                 if not self.is_stopped:
                     logger.warning(
-                        "a call to subscriber %s was canceled by other code",
+                        "a call to subscriber %s was cancelled externally",
                         self.label,
                         extra={"event": "subscriber.unfinished"},
                     )
@@ -179,7 +180,7 @@ class SubscriberRunner(ABC):
 
 
 async def _uncancel(task: asyncio.Task[object]) -> None:
-    """Clear leftover cancellation requests, such as those that Python 3.11's TaskGroup leaves."""
+    """Clear stray cancellation requests, such as those left behind by Python 3.11's TaskGroup."""
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(0)
     while task.uncancel():

@@ -33,14 +33,14 @@ class NotPicklable:
         )
 
 
-# Linux, macOS and the BSDs list open descriptors here. Elsewhere, scan the first _MAX_FILES.
+# Linux, macOS and the BSDs list open descriptors here. Elsewhere, try the first _MAX_FILES.
 _FD_DIR = "/dev/fd"
 _MAX_FILES = 1_024
 
 _ForkHook = Callable[[], Iterable[OpenResource] | None]
 
-# Keyed by id(), because an application's subclass may be unhashable. The object and function are
-# stored separately, because a WeakMethod's callback can raise during interpreter exit in 3.14.
+# Keyed by id(), because an application's subclass may be unhashable. The object and its hook are
+# stored separately instead of as a WeakMethod, whose callback can raise at exit in Python 3.14.
 _watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]] = {}
 # The (device, inode) of each file that the parent had open at the time of the fork.
 _inherited: set[tuple[int, int]] = set()
@@ -76,7 +76,8 @@ def disown(obj: object) -> None:
 def is_disowned(obj: object) -> bool:
     """Return whether `obj` belongs to the parent process.
 
-    If so, its `__aexit__` does nothing, so that a child can exit the parent's `async with` block.
+    `__aexit__` methods do nothing in that case, so that a child can leave an `async with` block
+    that its parent entered.
     """
     return getattr(type(obj), "_is_disowned", False)
 

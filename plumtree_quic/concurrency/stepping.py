@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.concurrency.user_code import CallOutcome, call, current_call
 
 BLOCKED_S = 0.5
-"""A step that takes longer counts as blocking. Shorter delays may just be CPU contention."""
+"""A longer step counts as blocking the loop. Shorter delays may just be CPU contention."""
 
 
 @attrs.frozen
@@ -23,7 +23,7 @@ class Stepper:
     """Awaits `awaitable` in a context from `user_code.isolate`, and returns (result, exception).
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
-    exceeds BLOCKED_S.
+    exceeds BLOCKING_THRESHOLD_S.
     """
 
     _awaitable: Awaitable[object]

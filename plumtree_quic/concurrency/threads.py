@@ -36,7 +36,7 @@ class DaemonThreadPool(Executor):
     def submit(
         self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> Future[_T]:
-        """Schedule `function`. Raises RuntimeError if there is no thread and none can start now."""
+        """Schedule `function`. Raises RuntimeError if no thread exists and none can be started."""
         future: Future[_T] = Future()
         with self._lock:
             if self._is_closed:
@@ -120,7 +120,8 @@ def in_thread(function: Callable[[], _T], name: str) -> asyncio.Future[_T]:
     interpreter shutdown, when `atexit` may be closing a node.
     """
     executor = _OneShotExecutor(name)
-    # Go through the loop, so that a virtual-time loop can pause its clock for the thread.
+    # Go through the loop, so that a virtual-time loop (in tests) can pause its clock while the
+    # thread runs.
     future = asyncio.get_running_loop().run_in_executor(executor, function)
     if (thread := executor.thread) is not None:
         # Unless the future was cancelled, the thread is about to exit, so joining is instant.

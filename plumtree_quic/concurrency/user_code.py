@@ -20,13 +20,13 @@ CallOutcome = tuple[object, BaseException | None]
 class UserCall:
     """Identifies one call of a user function."""
 
-    task_id = 0  # id() of the task that awaits the call; a reference would create a cycle
+    task_id = 0  # id() of the awaiting task; storing the task itself would create a cycle
 
 
 current_call: ContextVar[UserCall | None] = ContextVar("current_call", default=None)
 """The user call that is running this code, or that spawned the current task."""
 blocked_call: ContextVar[UserCall | None] = ContextVar("blocked_call", default=None)
-"""The user call whose thread is blocked on the current task."""
+"""The user call, if any, whose thread is blocked waiting for the current task to finish."""
 
 
 def isolate(context: Context) -> Context:
@@ -87,7 +87,7 @@ def check_subscriber(function: object, on_gap: object) -> bool:
 
 
 def log_subscriber_error(label: str, topic: str | None, error: BaseException) -> None:
-    """Log what a subscriber raised on a message, or on a gap if `topic` is None."""
+    """Log an exception from a subscriber, or from its `on_gap` callback if `topic` is None."""
     logger.error(
         "subscriber %s raised on %s; continuing",
         label,

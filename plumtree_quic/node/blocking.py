@@ -5,7 +5,7 @@
     with BlockingNode(quic, listen="10.0.0.6:7946", seeds=["10.0.0.5:7946"]) as node:
         node.broadcast(b"payload", topic="orders")
 
-Each `Node` method is exposed by one line that applies the matching `_wrap_*` function.
+Each method is generated from the `Node` method of the same name by a `_wrap_*` function.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Item_co = TypeVar("_Item_co", covariant=True)
-_END: Any = object()
+_END: Any = object()  # marks the end of an iterator
 
 
 def _wrap(
@@ -204,7 +204,7 @@ class BlockingReceipt(NotPicklable):
     @property
     def id(self) -> MessageId:
         """The message ID, or for `broadcast_many` the ID of the first message."""
-        # Do not cache: the ID changes if a joining node moves its first messages to a later epoch.
+        # Do not cache: the ID includes the node's epoch (start time), which may change on joining.
         return self._receipt.id
 
     def __repr__(self) -> str:
@@ -309,7 +309,8 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 return await _next(self._subscription)
-        # Raised outside `except`: chaining would create a cycle that keeps this object alive.
+        # Raised outside the block: chaining to the TimeoutError would create a reference cycle that
+        # keeps this object alive.
         raise TimedOut(f"no message arrived within {timeout_s:g} s")
 
 
@@ -429,11 +430,12 @@ class BlockingNode(NotPicklable):
     def _close(self, coro: Coroutine[Any, Any, None]) -> None:
         """Run the node's final coroutine, then stop the background thread, if any."""
         if self._thread is not None and running_loop() is self._thread.loop:
-            self._wait(coro)  # raises LocalProtocolError, leaving the node running
+            self._wait(coro)  # raises LocalProtocolError; the node keeps running
         try:
             self._wait(coro)
         except NodeClosed:
-            # Another thread may stop the loop as soon as the node has closed.
+            # Ignore this if the node has closed: another thread may then stop the loop before this
+            # call returns.
             if loop_of(self._node) is not None:
                 raise
         finally:

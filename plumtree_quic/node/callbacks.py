@@ -26,7 +26,8 @@ logger = logging.getLogger("plumtree_quic")
 _METHODS = {name: attr for name, attr in vars(Delegate).items() if isinstance(attr, FunctionType)}
 # Reading a cancelled future's result raises CancelledError, which is not an Exception subclass.
 _CALLBACK_ERRORS = (Exception, asyncio.CancelledError)
-# A name at least this similar to a Delegate method is treated as a typo. Not tuned.
+# A name at least this similar to a Delegate method (difflib ratio, 0 to 1) is treated as a typo.
+# The value is an estimate.
 _TYPO_SIMILARITY = 0.85
 
 
@@ -110,7 +111,7 @@ class Callbacks:
 
 
 def check_reply(reply: object, max_bytes: int) -> bytes:
-    """Validate a reply. Raises TypeError or MessageTooLarge, which is reported to the caller."""
+    """Validate a reply. Raises TypeError or MessageTooLarge, to be sent to the remote caller."""
     try:
         checked = check_bytes("reply", reply)
     except ConfigError as error:
@@ -137,7 +138,7 @@ def _check_delegate(delegate: object) -> None:
             override = getattr(delegate, name)
         except AttributeError:
             raise ConfigError(
-                f"delegate is a {class_name} without {name}: subclass plumtree_quic.Delegate"
+                f"delegate {class_name} has no {name} method: subclass plumtree_quic.Delegate"
             )
         if getattr(override, "__func__", None) is not method:
             _check_method(f"delegate: {class_name}.{name}", name, override)
@@ -191,7 +192,7 @@ def _is_async(method: object) -> bool:
 
 
 def _defined_functions(delegate: object) -> list[tuple[str, FunctionType]]:
-    """Return the (name, function) pairs defined on the delegate and its Delegate classes.
+    """Return the (name, function) pairs of the delegate and of its Delegate-derived classes.
 
     Other mixins are skipped, because they may have `on_...` methods for another framework.
     """

@@ -41,7 +41,7 @@ members_logger = logging.getLogger("plumtree_quic.members")
 # The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
 MAX_EVENTS = 1_024
 
-# The membership events that are also logged: (log event name, level, message).
+# The membership and flow control events that are also logged: (log event name, level, message).
 _LOGGED_EVENTS = {
     "on_member_joined": ("member.joined", logging.INFO, "+ %s joined"),
     "on_member_left": ("member.left", logging.INFO, "- %s left"),
@@ -188,8 +188,10 @@ class Events:
             "security_log_errors": self._audit.write_errors,
             "eager_promotions": counts["on_eager_promotion"],
             "eager_demotions": counts["on_lazy_demotion"],
+            # How often this node stopped waiting for a slow member, and resumed waiting for one.
             "members_left_behind": counts["on_member_left_behind"],
             "members_caught_up": counts["on_member_caught_up"],
+            # How often a publisher stopped waiting for this node.
             "fell_behind": counts["on_fell_behind"],
         }
 

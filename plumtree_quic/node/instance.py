@@ -17,7 +17,7 @@ from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
 MAX_PORTS = 16
-"""The number of processes on one host that can share a port setting."""
+"""The number of consecutive ports to try, and so of processes per host that can share `listen`."""
 
 
 @attrs.define
@@ -33,7 +33,7 @@ class InstanceSlot:
     def acquire(
         cls, listen: Address, advertise: str | None, state_dir: StateDir | None
     ) -> "InstanceSlot":
-        """Bind the `listen` port or the first free one of the next 15, and claim its directory.
+        """Bind the `listen` port, or else the first free one of the next 15, and claim a directory.
 
         Raises:
             LinkError: all these ports are in use, or the address is not local.
@@ -89,9 +89,9 @@ def is_address_in_use(error: LinkError) -> bool:
 def bind_first_free(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
     """Bind the first free port, and return the socket and the address to advertise.
 
-    If `advertise` has the same port as `listen`, that port is dropped, and the driver later appends
-    the one that was bound. A different port implies port forwarding to `listen`, so only the
-    `listen` port is tried. Raises LinkError.
+    If `advertise` has the same port as `listen`, only its host is returned; the driver later
+    appends the port that was actually bound. A different port implies port forwarding to `listen`,
+    so only the `listen` port is tried. Raises LinkError.
     """
     host, port = listen
     ports = next_ports(port)

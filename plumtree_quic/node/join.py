@@ -20,13 +20,14 @@ logger = logging.getLogger("plumtree_quic")
 
 # After the first seed responds, wait this long for the others.
 OTHER_SEEDS_WAIT_S = 0.05
-# `join` waits this long for a new handshake with a member whose previous one was rejected.
+# If a seed is a live member whose last handshake was rejected, `join` waits this long for a retry.
 RETRY_S = 1.0
 # If no seed responds for this long, the node assumes it is the first of its cluster. Nodes started
 # together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
 # a second for a response to the last one.
 SEED_TIMEOUT_S = 3.5
-# A node that is itself a seed may be the cluster's first, so `join` waits only this long.
+# If this node is itself a seed, it may be the first node of the cluster, so `join` gives up on the
+# other seeds after this long.
 FIRST_NODE_WAIT_S = 5.0
 # No event signals that a seed's name has resolved or that the member list is complete, so poll.
 POLL_INTERVAL_S = 0.25
@@ -174,14 +175,14 @@ class Joiner:
     def _can_send(self, other_seeds: Sequence[str]) -> bool:
         """Return whether the node has a link, or is the only seed.
 
-        A seed's response is not enough: if this node restarted with its clock set back, its first
-        link closes immediately.
+        A response from a seed is not enough: if this node restarted with its clock set back, its
+        first link is closed immediately.
         """
         driver = self._state.driver()
         return bool(driver.core.peers()) or driver.dialer.self_seeds.issuperset(other_seeds)
 
     def tick(self) -> None:
-        """Log unresponsive seeds, SILENT_WARNING_S after startup. Called once a second."""
+        """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S. Called once a second."""
         if time.monotonic() - self._started_at >= SILENT_WARNING_S:
             self.log_silent_seeds()
 

@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 Registration = tuple[object, Callable[["Lifecycle"], None]]
-"""A handler, subscriber or metadata update: its key, and a function that adds it to a lifecycle."""
+"""A handler, subscriber or metadata update, as (key, function that applies it to a Lifecycle)."""
 
 AUTO = "auto"
 # Hints for an identity conflict, keyed by the `instance` setting.
@@ -104,7 +104,7 @@ class Lifecycle:
         advertise: the address that peers dial, or None for the bound address.
         state_dir: persists the start epoch and known peers. Instances of one identity may share it.
         spans: creates tracing spans, or None without a tracer.
-        store: an unopened store, or None to follow `config.storage`.
+        store: an unopened store, or None to create one if `config.storage` enables it.
 
     Attributes:
         state: the state that the components share.
@@ -114,7 +114,7 @@ class Lifecycle:
         parts: None until the node has started.
         can_restart: whether the node was started by `lifespan`, which can restart it.
         context: the context captured by `start`. Each call into user code runs in a copy.
-        before_request: a test hook that replaces waiting for the join before a member lookup.
+        before_request: a test hook. Requests await it instead of waiting for the member list.
     """
 
     _quic: QuicConfig
@@ -169,7 +169,8 @@ class Lifecycle:
         self.events.reset()
         lifecycle = attrs.evolve(self)  # same arguments, fresh state
         lifecycle.set_instance(self.instance)
-        # The application's own lifespan may register the same functions before each start.
+        # An application may register the same functions again before each start, so the newer
+        # registration replaces the older one.
         replaced = [key for key, _ in self._registered_next]
         retained = [entry for entry in self._registered if entry[0] not in replaced]
         for key, add in (*retained, *self._registered_next):
@@ -342,7 +343,7 @@ class Lifecycle:
 
     def _new_epoch(self, recovered: Recovered) -> int:
         own_key, epoch = member_key(self.state.node_id), time.time_ns() // 1_000_000
-        # Peers reject epochs beyond this, so ignore any that were stored under a wrong clock.
+        # Peers reject epochs above this, so ignore any that were saved while the clock was wrong.
         max_epoch = epoch + MAX_EPOCH_SKEW_MS
         for key, previous in [stream.key for stream in recovered.streams]:
             if key == own_key and epoch <= previous <= max_epoch:

@@ -20,11 +20,11 @@ UPDATE_INTERVAL_S = 10.0
 UPDATE_BURST = 20
 """The sustained rate (one record per interval) and the burst size for new records.
 
-Member data and handler names have separate budgets, so frequent data updates never delay a handler.
-Each record raises the SWIM incarnation number, and a day's increase, including refutations, must
-stay below MAX_INCARNATION_STEP.
+Member data and handler names have separate budgets, so frequent data updates never delay the
+announcement of a handler. The limit exists because each record raises the SWIM incarnation number,
+whose increase per day, including refutations, must stay below MAX_INCARNATION_STEP.
 """
-# Changes within this interval share a record, so that a quick series does not exhaust the burst.
+# Changes within this interval share one record, so that rapid updates do not exhaust the burst.
 COALESCE_S = 0.25
 
 
@@ -65,7 +65,7 @@ class Metadata:
         try:
             signer = self._state.driver().signer
         except PlumtreeError:
-            self.current = updated  # The node's first record will include it.
+            self.current = updated  # The node's first record will include the change.
             return
         signer.build_record_with(updated)  # checks the size
         is_withdrawal = bool(self.current.handlers) and not updated.handlers
@@ -80,7 +80,7 @@ class Metadata:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Schedule the next record for when the budget of any changed field allows it."""
+        """Schedule the next record for as soon as the budget of any changed field allows it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -108,4 +108,4 @@ class Metadata:
             driver.renew_record()
             self._changed.clear()
         finally:
-            self._schedule()  # Retries after an error.
+            self._schedule()  # Schedules a retry if publishing failed.

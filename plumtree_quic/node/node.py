@@ -122,18 +122,18 @@ class Node(NotPicklable):
             advertised address.
         delegate: the application's callbacks.
         policy: controls who may join, relay and publish. Either a `Policy` or the path of a TOML
-            file, which is reloaded when it changes. The default grants all three to identities
-            whose path differs from this node's only in the last segment.
+            file, which is reloaded when it changes. The default allows all three to any identity
+            whose URI differs from this node's only in the last path segment.
         security_log: a JSON Lines file for security events, created with mode 0600. It is rotated
             at 16 MiB, with one backup. The events also go to the delegate and to `logging`.
         store: a `SqliteStore` or `MemoryStore` that retains delivered messages for members that
             were offline, and for subscriptions with `since`, ack="manual" or when_full="wait". The
             node opens and closes it. If omitted, `config.storage` applies.
-        state_dir: a directory, created if missing, for the start epoch, the known peers and the
-            store of `config.storage`. The saved epoch keeps restarts in order even if the clock is
-            set back by up to a day. Known peers are dialed along with the seeds on the next start.
-            With `instance`, processes with the same IP address and `listen` can share the
-            directory; each uses separate files.
+        state_dir: a directory, created if missing, for the epoch (the node's start time), the known
+            peers and the store that `config.storage` enables. The saved epoch lets peers recognize
+            a restart even if the clock was set back by up to a day. Known peers are dialed along
+            with the seeds on the next start. With `instance`, processes with the same IP address
+            and `listen` can share the directory; each uses separate files.
         tracer: an OpenTelemetry tracer (requires the `tracing` extra). The node creates spans for
             broadcasts and deliveries that belong to a sampled trace.
 
@@ -266,7 +266,8 @@ class Node(NotPicklable):
             state_dir=local.state_dir,
             tracer=tracer,
         )
-        # Set after construction: a subclass constructor may lack these arguments or set its own.
+        # Set these after construction, because a subclass's constructor may not accept them or may
+        # choose its own values.
         lifecycle = node._lifecycle
         if not lifecycle.seeds:
             lifecycle.seeds, lifecycle.auto_join = local.seeds, join
@@ -428,8 +429,8 @@ class Node(NotPicklable):
         """Stop accepting work and flush accepted broadcasts, without leaving the cluster.
 
         The node rejects new requests and lets running handlers finish. It then rejects broadcasts
-        and waits until its peers and the store have the accepted ones. It continues to relay and
-        deliver messages. To publish again, start a new node.
+        and waits until the accepted ones have reached its peers and the store. It continues to
+        relay and deliver messages. To publish again, start a new node.
 
         Returns False if draining took more than half of `shutdown_timeout`, or if the broadcasts
         reached no peer because the node never joined its `seeds`. True does not guarantee that
@@ -488,9 +489,10 @@ class Node(NotPicklable):
         - The node is still joining its `seeds`, and either the store is durable, the payload
           exceeds 65,536 bytes, or `message_cache_max_size` messages are already buffered.
         - The slowest live member is too far behind on this node's messages. If it stays too slow,
-          the node stops waiting for it (`Delegate.on_member_left_behind`) and it may lose messages.
-        - A link's send buffer is full. The call waits up to a second each time.
-        - The node's first message is still forming the tree. This takes up to 0.25 s.
+          the node stops waiting for it (`Delegate.on_member_left_behind`), and that member may lose
+          messages.
+        - A link's send buffer is full. The call waits up to a second each time this happens.
+        - The node's first message is still building the broadcast tree. This takes up to 0.25 s.
         - A durable store has not yet committed the message. Concurrent calls share one write.
 
         A payload over 65,536 bytes is split into chunks, which have lower priority than small
@@ -605,9 +607,9 @@ class Node(NotPicklable):
                 messages in publish order, and yields a `Gap` for any that did not arrive in time. A
                 message that is lost entirely is only detected when a later one from the same origin
                 arrives, so a restart of that origin can hide the loss.
-            gap_timeout: how many seconds each gap may hold back later messages without progress.
-                Defaults to `message_cache_ttl`, after which members without a store discard a
-                message.
+            gap_timeout: how many seconds to hold back later messages for a gap that is not being
+                filled. Defaults to `message_cache_ttl`, after which members without a store no
+                longer have the missing messages.
             when_full: the overflow policy. "disconnect", the default, ends the subscription with an
                 error, or clears the buffer if `on_gap` is set. "wait" reads the message from the
                 store later, and ends the subscription with an error if the store has deleted it by
@@ -624,8 +626,8 @@ class Node(NotPicklable):
                 this also holds across restarts. Messages acknowledged under this name in this store
                 before the subscription opened are skipped.
             name: identifies a durable subscription; only one per name can be open. A new name
-                starts at the current position, so a large message that was already arriving may not
-                be redelivered. `since` is exact only on the first use of a name.
+                starts at the current end of the store, so a large message that was already arriving
+                may not be redelivered. `since` is exact only the first time that a name is used.
             on_gap: a function without arguments, called during iteration when messages may have
                 been missed, for example after a join, a partition, a long pause or a buffer
                 overflow. Reload your state in it, as in ``on_gap=cache.clear``. Not available with
@@ -709,9 +711,9 @@ class Node(NotPicklable):
         a copy of the `contextvars` context of `start`. Exceptions are logged and counted in
         `delegate_errors`, and delivery continues with the next message.
 
-        `on_gap` is called when messages may have been missed; with order="fifo" it replaces the
-        `Gap`. If it is a `def`, it runs wherever the subscriber does: on the loop or in the
-        subscriber's thread. See `subscribe` for the other arguments.
+        `on_gap` is called when messages may have been missed; with order="fifo", it is called
+        instead of delivering a `Gap`. If it is a `def`, it runs wherever the subscriber does: on
+        the loop or in the subscriber's thread. See `subscribe` for the other arguments.
 
         Raises:
             ConfigError: the function cannot be called with a message. See also `subscribe`.
@@ -758,8 +760,8 @@ class Node(NotPicklable):
             ConfigError: an argument is invalid.
             LocalProtocolError: `node_id` is this node.
             MessageTooLarge: the payload exceeds `max_message_size` or 65,536 bytes.
-            NotAllowed: this node's policy does not allow the member to serve the empty handler
-                name, which covers direct messages.
+            NotAllowed: this node's policy does not allow the member to receive direct messages,
+                which the policy treats as requests to the handler named "".
             NodeClosed: the node is not running.
         """
         self._lifecycle.state.check_loop()
@@ -781,8 +783,8 @@ class Node(NotPicklable):
         once per call. The member can be this node. `timeout` must be positive and at most 3,600
         seconds. An `async def` handler is cancelled when the timeout expires or this call is
         cancelled. The payload and reply must fit the `max_message_size` of both nodes. Those over
-        65,536 bytes are sent in pieces, at lower priority than small messages, once the receiver
-        has memory for them. `headers` work as in `broadcast`.
+        65,536 bytes are split into pieces, which are sent at lower priority than small messages
+        once the receiver has memory for them. `headers` work as in `broadcast`.
 
         Without `handler`, the request goes to another member's `Delegate.on_request`. The payload
         and reply are limited to 65,536 bytes and to their sender's `max_message_size`, and
@@ -1059,15 +1061,15 @@ class Node(NotPicklable):
 
         A node is ready when it has started, has a valid certificate, accepts broadcasts, is
         connected to another member and has fetched the member list. A node without peers may be the
-        first or last of its cluster, so it also becomes ready after its `join` has finished and it
-        has waited up to a minute, unless a link to a seed was rejected.
+        first or last of its cluster, so it also becomes ready once its `join` has finished, after a
+        delay of up to a minute. This exception does not apply if a link to a seed was rejected.
         """
         return self._lifecycle.readiness()
 
     def stats(self) -> dict[str, int]:
         """Return counters since startup, along with gauges such as `members_alive`.
 
-        The two certificate dates are Unix timestamps.
+        `certificate_not_before` and `certificate_not_after` are Unix timestamps.
         """
         return {**self._lifecycle.running().status.stats(), **self._lifecycle.rpc.handlers.stats()}
 
@@ -1096,7 +1098,7 @@ class Node(NotPicklable):
         return self._lifecycle
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
-        """Fork hook for `fork.watch`. A node that is not open remains usable in the child."""
+        """Run in a forked child. A node that is not open remains usable there."""
         return () if is_disowned(self._lifecycle) or self._lifecycle.is_open else None
 
 

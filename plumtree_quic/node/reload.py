@@ -45,7 +45,7 @@ class Reloader:
 
     Attributes:
         generation: the version number of the credentials that the driver is using.
-        revocation_reason: why the node's certificate is revoked or denied, with a hint, or "".
+        revocation_reason: why the node's certificate is revoked or denied and what to do, or "".
 
     Raises:
         ConfigError: the `policy` file is unusable.
@@ -112,7 +112,7 @@ class Reloader:
         yield from self._check_crls(driver)
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Apply changed files. An unusable file is reported once, after two polls in a row."""
+        """Apply changed files. A file is reported once, if it is unusable on two polls in a row."""
         yield from self._check_expiry()
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
@@ -122,7 +122,8 @@ class Reloader:
         if not problem:
             self._files_error, self._rejected_file_state = "", None
         elif self._file_state == before:
-            # Wait for a second poll: at the first, only one of two files may have been written.
+            # Report only if the files are unchanged since the last poll. A renewal writes the
+            # certificate and the key separately, so a single poll may see a mismatched pair.
             self._files_error = problem
             is_reported = problem in self._quic.credentials.revocation.problems
             if self._rejected_file_state != self._file_state and not is_reported:
@@ -148,7 +149,7 @@ class Reloader:
                 "node_id": self._quic.node_id,
                 "leaf_sha256": credentials.leaf.fingerprint(SHA256()).hex(),
                 "not_after": credentials.leaf.not_valid_after_utc.isoformat(),
-                "anchors": len(credentials.anchors),
+                "anchors": len(credentials.anchors),  # trusted CA certificates
                 "revoked": sum(len(crl.serials) for crl in credentials.revocation.crls),
             },
         )
@@ -184,7 +185,7 @@ class Reloader:
         yield from self._check_own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Revalidate all peers when a CRL becomes stale or valid. Report each problem once."""
+        """Revalidate all peers when a CRL becomes stale or fresh. Report each problem once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
         unknown_reasons = tuple(driver.keys.unknown_reasons)
@@ -215,4 +216,4 @@ class Reloader:
             yield "cert.expiring", {"node_id": self._quic.node_id, **expiry}
 
 
-Renewal = Reloader  # Its name in `plumtree_quic.renewal` of 0.1.0.
+Renewal = Reloader  # The name under which release 0.1.0 exported it.

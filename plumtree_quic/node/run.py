@@ -87,7 +87,7 @@ async def lifespan(node: "Node", service: AdminService) -> AsyncIterator[None]:
 
     async def leave_on_request() -> None:
         await leave_requested.wait()
-        # An application with its own server waits for `AdminServer.leave_asked` itself.
+        # An application that runs its own server handles `AdminServer.leave_asked` itself.
         if (server := service.automatic) is not None:
             await node.leave()
             await node.shutdown()
@@ -142,14 +142,15 @@ async def _run(
         # Shells start background jobs with SIGINT ignored. Respect that.
         if signal.getsignal(signum) is not signal.SIG_IGN:
             loop.add_signal_handler(signum, on_signal)
-    # A container may start with SIGTERM blocked, so that PID 1 does not lose an early one.
+    # A container may start this process with SIGTERM blocked, because the kernel discards signals
+    # sent to PID 1 before it has a handler. Unblock it now that there is one.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     service.on_leave = stop.set
     async with _serving(node, service):
         if not lifecycle.state.is_live():
             return None  # A subscriber closed the node while the servers were starting.
-        # Imported objects live forever. Without freezing them, every full garbage collection would
-        # pause the loop for 50 to 150 ms.
+        # Objects created by imports are never freed, so exclude them from garbage collection.
+        # Otherwise every full collection would pause the loop for 50 to 150 ms.
         gc.freeze()
         context, shutdown = isolate(lifecycle.context), lifecycle.running().shutdown
         stopped, closed = loop.create_task(stop.wait()), loop.create_task(node.wait_closed())
@@ -160,7 +161,7 @@ async def _run(
             stop_tasks.append(task)
         await asyncio.wait([*stop_tasks, closed], return_when=asyncio.FIRST_COMPLETED)
         if main is not None and not shutdown.has_cancelled_main:
-            # `main` itself may have closed the node.
+            # `main` itself may have closed the node, so let it finish.
             await asyncio.wait(stop_tasks, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         closed.cancel()

@@ -39,11 +39,11 @@ from plumtree_quic.store.factory import close_store
 logger = logging.getLogger("plumtree_quic")
 
 # Deadlines, as fractions of `shutdown_timeout` from the start of step 1.
-BACKLOG_DEADLINE = 0.6
-WORK_DEADLINE = 0.7
-FLUSH_DEADLINE = 0.85
-CLOSE_DEADLINE = 0.9
-FINAL_DEADLINE = 0.97
+BACKLOG_DEADLINE = 0.6  # queued requests and messages are no longer started
+WORK_DEADLINE = 0.7  # step 2 ends
+FLUSH_DEADLINE = 0.85  # step 3 ends
+CLOSE_DEADLINE = 0.9  # links start to close
+FINAL_DEADLINE = 0.97  # step 5 ends
 # Limits on individual waits, also as fractions of `shutdown_timeout`.
 MAX_HANDLERS_WAIT = 0.25
 MAX_FLUSH_WAIT = 0.5
@@ -54,7 +54,8 @@ MAX_CALLER_WAIT = 0.1
 POLL_S = 0.005
 # How long `shutdown` waits for the final write of the known peers.
 PEERS_LAST_WRITE_S = 1.0
-# Estimated queuing delay in the publisher and relays, on top of one round trip.
+# How long a message in flight is assumed to queue at the publisher and relays. Step 2 waits for
+# this plus one round trip.
 IN_FLIGHT_S = 0.05
 
 
@@ -87,7 +88,8 @@ class Shutdown:
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
-    # User calls that are waiting for the shutdown, and when the shutdown stops waiting for each.
+    # The user calls that are themselves waiting for the shutdown, each with the time after which
+    # the shutdown no longer waits for that call.
     _callers: list[tuple[UserCall, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
@@ -157,7 +159,7 @@ class Shutdown:
     # --- the steps ------------------------------------------------------------------------------
 
     async def _leave(self) -> None:
-        await asyncio.sleep(0)  # Yield first, or an eager task would run inside its caller.
+        await asyncio.sleep(0)  # Yield, so that an eager task factory cannot run this inline.
         await self._finish_handlers()
         await self._finish_subscribers()
         self._is_flushed = await self._flush(self._wait_limit(MAX_FLUSH_WAIT, FLUSH_DEADLINE))
@@ -300,8 +302,8 @@ class Shutdown:
             yield
             return
         is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
-        # If the user function is not blocked on this task, it spawned the task and may never await
-        # it. Wait for the function in that case, but only briefly.
+        # If the user function is not blocked on this task, it spawned the task and may or may not
+        # await it later. In that case, wait for the function, but only briefly.
         caller = (call, -inf if is_blocked else self._from_now(MAX_CALLER_WAIT))
         self._callers.append(caller)
         try:
@@ -384,9 +386,9 @@ class Shutdown:
     def _from_now(self, fraction: float) -> float:
         return time.monotonic() + fraction * self._timeout_s
 
-    def _wait_limit(self, max_wait: float, deadline: float) -> float:
+    def _wait_limit(self, max_wait_fraction: float, deadline_fraction: float) -> float:
         """Return when a wait must end. Both arguments are fractions of `shutdown_timeout`."""
-        return min(self._from_now(max_wait), self._deadline(deadline))
+        return min(self._from_now(max_wait_fraction), self._deadline(deadline_fraction))
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
         await _poll(lambda: not self._is_aborted and self._state.is_live() and is_busy(), deadline)

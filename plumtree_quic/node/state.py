@@ -32,7 +32,7 @@ class NodeState:
         peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
         tasks: background tasks that run until the node closes.
         peers_writer: saves the known peers periodically, and once more after `links_closed`.
-        drain_clients: polled during shutdown; returns True while clients are still sending acks.
+        are_clients_busy: polled during shutdown; True while local clients are still sending acks.
         accepts_broadcasts: cleared when shutdown starts to flush the accepted broadcasts.
         links_closed: set when shutdown has closed the links and the store.
         closed: set when shutdown is complete.

@@ -40,7 +40,7 @@ MAX_ADDRESSES = 8
 MAX_ADDRESS_BYTES = 262
 # The read limit, which is large enough for MAX_PEERS members.
 MAX_FILE_BYTES = 4 << 20
-# The minimum interval between writes of the peers file. Not tuned.
+# The minimum interval between writes of the peers file. The value is an estimate.
 PEERS_INTERVAL_S = 30.0
 _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
@@ -60,7 +60,7 @@ class StateDir:
 
     Args:
         path: the directory. `begin_epoch` creates it if it is missing.
-        trust_domain, cluster: those of this node. A peers file that names others is ignored.
+        trust_domain, cluster: this node's values. A peers file with different ones is ignored.
 
     Attributes:
         lock: the path of the lock file used by `acquire`.
@@ -79,10 +79,10 @@ class StateDir:
     def acquire(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
         """Claim this instance's part of a shared directory, and return it with its lock.
 
-        The process bound to `configured_port` uses this directory itself. A process on another port
-        uses a subdirectory named after that port, so it finds its files again after a restart. If
-        `configured_port` is 0, the process claims the first unlocked directory out of this one,
-        worker-2, worker-3 and so on. These names cannot collide with a port number.
+        The process bound to `configured_port` uses the top-level directory. A process on another
+        port uses a subdirectory named after that port, so it finds its files again after a restart.
+        If `configured_port` is 0, the process claims the first one that is unlocked: the top-level
+        directory, then worker-2, worker-3 and so on. These names cannot collide with a port number.
 
         Raises:
             ConfigError: the directory is unusable.
@@ -137,8 +137,8 @@ class StateDir:
         """Save and return `epoch`, or the previous epoch plus 1 if that is higher.
 
         A saved epoch that is too far in the future is discarded, because peers would reject it. If
-        it was the clock that was wrong, the node learns its previous epoch from its peers. Raises
-        ConfigError if the directory is unusable or the file is corrupt.
+        the saved epoch was right and the clock is wrong, the node learns its previous epoch from
+        its peers. Raises ConfigError if the directory is unusable or the file is corrupt.
         """
         self._create()
         warn_if_writable(self.path)
@@ -156,13 +156,13 @@ class StateDir:
         try:
             _write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
-            extra = {"event": "node.epoch_not_kept"}
+            extra = {"event": "node.epoch_not_kept"}  # "kept" means saved
             logger.warning("could not save the start epoch in state_dir: %s", error, extra=extra)
 
     async def save_peers_periodically(
         self, members: Callable[[], Sequence[Member]], local_id: NodeId, closed: asyncio.Event
     ) -> None:
-        """Save the known peers, if changed, every PEERS_INTERVAL_S and once more at shutdown."""
+        """Save the known peers, if changed, every PEERS_SAVE_INTERVAL_S and again at shutdown."""
         while not closed.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(closed.wait(), PEERS_INTERVAL_S)
@@ -175,7 +175,7 @@ class StateDir:
                 await in_thread(partial(self.write_peers, peers), "peers-write")
                 self._saved_peers = peers
             except OSError as error:
-                extra = {"event": "node.peers_not_kept"}
+                extra = {"event": "node.peers_not_kept"}  # "kept" means saved
                 logger.warning(
                     "could not save the known peers in state_dir: %s", error, extra=extra
                 )
@@ -275,7 +275,7 @@ def _read(path: Path, max_bytes: int) -> bytes:
 def _write_atomically(path: Path, content: bytes) -> None:
     """Atomically replace `path` with `content`, with mode 0600. Raises OSError."""
     temp_path = path.with_name(path.name + ".new")
-    # The file may be left over from a crash, or be a link planted to redirect the write.
+    # The file may be left over from a crash, or be a symlink planted to redirect the write.
     temp_path.unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     with open(os.open(temp_path, flags, 0o600), "wb") as file:

@@ -68,7 +68,7 @@ def _is_writable(info: os.stat_result) -> bool:
 
 
 def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
-    """Return whether other users cannot replace our entries in this writable directory."""
+    """Return whether our entries are safe from other users although they can write to `path`."""
     # The kubelet makes the root of a volume writable (emptyDir, fsGroup), and an unprivileged pod
     # cannot undo that. Only containers that mount the volume can reach it.
     is_pod_volume = "KUBERNETES_SERVICE_HOST" in os.environ and os.path.ismount(path)
@@ -77,10 +77,13 @@ def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
 
 
 def _is_private_group(gid: int) -> bool:
-    """Return whether `gid` is this user's private group. Systems with those use umask 002."""
+    """Return whether `gid` is this user's private group.
+
+    Systems with such groups use umask 002, so their directories are usually group-writable.
+    """
     try:
         user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
     except KeyError:
         return False
-    # Containers often run other users with gid 0.
+    # Group 0 is never private: containers often run several users with that gid.
     return gid == user.pw_gid != 0 and group.gr_name == user.pw_name and not group.gr_mem

@@ -40,13 +40,13 @@ class NodeStatus:
     """Collects the status of a running node from its components.
 
     Args:
-        driver: must be started.
+        driver: the node's driver, already started.
         store: the open store, or None.
         health_issues: returns the current problems with handlers, subscribers and background tasks.
 
     Attributes:
-        is_joining: whether a join has started.
-        has_joined: whether a join has finished, successfully or not.
+        has_join_started: whether a join has started. It stays set afterward.
+        has_join_finished: whether a join has finished, successfully or not.
     """
 
     _quic: QuicConfig
@@ -177,7 +177,8 @@ class NodeStatus:
     def seeds(self) -> set[NodeId]:
         """See `Node.seeds`."""
         driver = self._driver
-        # Match by address, since known seeds are not dialed. Seeds may also advertise hostnames.
+        # Match by address, because a seed that is already a known member is never dialed. Include
+        # the unresolved names too, because a seed may advertise a hostname.
         addresses = set(driver.dialer.seeds).union(*driver.dialer.seed_addresses.values())
         seed_ids = {
             record.node_id
@@ -246,7 +247,7 @@ class NodeStatus:
     def _members_behind(self) -> tuple[NodeId, ...]:
         """Return the live members that `broadcast` no longer waits for.
 
-        Flow control only drops dead members on later broadcasts, so they are filtered out here.
+        Flow control only removes dead members at a later broadcast, so they are filtered out here.
         """
         return tuple(filter(self._is_live, self._driver.core.tracker.lagging_members()))
 
@@ -339,7 +340,7 @@ class NodeStatus:
         return {
             "messages": driver.counters.messages_accepted + self._delivery.delivered,
             "bundles": driver.counters.bundles_delivered,
-            "repaired": tree_stats["tree_repaired"],
+            "repaired": tree_stats["tree_repaired"],  # bundles that arrived through repair
             "grafts_failed": tree_stats["grafts_failed"],
             "disbelieved": tree_stats["rows_disbelieved"],  # false claims in anti-entropy digests
             "store_write_errors": store_stats.get("store_commit_errors", 0),
@@ -356,7 +357,7 @@ class NodeStatus:
         swim = attrs.asdict(driver.core.swim.counters)
         return {
             **driver.counters.as_dict(),
-            "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),
+            "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),  # for large RPC payloads
             **driver.core.broadcasts.stats(),
             **self._delivery.stats(),
             **self._events.stats(),
@@ -369,11 +370,12 @@ class NodeStatus:
             "certificate_not_before": int(leaf.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(leaf.not_valid_after_utc.timestamp()),
             "members_alive": driver.core.table.alive_count(),
-            "members_missing": self._partitions.count,
-            "members_behind": len(self._members_behind()),
-            "local_health": driver.core.swim.health.score,
+            "members_missing": self._partitions.count,  # lost in a suspected partition
+            "members_behind": len(self._members_behind()),  # too slow for broadcast() to wait for
+            "local_health": driver.core.swim.health.score,  # Lifeguard's score; 0 is healthy
             "parked_expired": 0,  # always 0, like the next key; both are kept for compatibility
             "rows_unserved": 0,
+            # Bundles that were dropped because they arrived before their origin's record.
             "parked_refused": driver.core.bundles_unknown_origin,
             **{f"swim_{name}": count for name, count in swim.items()},
             **{f"net_{name}": count for name, count in driver.endpoint.stats().items()},

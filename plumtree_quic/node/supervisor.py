@@ -12,7 +12,7 @@ from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 logger = logging.getLogger("plumtree_quic")
 
 RESTART_DELAY_S = 1.0
-"""The restart delay. It lets a closing event loop finish cancelling all its tasks."""
+"""The delay before a restart. It lets a closing event loop finish cancelling all its tasks."""
 
 
 class SupervisedTask:

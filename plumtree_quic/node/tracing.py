@@ -42,8 +42,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Publishers control sampling, but every node pays: a span costs as much as ten messages. Spans over
-# this limit (not tuned) are skipped, and counted in the next span's `plumtree.spans_left_out`.
+# Publishers control sampling, but every node bears the cost: one span is as expensive as ten
+# messages. Spans over this limit, which is an estimate, are skipped and counted in the next span's
+# `plumtree.spans_left_out`.
 MAX_SPANS_PER_SECOND = 500
 # How long to wait for the collector at process exit.
 FLUSH_S = 2.0
@@ -93,7 +94,8 @@ class Spans:
         attributes["messaging.message.body.size"] = sum(map(len, payloads))
         if len(payloads) > 1:
             attributes["messaging.batch.message_count"] = len(payloads)
-        # The packed form lacks the TraceState, and samplers treat remote parents differently.
+        # Use the current span itself as the parent if possible: the packed context lacks the
+        # TraceState, and samplers treat remote parents differently.
         is_local = context == self.current()
         with self._tracer.start_as_current_span(
             f"publish {topic}".rstrip(),
@@ -234,7 +236,7 @@ def find_exporter(name: str) -> EntryPoint:
     installed = entry_points(group="opentelemetry_traces_exporter")
     if name not in installed.names:
         raise ConfigError(
-            f"no exporter named {name!r} is installed, only {', '.join(installed.names)}; "
+            f"no exporter named {name!r} is installed (available: {', '.join(installed.names)}); "
             "for otlp run: pip install opentelemetry-exporter-otlp"
         )
     return installed[name]
@@ -258,17 +260,18 @@ def make_provider(exporter: str) -> "TracerProvider":
     resource = Resource.create()
     if str(resource.attributes.get(SERVICE_NAME, "")).startswith("unknown_service"):
         resource = resource.merge(Resource({SERVICE_NAME: "plumtree-quic"}))
-    # `flush` shuts it down instead: the exit hook would wait 30 s for an unreachable collector.
+    # Disable the SDK's exit hook, which would wait 30 s for an unreachable collector. `flush` shuts
+    # the provider down instead.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(make_exporter()))
     return provider
 
 
 def flush(provider: "TracerProvider") -> None:
-    """Export the remaining spans, waiting at most FLUSH_S so a dead collector cannot block exit."""
+    """Export the remaining spans, with a timeout so that a dead collector cannot block exit."""
     thread = threading.Thread(target=provider.shutdown, daemon=True, name="tracing flush")
     thread.start()
     thread.join(FLUSH_S)
 
 
-Published = PublishSpan  # Its name in `plumtree_quic.tracing` of 0.1.0.
+Published = PublishSpan  # The name under which release 0.1.0 exported it.

@@ -32,7 +32,7 @@ class Authorization:
         return self._reloader.policy.may_serve(member, handler)
 
     def check_server(self, member: NodeId, handler: str) -> None:
-        """Raise NotAllowed unless `may_serve`."""
+        """Raise NotAllowed unless the policy allows `member` to serve `handler`."""
         policy = self._reloader.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
             what = f"handler {handler!r}" if handler else "direct messages (the empty handler name)"

@@ -101,7 +101,8 @@ class DirectMessages:
             self._transport.try_send(peer, Direct(kind, request.seq, payload))
         else:
             logger.warning(
-                "cannot send an error reply to %s, which runs an older version; it will time out",
+                "cannot send an error reply to %s, which runs an older version; its request will "
+                "time out",
                 peer,
                 extra={"event": "request.unanswered", "peer": peer},
             )

@@ -1,8 +1,9 @@
 """GOAWAY: notifies callers that this node is draining, and tracks which peers are draining.
 
 A call that is in flight when a link closes may or may not have run, so it cannot fail over. A
-stopping node therefore sends GOAWAY, and the peer responds with GOAWAY_ACK after its last call on
-the same stream. Once the ACK has arrived, every call has been either answered or rejected.
+stopping node therefore sends GOAWAY. The peer stops calling it and responds with GOAWAY_ACK, which
+follows its last call on the same stream. Once the ACK has arrived, no more calls are in transit, so
+every call can be either answered or rejected.
 """
 
 import attrs
@@ -20,7 +21,7 @@ KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 
 @attrs.define(eq=False)
 class GoAway:
-    """Both sides of the exchange. Entries name a link, so they do not outlive a peer's restart."""
+    """Both sides of the exchange. State is tied to a link, so a peer's restart resets it."""
 
     _state: NodeState
     _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)

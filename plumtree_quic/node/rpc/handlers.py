@@ -95,7 +95,8 @@ class Request:
     handler: str = ""
     headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
-    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)  # the caller's state
+    # Whether the caller is still waiting. The name must match the public `asker` argument.
+    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)
 
     @property
     def time_left(self) -> float:
@@ -183,7 +184,7 @@ class _Job:
     Attributes:
         timer: expires the request at its deadline, and then reports an overdue handler.
         future: the running handler, and later the task that sends its response. None if queued.
-        call: the user call, once it has started.
+        call: identifies this call of the handler function, once it has started.
         transfer: a large request's memory reservation, held until the handler starts.
     """
 
@@ -417,7 +418,7 @@ class Handlers:
             self._respond(job, response)
             self._release_slot(job)
         else:
-            # Hold the slot until the response is sent, to bound the pending responses.
+            # Hold the slot until the response is sent, to limit the number of unsent responses.
             job.future = asyncio.get_running_loop().create_task(
                 self._respond_later(job, response, is_large=is_large)
             )
@@ -434,7 +435,7 @@ class Handlers:
                 self._respond(job, response)
 
     def _needs_pieces(self, job: _Job, size: int) -> bool:
-        """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
+        """Return whether to send a large reply in pieces. Raises if the caller cannot take them."""
         caller = job.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
@@ -518,7 +519,7 @@ class Handlers:
             self._advertise(())
 
     def calls(self) -> Iterator[UserCall | None]:
-        """Yield the unfinished calls, and None for each request that is still arriving.
+        """Yield the unfinished calls, and None for each large request still being received.
 
         Queued requests are omitted, because they only exist while other calls are running.
         """
@@ -548,7 +549,7 @@ class Handlers:
         """Log the handlers whose callers are still waiting."""
         if pending := [job.handler.label for job in self._jobs.values() if include(job.call)]:
             logger.warning(
-                "the node is stopping, and %d requests are still pending in handler %s",
+                "the node is stopping, and %d requests are still pending in these handlers: %s",
                 len(pending),
                 ", ".join(sorted(set(pending))),
                 extra={"event": "handler.unanswered"},
@@ -560,7 +561,7 @@ class Handlers:
             if any(include(job.call) for job in handler.running):
                 logger.warning(
                     "handler %s had not returned when the node closed; the process may exit "
-                    "without it",
+                    "before the handler does",
                     handler.label,
                     extra={"event": "handler.unfinished"},
                 )

@@ -1,7 +1,7 @@
 """RPC load balancing: picks the better of two random members.
 
-This spreads requests almost as evenly as knowing every member's load, and keeps callers from
-herding onto one member (Mitzenmacher 2001, "The Power of Two Choices").
+This spreads requests almost as evenly as knowing every member's load would, and keeps callers from
+all choosing the same member (Mitzenmacher 2001, "The Power of Two Choices").
 """
 
 from collections.abc import Callable, Sequence
@@ -29,7 +29,7 @@ class _MemberStats:
     Attributes:
         in_flight: the number of pending requests.
         latency_s: the moving average of recent latencies, as of `updated_at`.
-        rtt_s: the round-trip time, cached until `rtt_until`.
+        rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
     in_flight: int = 0

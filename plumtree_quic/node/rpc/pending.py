@@ -8,10 +8,10 @@ from plumtree_quic.messages.direct import Direct
 
 
 class PendingReplies(dict[tuple[NodeId, int], asyncio.Future[Direct]]):
-    """Futures of responses, keyed by (target, sequence number). Each caller removes its entry."""
+    """Response futures, keyed by (target, sequence number). Each caller removes its own entry."""
 
     def __init__(self) -> None:
-        # The requests to delegates, whose replies must fit in one frame.
+        # The keys of requests to `Delegate.on_request`, whose replies must fit in one frame.
         self.single_frame: set[tuple[NodeId, int]] = set()
 
     def fail_peer(self, peer: NodeId) -> None:

@@ -88,7 +88,7 @@ class Requests:
     async def call(
         self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
     ) -> bytes:
-        """Like `request`, but with explicit deadlines (in loop time) to connect and to finish."""
+        """Like `request`, with separate deadlines (loop time) for the reply and for connecting."""
         loop = asyncio.get_running_loop()
         label = f"handler {request.handler!r} of {target}"
         self._authorization.check_server(target, request.handler)
@@ -217,6 +217,6 @@ def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeErr
         return HandlerBusy(f"{label} is busy (queue full): retry later or call another member")
     if reason is RejectReason.TOO_LARGE:
         return MessageTooLarge(
-            f"payload of {size} bytes exceeds the remote max_message_size: {label}"
+            f"payload of {size} bytes exceeds the remote max_message_size for {label}"
         )
     return LinkError(f"{label} did not run: the member is draining")

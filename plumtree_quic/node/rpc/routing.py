@@ -29,7 +29,7 @@ from plumtree_quic.node.state import NodeState
 # Exponential backoff between retry rounds when all members are busy or unreachable.
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
-# A new handler propagates within a second, so poll for one this long before raising NoHandler.
+# A new handler is advertised within a second, so poll this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
 # Fail over to another member if connecting takes longer than this.
@@ -39,7 +39,7 @@ CACHE_TTL_S = 0.1
 # Errors for which retrying the same member is pointless.
 _NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
 
-# The members that the caller allows, or None for all. The `own` flag also allows this node.
+# The members that the caller allows, or None for all. This node counts only if `own` is set.
 _Among = tuple[NodeId, ...] | None
 
 

@@ -26,7 +26,7 @@ class RpcService:
         max_bytes: the `max_message_size` setting.
         metadata: advertises the handler names.
         report: emits a security event.
-        wait_for_join: waits for a condition, but only while the node is joining.
+        wait_while_joining: waits for a condition, but only while the node is joining.
     """
 
     def __init__(
@@ -37,10 +37,10 @@ class RpcService:
         reloader: Reloader,
         metadata: Metadata,
         report: Callable[[str, dict[str, object]], None],
-        wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]],
+        wait_while_joining: Callable[[Callable[[], bool]], Awaitable[None]],
     ) -> None:
         self._state = state
-        transport = RpcTransport(state, wait_for_join, self.receive)
+        transport = RpcTransport(state, wait_while_joining, self.receive)
         auth = Authorization(reloader, transport, report)
         self.pending = PendingReplies()
         self.goaway = goaway.GoAway(state)

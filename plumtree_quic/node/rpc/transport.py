@@ -1,7 +1,8 @@
-"""The RPC transport: connects to members, applies backpressure and numbers direct messages.
+"""The RPC transport: connects to members and sends them direct (point-to-point) messages.
 
-Large calls and replies are transferred in pieces by `PieceSender` and `PieceReceiver`. A node can
-also call its own handlers; those messages are looped back without a link.
+It assigns sequence numbers, and makes senders wait while a link is full (backpressure). Large calls
+and replies are transferred in pieces by `PieceSender` and `PieceReceiver`. A node can also call its
+own handlers; those messages are looped back without a link.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ class RpcTransport:
     """Sends a node's direct messages.
 
     Args:
-        wait_for_join: waits for a condition, but only while the node is joining.
+        wait_while_joining: waits for a condition, but only while the node is joining.
         receive: handles the messages that the node sends to itself.
     """
 
