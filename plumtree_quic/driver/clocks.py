@@ -20,7 +20,7 @@ from plumtree_quic import system
 MAX_READ_DURATION_S = 0.01
 MAX_READS = 5
 MIN_SLEPT_S = 0.5
-# Smaller wall clock steps are ignored: NTP slews offsets below 0.128 s, and a leap second is 1 s.
+# Ignore smaller wall clock steps, such as a leap second, or NTP's steps (from 0.128 s upward).
 MIN_STEPPED_S = 1.5
 
 
@@ -61,7 +61,7 @@ class ClockJump:
 
     Attributes:
         slept_s: how long the monotonic clock was stopped.
-        stepped_s: the wall clock step in addition to that, negative if backward.
+        stepped_s: how far the wall clock moved beyond `slept_s`, negative if backward.
     """
 
     slept_s: float
@@ -108,7 +108,7 @@ class Clocks:
 
     def check(self) -> ClockJump | None:
         """Return the jump since the last check, or None."""
-        # Fast path: this runs in every turn and almost never finds a jump.
+        # Fast path: this runs in every iteration of the driver and almost never finds a jump.
         now = self._monotonic()
         boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
         stepped_s = self._wall() - now - self._wall_offset

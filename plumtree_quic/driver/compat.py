@@ -1,8 +1,9 @@
 """Backward compatibility: strips anything that a 0.1.0 node cannot parse from outgoing frames.
 
 A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance
-name, contains uppercase letters or exceeds 128 bytes (`is_plain` is then false). Links below wire
-version 1.2 therefore carry nothing that is signed by such a member or refers to one.
+name, contains uppercase letters or exceeds 128 bytes (`NodeId.is_plain` is false for such an ID).
+Links with a wire version below 1.2 therefore carry nothing that is signed by, or refers to, a
+member with such a key or ID.
 """
 
 import attrs
@@ -33,8 +34,8 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
 
     match message:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-            is_readable = is_compatible(bundle.origin) and _has_compatible_signature(bundle)
-            return message if is_readable else None
+            is_parsable = is_compatible(bundle.origin) and _has_compatible_signature(bundle)
+            return message if is_parsable else None
         case IHave(announcements):
             announced = tuple(item for item in announcements if is_compatible(item.origin))
             return IHave(announced) if announced else None
@@ -46,8 +47,8 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
             return Prune(pruned) if pruned else None
         case CoverageQuery(origin=origin):
             return message if is_compatible(origin) else None
-        case Digest(entries=rows):
-            return attrs.evolve(message, entries=tuple(x for x in rows if is_compatible(x.origin)))
+        case Digest(entries=items):
+            return attrs.evolve(message, entries=tuple(x for x in items if is_compatible(x.origin)))
         case MemberEntries(entries=members):
             return attrs.evolve(message, entries=tuple(x for x in members if is_compatible(x.key)))
         case StateUpdates() | Ping() | Ack() | Records():

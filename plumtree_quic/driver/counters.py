@@ -4,7 +4,7 @@ import attrs
 
 from plumtree_quic.net.link import CloseCode
 
-# Reason labels by close code. 0 means that the link ended without a code.
+# Reason labels by close code. "silent" (0) means that the link ended without a close code.
 _REASON_BY_CODE = {0: "silent"} | {
     code: name.lower() for name, code in vars(CloseCode).items() if not name.startswith("_")
 }
@@ -14,41 +14,46 @@ LINK_DOWN_REASONS = (*_REASON_BY_CODE.values(), "other")
 
 @attrs.define
 class Counters:
-    """The driver's counters. `admin/metrics.py` documents each one."""
+    """The driver's counters, as they appear in `Node.stats()`.
+
+    A bundle is a batch of broadcast messages, and a lane is one QUIC stream of a link. Chunks are
+    parts of a large broadcast, and pieces are parts of a large RPC call or reply.
+    """
 
     bundles_sent: int = 0
     bundles_built: int = 0
     bundle_bytes_built: int = 0
     messages_accepted: int = 0
     messages_duplicate: int = 0
-    messages_revoked: int = 0
+    messages_revoked: int = 0  # stored messages withheld because their signer is now rejected
     chunks_sent: int = 0
     pieces_sent: int = 0
     pieces_received: int = 0
     pieces_dropped: int = 0
-    pieces_stalled: int = 0
+    pieces_stalled: int = 0  # transfers aborted because their pieces stopped arriving
+    # Copies received, including duplicates: pushed messages, chunks, and retransmitted messages.
     copies_gossip: int = 0
     copies_bulk: int = 0
     copies_repair: int = 0
     bundles_delivered: int = 0
     bundles_malformed: int = 0
-    bundles_not_allowed: int = 0
-    grafts_busy: int = 0
-    strikes: int = 0
+    bundles_not_allowed: int = 0  # denied by the policy
+    grafts_busy: int = 0  # grafts rejected because the link had a retransmission backlog
+    strikes: int = 0  # protocol violations by peers
     frames_throttled: int = 0
     lanes_paused: int = 0
-    peers_demoted: int = 0
-    peers_cut: int = 0
-    blocked: int = 0
-    congested: int = 0
+    peers_demoted: int = 0  # no longer used as a tree parent, for exceeding a quota
+    peers_cut: int = 0  # disconnected for exceeding a quota
+    blocked: int = 0  # times that a lane filled up
+    congested: int = 0  # times that a lane stayed full for too long
     links_up: int = 0
-    dials_refused: int = 0
-    dials_failed: int = 0
-    packed_messages: int = 0
+    dials_refused: int = 0  # failed because a certificate was rejected
+    dials_failed: int = 0  # failed for any other reason
+    packed_messages: int = 0  # "packed" means compressed
     packed_bytes_in: int = 0
     packed_bytes_saved: int = 0
-    store_full: int = 0
-    turns: int = 0
+    store_full: int = 0  # times that the store's write backlog triggered backpressure
+    turns: int = 0  # iterations of the driver
     errors: int = 0
     _links_down: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(LINK_DOWN_REASONS, 0))
 

@@ -25,7 +25,7 @@ logger = logging.getLogger("plumtree_quic")
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
 MIN_REJECTED_BACKOFF_S = 30.0
-# Maximum failures remembered. An estimate: spans a seed's retry interval at one dial per second.
+# Dial failures to remember. An estimate: enough for one dial per second until a seed is retried.
 MAX_FAILURES = 256
 # Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after DIAL_BURST dials, so
 # that a long seed list does not block the event loop.
@@ -47,7 +47,7 @@ class Dialer:
         self_seeds: seeds that turned out to be this node.
         seed_addresses: the addresses that each seed last resolved to.
         last_seed_error: the error of the most recent failed seed dial.
-        dials: seed dials in progress, which `poll` checks.
+        dials: seed dials in progress, each with its seed. `poll` checks them.
     """
 
     _driver: DriverContext
@@ -78,7 +78,7 @@ class Dialer:
     def __attrs_post_init__(self) -> None:
         self._resolver = self._make_resolver(self._on_slow_lookup)
 
-    # --- seeds and remembered members -------------------------------------------------------------
+    # --- seeds and members from the previous run --------------------------------------------------
 
     @property
     def seeds(self) -> list[str]:
@@ -119,9 +119,9 @@ class Dialer:
         return seed in self._dials_by_seed
 
     def missing_members(self) -> list[NodeId]:
-        """Return the remembered members that the node is still trying to reach.
+        """Return the members from the previous run that the node is still trying to reach.
 
-        Empty once any link has come up, because the member table then shows which are missing.
+        The list is empty once any link has come up, because the member table then has the answer.
         """
         has_expired = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
         if self._driver.counters.links_up or has_expired:
@@ -182,12 +182,12 @@ class Dialer:
     def dial_seed(self, address: str) -> None:
         """Dial `address` without expecting a particular peer.
 
-        Used for seeds, dead members, and members known only through other nodes.
+        Used for seeds, dead members, and members that this node has only heard of from other nodes.
         """
 
         def on_error(error: LinkError) -> None:
             self._record_seed_error(address, error)
-            # The name no longer resolves, so earlier failures at its addresses are obsolete.
+            # The name no longer resolves, so forget the failures at its previous addresses.
             for resolved in self.seed_addresses.get(address, ()):
                 self._failures.pop(resolved, None)
             self._driver.core.seeds.on_failed(address, self._driver.loop.time())
@@ -288,7 +288,7 @@ class Dialer:
     # --- dial results -----------------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
-        """Complete the seed dials that raised no LinkUp, because the peer was already connected."""
+        """Complete seed dials that reached an already connected peer, and so produced no LinkUp."""
         for link, seed in tuple(self.dials.items()):
             if link.was_established and link.peer == self._driver.core.local_id:
                 self.on_own_identity(link, now, is_self=self._was_self)

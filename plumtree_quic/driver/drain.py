@@ -25,7 +25,7 @@ from plumtree_quic.proto.effects import Covered
 QUERY_TIMEOUT_S = 0.5
 QUERY_RETRY_S = 0.1
 # How long a draining node waits for every member to have its messages. A retransmission across
-# zones takes up to 3 s if the node that connected the zones has just left.
+# zones takes up to 3 s if the node that relayed between those zones has just left.
 FULL_COVERAGE_TIMEOUT_S = 4.0
 # Grace period beyond the core's own query timeout, for busy machines.
 QUERY_GRACE_S = 0.1
@@ -50,7 +50,8 @@ class Drain:
     ) -> tuple[bytes, ...]:
         """Ask the cluster which members have this node's messages `first` to `last`.
 
-        Returns the key prefixes of the members that confirmed within `timeout_s`.
+        Returns the member key prefixes of those that confirmed within `timeout_s`. A `wide` query
+        is flooded on all links instead of following the broadcast tree.
         """
         now = self._driver.loop.time()
         number, effects = self._driver.core.tracker.query_message(
@@ -82,7 +83,7 @@ class Drain:
         The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its messages,
         because the few members that have them could leave next.
 
-        Messages relayed after the call are ignored, since a busy node is always relaying some.
+        This does not wait for messages relayed after the call, since a busy node always has some.
         """
         deadline = self._driver.loop.time() + timeout_s
         if not (
@@ -114,11 +115,11 @@ class Drain:
             if (written := link.written(lane))
         ]
 
-        def is_done() -> bool:
+        def is_all_acknowledged() -> bool:
             in_flight[:] = [entry for entry in in_flight if self._is_in_flight(*entry)]
             return not in_flight
 
-        return await self._wait_until(is_done, deadline)
+        return await self._wait_until(is_all_acknowledged, deadline)
 
     async def _wait_any_coverage(self, deadline: float) -> bool:
         """Wait until at least one member has each message that may have been dropped."""

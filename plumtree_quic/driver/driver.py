@@ -113,7 +113,7 @@ from plumtree_quic.store.factory import max_message_age_s
 
 logger = logging.getLogger("plumtree_quic")
 
-# Maximum repair backlog per link. Further grafts are rejected as busy.
+# Maximum retransmission backlog per link. Further grafts (requests for more) are rejected as busy.
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLES = (Gossip, Chunk, Repair)
@@ -205,9 +205,9 @@ class Driver:
         self._scheduled_turn: Timer | None = None
         # The peer that sent the bundle currently being processed.
         self._bundle_sender: NodeId | None = None
-        # Whether this turn has handled a repair.
+        # Whether this turn has received a repair (a retransmitted bundle).
         self._has_repaired = False
-        # Whether this turn is processing datagrams, and whether they held RPC or other frames.
+        # Whether this turn is handling datagrams, and whether they held RPC and non-RPC frames.
         self._is_reading = self._has_rpc_frames = self._has_other_frames = False
 
     # --- lifecycle --------------------------------------------------------------------------------
@@ -411,7 +411,7 @@ class Driver:
         self._turn()
         self._is_reading = False
         if self._has_repaired:
-            # The elapsed time includes packet processing and time lost to other processes.
+            # The pacer's cost includes packet processing and time when other processes had the CPU.
             self.core.broadcasts.puller.pacer.record_work(self.loop.time() - now)
 
     def on_timer(self) -> None:
@@ -455,7 +455,7 @@ class Driver:
         self._timer.arm()
 
     def _defer_turn(self) -> None:
-        """Defer the turn by one more loop iteration, so that handler results are collected."""
+        """Defer the turn by one more loop iteration, so that handlers can queue their replies."""
         self._scheduled_turn = self.loop.call_soon(self._turn)
 
     def _run_step(self, step: Callable[[float], None], now: float) -> None:
@@ -632,12 +632,12 @@ class Driver:
         if isinstance(message, Repair):
             self._has_repaired = True
             self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
-        duplicates = counts.tree_duplicates + counts.tree_repairs_late
+        duplicates_before = counts.tree_duplicates + counts.tree_repairs_late
         try:
             self.perform(self.core.receive(peer, message, now), now)
         finally:
             self._bundle_sender = None
-            if counts.tree_duplicates + counts.tree_repairs_late > duplicates:
+            if counts.tree_duplicates + counts.tree_repairs_late > duplicates_before:
                 self.counters.messages_duplicate += bundle.count
 
     def _on_peer_active(self, link: LinkProtocol, peer: NodeId, now: float) -> None:
@@ -690,7 +690,7 @@ class Driver:
         if peer_run_id > local_run_id:
             self.listener.on_superseded(Superseded(record.epoch, address))
             return
-        # The other process is the one that stops, once it receives this node's Hello.
+        # The other process ("that one") stops once it receives this node's Hello.
         self.listener.on_security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
@@ -710,7 +710,7 @@ class Driver:
         self.dialer.restart(now)
 
     def _check_epoch(self, hello: Hello, now: float) -> bool:
-        """Return whether a new link is usable. If not, restart the core or stop the node."""
+        """Return whether this node's epoch is still valid. If not, replace it or stop the node."""
         member_epochs = (entry.epoch for entry in self.core.table if entry.key != self.core.key)
         epoch = self._epoch_corrector.correct(self.signer.epoch, hello, member_epochs)
         if epoch is not None:
@@ -728,13 +728,14 @@ class Driver:
         max_epoch, previous = self._epoch_corrector.max_valid_epoch(hello), hello.receiver_record
         signer = self.signer
         if previous is None or previous.epoch > max_epoch or not signer.is_superseded_by(previous):
-            # Delete other origins' messages only if this node has seen its own clock corrected.
+            # Drop messages from future epochs. Drop those of other origins only if this node has
+            # had to abandon a future epoch itself, which shows that its clock was wrong.
             local_only = self._epoch_corrector.abandoned is None
             streams = self.core.broadcasts.streams
             self.perform(streams.drop_future_epochs(max_epoch, local_only=local_only), now)
             return True
         if self.publisher.last_seq:
-            # Messages were already published in this epoch, so yield to the newer process.
+            # This run has already published messages, so it stops in favor of the newer process.
             address = next(iter(previous.addresses), "")
             self.listener.on_superseded(Superseded(previous.epoch, address))
         else:

@@ -1,8 +1,9 @@
 """Decides when a running node must replace its epoch because its clock was wrong. No I/O.
 
-The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future,
-and treat one below the node's previous epoch as a stale process. Every decision waits for a peer's
-Hello frame, because a node alone cannot tell a corrected clock from a broken one.
+The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future. If
+an epoch is lower than the node's previous one, they assume that it belongs to a stale process. The
+epoch is corrected only when a peer's Hello frame arrives, because a node cannot tell on its own
+whether its clock was just fixed or just broken.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +23,7 @@ class EpochCorrector:
 
     Attributes:
         stepped_s: the net clock step since the epoch was chosen. Positive is forward.
-        abandoned: the last epoch that was replaced because it was in the future.
+        abandoned_epoch: the last epoch that was replaced because it was in the future.
     """
 
     _wall_ms: Callable[[], int]
@@ -50,10 +51,11 @@ class EpochCorrector:
                 return None
             self.abandoned = epoch
         elif record is not None and record.epoch == self.abandoned and record.epoch < wall_ms:
-            # The abandoned epoch was right after all: both clocks were wrong at the time.
+            # The abandoned epoch was right after all: this clock and the peer's were both behind.
             self.abandoned = None
         elif self.stepped_s <= MIN_CLOCK_STEP_S or any(member_epochs):
-            # Keep an established member's epoch: resuming a paused VM also steps the clock.
+            # Keep the epoch unless the clock stepped forward and no other member is known. A step
+            # alone is no proof of a wrong epoch, since resuming a paused VM also steps the clock.
             return None
         self.stepped_s = 0.0
         return wall_ms

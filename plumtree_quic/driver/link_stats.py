@@ -12,7 +12,7 @@ from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 # QUIC's maximum ACK delay is 25 ms, plus a margin for busy machines.
 MAX_ACK_DELAY_S = 0.05
 # Acknowledge a frame immediately if the link was idle this long. Another frame is unlikely to
-# arrive before the ACK is due, and waking up later just to send the ACK costs more than the packet.
+# arrive before the ACK is due, so delaying the ACK would save no packet and cost an extra wakeup.
 IMMEDIATE_ACK_IDLE_S = 0.02
 REPORT_INTERVAL_S = 0.1
 # Close reasons that, like a timeout, mean that the peer's process has exited.
@@ -31,7 +31,7 @@ class LinkStats:
     _loss: LossMeter = attrs.field(factory=LossMeter)
     _received_at: float = 0.0
     _rtt_s: float = 0.0
-    # When the peer was last active while it had acknowledged everything pushed to it.
+    # The last time the peer was known to be running with no unacknowledged pushes.
     _caught_up_at: float = float("-inf")
     checked_at: float = float("-inf")
     """When `check_before_push` last ran."""
@@ -71,7 +71,7 @@ class LinkStats:
         if code != 0 and reason not in _EXIT_REASONS and not is_silent:
             return has_unacked, None
         if not has_unacked:
-            # Other nodes push to the peer too, so it is up to date only as of its last frame.
+            # The peer may have missed other nodes' pushes since it was last active.
             return has_unacked, self._last_active_at(link)
         # All unacknowledged data was sent after this time.
         return has_unacked, max(path.last_ack_at - path.rtt_s - MAX_ACK_DELAY_S, self._caught_up_at)

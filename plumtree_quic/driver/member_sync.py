@@ -8,7 +8,7 @@ from plumtree_quic.proto.core import Core
 
 # A seed that has just started may know no members, so wait this long for the other seeds too.
 SEED_GRACE_S = 0.25
-# Give up after this long without a new member. Longer than one timeout in record_fetch.py.
+# Give up if no new member appears for this long. Exceeds one request timeout in record_fetch.py.
 STALL_TIMEOUT_S = 3.0
 MAX_SYNC_S = 10.0
 

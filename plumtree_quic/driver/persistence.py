@@ -5,7 +5,6 @@ broadcast counts as accepted only then. Without a store, every bundle is deliver
 Durable bundles are also retransmitted to peers that request them; these are called repairs.
 
 The store identifies each write by a ticket, an increasing number, and commits writes in order.
-`StoredBundle` is a bundle together with its store offset.
 """
 
 import asyncio
@@ -49,17 +48,17 @@ MAX_WRITE_BACKLOG_BYTES = 8 << 20
 # Maximum size of one store read for a peer. Reading pauses while more than this is queued on the
 # link's sync lane, which carries repairs.
 PAGE_BYTES = 64 << 10
-# Maximum queued repair ranges per link. A peer requests 64 per frame, one or two frames at a time.
+# Maximum requested ranges queued per link. A peer sends one or two frames of 64 ranges at a time.
 MAX_REPAIR_RANGES = 256
 MAX_HOP = 255
-# Expire old bundles this many times per retention period, but at most once a second.
+# Check for expired bundles this many times per retention period, but at most once a second.
 EXPIRIES_PER_RETENTION = 20
 MIN_EXPIRE_INTERVAL_S = 1.0
 
 
 @attrs.define
 class PersistenceCounters:
-    """Repair ranges dropped (queue full or link closed), and bundles served from the store."""
+    """Counts requested ranges dropped (queue full or link closed), and bundles sent as repairs."""
 
     ranges_unserved: int = 0
     repairs_from_store: int = 0
@@ -98,7 +97,7 @@ class Persistence:
         return self._store is not None and self._store.durable
 
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
-        """Attach to the store and load its state. `on_commit` must call `on_committed`."""
+        """Attach to the store and load its state. `on_commit` must call `self.on_committed`."""
         for key_id, chain in recovered.chains.items():
             if not self._keys.verifier.add_chain(chain, self._driver.loop.time()):
                 self._keys.retired_chains[key_id] = chain
@@ -197,13 +196,13 @@ class Persistence:
         """Return a future that resolves when everything up to `ticket` is committed."""
         future: asyncio.Future[None] = self._driver.loop.create_future()
 
-        def done() -> None:
+        def resolve() -> None:
             self._futures.pop(future, None)
             if not future.done():
                 future.set_result(None)
 
         self._futures[future] = None
-        self.call_when_durable(ticket, done)
+        self.call_when_durable(ticket, resolve)
         return future
 
     def fail_waiters(self) -> None:
@@ -227,7 +226,7 @@ class Persistence:
 
     @property
     def has_ready_callbacks(self) -> bool:
-        """Whether callbacks are ready to run. Some remain if `on_committed` raised."""
+        """Whether callbacks are ready to run. Some are left over if `on_committed` raised."""
         return bool(self._callbacks) and self._callbacks[0][0] <= self._committed_through
 
     @property
@@ -250,7 +249,7 @@ class Persistence:
         return not self._callbacks or self._callbacks[0][0] > ticket
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return the end of the contiguous range from `seq` that has been seen and delivered."""
+        """Return the end of the unbroken range of seen and delivered messages starting at `seq`."""
         if self.is_pending((origin, epoch)):
             return seq - 1
         return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
@@ -339,7 +338,7 @@ class Persistence:
             if first <= last:
                 self._reject(peer, key, (first, last), GraftRefusedReason.GONE)
         if self._is_durable:
-            # A durable store reads asynchronously, so the loop in `_send_repairs` has exited.
+            # A durable store reads asynchronously, so the loop in `_send_repairs` must be resumed.
             self._send_repairs(peer, queue)
 
     def stats(self) -> dict[str, int]:

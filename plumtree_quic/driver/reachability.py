@@ -23,7 +23,7 @@ logger = logging.getLogger("plumtree_quic")
 
 @attrs.define(eq=False)
 class Reachability:
-    """Dial-back results for a node that advertises `address`, and for its peers.
+    """Dials back this node's peers, and tracks which of them cannot dial its own `address`.
 
     Attributes:
         undialable: the advertised address of each peer that this node could not dial.
@@ -39,7 +39,7 @@ class Reachability:
     _reported_by: set[NodeId] = attrs.field(factory=set)
 
     def on_accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
-        """Dial back `peer` if it connected from a `source` that it does not advertise."""
+        """Dial back `peer` if it does not advertise `source`, the address it connected from."""
         advertised = next(iter(record.addresses), "")
         numeric = numeric_address(advertised)
         if numeric is not None and source not in record.addresses:

@@ -1,8 +1,8 @@
 """DNS resolution on daemon threads, so that a slow nameserver blocks nothing else.
 
 `loop.getaddrinfo` would occupy the loop's default executor. The application needs those threads,
-and both `asyncio.run` and the interpreter join them on exit. One dead nameserver blocks a thread
-for 5 s, and two for 10 s or more.
+and both `asyncio.run` and the interpreter wait for them on exit. A lookup blocks its thread for 5 s
+if one nameserver is down, and for 10 s or more if two are.
 """
 
 import logging
@@ -23,7 +23,7 @@ logger = logging.getLogger("plumtree_quic")
 # Log a lookup that takes longer than this, and keep waiting. glibc's own timeout is 5 s.
 SLOW_S = 4.0
 SLOW_LOG_INTERVAL_S = 60.0
-# Maximum concurrent lookups. Peers control how many names there are to resolve.
+# Maximum concurrent lookups. A limit is needed because peers can supply any number of names.
 MAX_THREADS = 32
 # A name can have many addresses, as a Kubernetes headless service does. Use at most this many.
 MAX_ADDRESSES_PER_NAME = 16
@@ -63,9 +63,9 @@ class Resolver:
         Repeated requests by the same `caller` for a pending name result in a single callback. An
         `urgent` name goes to the front of the queue.
         """
-        callers = self._callers.get(name)
-        if callers is not None:
-            callers[caller] = callback
+        callbacks = self._callers.get(name)
+        if callbacks is not None:
+            callbacks[caller] = callback
             return
         self._callers[name] = {caller: callback}
         if urgent:

@@ -21,8 +21,8 @@ HEARTBEAT_S = 1.0
 STALL_THRESHOLD_S = 0.1
 # Back off after an internal error, so that a repeated failure does not spin the event loop.
 ERROR_BACKOFF_S = 0.1
-# The driver counts as busy if its last two turns were this recent. Another turn is then likely to
-# follow, so deadlines are recomputed exactly only if one is due within DUE_SOON_S.
+# The driver is busy if its last two turns ran within BUSY_WINDOW_S. Another is then likely to
+# follow soon, so the endpoint's deadlines are recomputed only if one is due within DUE_SOON_S.
 BUSY_WINDOW_S = 0.03
 DUE_SOON_S = 0.012
 
@@ -42,7 +42,7 @@ class TimerOwner(DriverContext, Protocol):
 
 @attrs.define(eq=False)
 class DriverTimer:
-    """Schedules a driver's next turn. `idle_s` is the idle timeout of a link."""
+    """Schedules a driver's next turn. `idle_timeout_s` is the idle timeout of a link."""
 
     _driver: TimerOwner
     _clocks: Clocks
@@ -66,7 +66,7 @@ class DriverTimer:
         if self._handle is not None:
             if self.fires_at == deadline:
                 return
-            # A spurious wakeup costs far more than a new timer.
+            # Replace the timer, because letting it fire needlessly costs far more.
             self._handle.cancel()
         self.fires_at = max(deadline, now)
         self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
@@ -96,10 +96,10 @@ class DriverTimer:
     def check_clocks(self, now: float) -> None:
         """Detect process stalls and clock jumps.
 
-        Called in every turn, because after a stall packets are processed before overdue timers.
-        Garbage collection and other threads can also stall the interpreter. They need no hooks of
-        their own: a stall matters only if a timer came due during it, and that timer then fires
-        late.
+        Called in every turn, not only when the timer fires, because after a stall the event loop
+        processes packets before overdue timers. Stalls caused by garbage collection or other
+        threads need no special detection: a stall matters only if a timer came due during it, and
+        that timer then fires late.
         """
         late_s = now - self.fires_at
         if late_s >= 0.0:

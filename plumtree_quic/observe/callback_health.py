@@ -19,9 +19,9 @@ class CallbackIssue:
 
     Attributes:
         label: its kind and name, for messages.
-        error_type: the type of its last exception, if it keeps failing.
+        error_type: the type of its last exception, or "" unless it keeps failing.
         blocked_s: how long it blocked the event loop.
-        is_stuck: whether it is failing to return.
+        is_stuck: whether a call has been running for too long.
         concurrency: its concurrency limit.
         queued_requests: the number of requests queued because that limit is reached.
     """
@@ -71,16 +71,16 @@ class CallbackMonitor:
         `has_backlog` means that more messages are waiting for it, and `is_overdue` that it is still
         running calls whose callers have given up.
         """
-        has_raised = now - self._raised_at <= WINDOW_S
-        is_failing = has_raised and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS
-        has_blocked = now - self._blocked_at <= WINDOW_S
+        raised_recently = now - self._raised_at <= WINDOW_S
+        is_failing = raised_recently and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS
+        blocked_recently = now - self._blocked_at <= WINDOW_S
         started_at = self.started_at
         is_slow = has_backlog and started_at is not None and now - started_at > STUCK_S
-        if not (is_failing or has_blocked or is_slow or is_overdue):
+        if not (is_failing or blocked_recently or is_slow or is_overdue):
             return None
         return CallbackIssue(
             self.label,
             self._error if is_failing else "",
-            self._blocked_s if has_blocked else 0.0,
+            self._blocked_s if blocked_recently else 0.0,
             is_slow or is_overdue,
         )

@@ -1,8 +1,8 @@
 """Detects clock skew from the timestamps on signed messages.
 
 Nodes reject data dated more than a minute in the future. A member whose clock is ahead therefore
-has all its messages rejected while its links look healthy, and neither side would otherwise notice.
-That member sees the reverse: everything it receives appears to be more than a minute old.
+has all its messages rejected while its links look healthy, and without this check neither side
+would notice. To that member, everything it receives appears to be more than a minute old.
 """
 
 import attrs
@@ -12,11 +12,11 @@ from plumtree_quic.observe.windows import RecentNodes
 
 MAX_SKEW_S = 60.0
 """The tolerated clock skew. security/cert_cache.py rejects timestamps that are further ahead."""
-# Report a member once its messages have been late by a constant amount (within AGE_TOLERANCE_S) for
-# REPORT_AFTER_S. Messages fetched after a restart are late by varying amounts. Both are estimates.
+# Report a member whose messages are late by a constant amount (within AGE_TOLERANCE_S) for
+# REPORT_AFTER_S. Messages fetched after a restart vary in age, so they don't count. Both estimated.
 REPORT_AFTER_S = 5.0
 AGE_TOLERANCE_S = 2.0
-# Report a local clock step for this long, unless a message confirms the new time. An estimate.
+# Report a local clock step for this long (an estimate), unless a message confirms the new time.
 STEP_REPORT_S = 600.0
 
 
@@ -47,7 +47,7 @@ class ClockSkewDetector:
         self._last_step = (step_s, now)
 
     def unconfirmed_step_s(self, now: float) -> float:
-        """Return the size of a recent clock step, or 0 once a message has confirmed it."""
+        """Return the size of a recent clock step, or 0 once a message confirms the new time."""
         step_s, stepped_at = self._last_step
         return step_s if now - stepped_at < STEP_REPORT_S else 0.0
 

@@ -22,11 +22,12 @@ from plumtree_quic.proto.membership.local_health import MAX_SCORE
 # Minimum sample sizes for a ratio to be meaningful.
 MIN_GRAFTS = 10
 MIN_BUNDLES = 50
-# At this Lifeguard score, failure detection is seven times slower. An estimate, high enough that a
-# single refutation or a half-second callback does not alert an operator.
+# At this Lifeguard local health score, failure detection is seven times slower. An estimate, high
+# enough that one refuted suspicion or one half-second callback does not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
-# Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived ones
-# are not reported early: cert-manager renews with a third remaining, SPIRE with half.
+# Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived
+# certificates are not reported before they are due for renewal. cert-manager renews when a third of
+# the lifetime remains, and SPIRE when half remains.
 LIFETIME_DIVISOR_DEGRADED = 4
 LIFETIME_DIVISOR_UNHEALTHY = 20
 # Report a subscription when this fraction of its buffer is full and its oldest message is UNREAD_S
@@ -73,7 +74,7 @@ class NodeSnapshot:
         alive, dead: the numbers of other members in these states.
         partition_summary: describes the failed members, if they make up half of the cluster.
         lagging: the members that `broadcast` no longer waits for.
-        lagging_behind: the publishers that no longer wait for this node.
+        lagging_behind: the publishers that no longer wait for this node, because it is too slow.
         incompatible: the 0.1.0 members that cannot parse this node's ID.
         stalled_s, bottleneck: how long no broadcast has succeeded, and why.
         slowest: the members that are slowest to confirm messages.
@@ -88,15 +89,15 @@ class NodeSnapshot:
         known_members: the members seen in this or a previous run that have not left.
         undialable_address: this node's advertised address, if no peer can dial it.
         bundles, repaired: bundles delivered in the last minute, and how many were repairs.
-        grafts_failed: ranges that no peer supplied in the last minute.
-        overdue_ranges: announced ranges that are overdue.
+        grafts_failed: the ranges of missing messages that no peer supplied in the last minute.
+        overdue_ranges: the ranges of messages that were announced but have not arrived in time.
         cached, max_cached: the current and maximum number of cached messages.
         cached_bytes_share: the fraction of the cache's byte limit in use.
         cached_s, cache_ttl_s: how long messages stay cached at the current rate, and the target.
         store_error: why the store is not writable.
         store_write_errors, store_read_errors, store_corrupt: counts for the last minute.
         store_full: how often the store applied backpressure in the last minute.
-        false_claims: how often in the last minute a peer failed to supply what it advertised.
+        false_claims: how often in the last minute a peer did not supply messages it advertised.
         files_error: why the current version of a watched file cannot be loaded.
         unread: the description and buffer utilization (0 to 1) of each subscription whose oldest
             message is at least UNREAD_S old.
@@ -179,20 +180,20 @@ def _unhealthy(reason: str) -> _Finding:
 
 
 def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    """A lone first node is healthy, unless a seed rejected it and `join` has finished."""
+    """Report missing links. A new cluster's only node is healthy, unless a seed rejected it."""
     alive, links = snapshot.alive - len(snapshot.incompatible), snapshot.links
-    last = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
+    last_error = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
     if links == 0 and alive + snapshot.dead > 0:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
         detail = others if alive else "this node had peers earlier"
         yield _unhealthy(
             f"no links, although {detail}: check UDP connectivity to the other members, and test "
-            f"this node's certificate with `plumtree-quic connect`{last}"
+            f"this node's certificate with `plumtree-quic connect`{last_error}"
         )
     elif links < min(limits.min_peers_degraded, alive):
         yield _degraded(
             f"connected to only {links} of {alive} other members, and min_peers_degraded is "
-            f"{limits.min_peers_degraded}{last or _DIAL_HINT}"
+            f"{limits.min_peers_degraded}{last_error or _DIAL_HINT}"
         )
     elif alive == 0 and snapshot.has_joined and snapshot.seed_rejection:
         yield _degraded(
@@ -211,7 +212,7 @@ def _reachability(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Fi
 
 
 def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    """This node cannot connect to 0.1.0 members, but both sides still work with the others."""
+    """Report 0.1.0 members that this node cannot connect to. Its other links are unaffected."""
     if snapshot.incompatible:
         yield _degraded(
             f"{format_members(snapshot.incompatible)} cannot receive from this node, because "
@@ -220,7 +221,7 @@ def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_F
 
 
 def _partition(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    """A node that has lost all other members is reported by `_connectivity` instead."""
+    """Report a likely partition. `_connectivity` covers the loss of all other members."""
     if snapshot.partition_summary and snapshot.alive:
         yield _degraded(
             f"{snapshot.partition_summary}, so the cluster may be partitioned: check UDP "
@@ -258,7 +259,7 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
 
 
 def _files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    """The node keeps using the previously loaded contents."""
+    """Report a file that cannot be reloaded. The node keeps using its previous contents."""
     if snapshot.files_error:
         yield _degraded(f"cannot reload a file: {snapshot.files_error}")
 
@@ -340,7 +341,7 @@ def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
 
 
 def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    """A full cache is harmless with a store, which retains the messages anyway."""
+    """Report a nearly full message cache, unless there is a store to retain the messages."""
     by_count, by_bytes = snapshot.cached / snapshot.max_cached, snapshot.cached_bytes_share
     share = max(by_count, by_bytes)
     hint = "raise message_cache_max_size, or use a store" if by_count >= by_bytes else "use a store"
@@ -409,7 +410,7 @@ def _event_loop(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Findi
 
 
 def _clock(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    """If every other clock disagrees with the local one, the local clock is the wrong one."""
+    """Report clock skew. If all other clocks disagree with the local one, blame the local one."""
     ahead, behind = snapshot.clocks_ahead, snapshot.clocks_behind
     if snapshot.clock_jump_s and not ahead and not behind:
         direction = "forward" if snapshot.clock_jump_s > 0 else "back"

@@ -2,7 +2,9 @@
 
 Each reason is named after its counter in `Node.stats()`. docs/delivery.md explains what each means
 and what to do about it. A test keeps this list, that page and the counters in sync. A bundle is a
-signed batch of messages from one origin, and a chunk is a part of a large message.
+signed batch of messages from one origin, and a chunk is a part of a large message. In counter
+names, `tree` is the Plumtree layer, `gate` is signature verification, `parked` means waiting for
+the origin's membership record, and `rows` are anti-entropy digest entries.
 """
 
 from collections.abc import Mapping

@@ -28,8 +28,8 @@ class GraftTimes:
     """How long peers take to respond to grafts, Plumtree's requests for missing messages.
 
     Attributes:
-        latency: seconds from the first graft for a range until its first bundle arrives. Ranges
-            always start at a bundle boundary.
+        latency: seconds from the first graft for a range of messages until the first bundle (batch
+            of messages) in that range arrives. Ranges always start at a bundle boundary.
         retries: the number of ranges that were requested again.
     """
 
@@ -62,14 +62,14 @@ class Measures:
     """A node's histograms, cumulative since it started.
 
     Attributes:
-        delivery_latency: seconds from signing to local delivery, one sample per message. The times
-            come from different clocks, and negative values count as 0. Messages signed before this
-            node started are excluded.
+        delivery_latency: seconds from signing to local delivery, one sample per message. The two
+            times come from different nodes' clocks, so the difference can be negative, which counts
+            as 0. Messages signed before this node started are excluded.
         message_hops: the hop counts of delivered messages.
         message_size: the payload sizes of this node's broadcasts, in bytes.
         ihave_batch_size: announcements per outgoing IHAVE frame.
         loop_lag: how late the event loop ran the node's timers, in seconds.
-        pauses: the longest lag above 0.1 s in the last minute.
+        pauses: the longest event loop stall (a lag above 0.1 s) in the last minute.
     """
 
     delivery_latency: Histogram = attrs.field(factory=partial(Histogram, LATENCY_S))

@@ -3,7 +3,7 @@
 Links and probes keep working within each side, so no other health rule would notice. Failed members
 count as lost once they make up half of the cluster:
 
-- This node counts as a member: one failure out of three is a minority, one out of two is half.
+- This node counts toward the cluster size, so in a cluster of two, a single failure is half.
 - A member that returns is no longer lost, even if it has restarted.
 - A member that leaves is not lost, even if its leave message arrives after it was declared dead.
 - Members that fail and return one at a time, as in a rolling `kill -9`, never add up to half.
@@ -55,7 +55,7 @@ class PartitionDetector:
     long as the total is still at least half.
     """
 
-    # Failure times, oldest first, of members that are not yet marked as lost and of those that are.
+    # When each member failed, oldest first. Members move to `_lost` once they add up to half.
     _failed: dict[NodeId, float] = attrs.field(factory=dict)
     _lost: dict[NodeId, float] = attrs.field(factory=dict)
     _is_reported: bool = False

@@ -15,7 +15,7 @@ class PublishStall:
     """Tracks the waits since the last successful broadcast. Times are monotonic seconds.
 
     Attributes:
-        since: when the first wait started, or inf if there was none. Reset by a success.
+        since: when the first of these waits started, or inf if there has been none.
         cause: what the latest call waited for.
     """
 

@@ -12,8 +12,8 @@ import attrs
 
 from plumtree_quic.observe.health import NodeSnapshot
 
-# How long an isolated node is unready after it starts, and after it loses its last link. Estimates:
-# enough for a batch of nodes to start, and for a network switch to reboot.
+# How long a node with no links stays unready after startup, and after losing its last link. These
+# are estimates of the time for a group of nodes to start, and for a network switch to reboot.
 STARTUP_UNREADY_S = 30.0
 ISOLATED_UNREADY_S = 60.0
 # A node stays ready if its last link is replaced within this time.
@@ -50,7 +50,7 @@ def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
     if snapshot.is_joining:
         yield "still joining: no seed has answered yet"
     elif snapshot.seed_rejection:
-        # No time limit: a seed is alive, so this node is neither the first member nor the last.
+        # This state has no time limit: a seed is running, so this node cannot be the only member.
         reason = snapshot.seed_rejection
         yield f"isolated: none of {snapshot.seeds} seeds accepts this node (last: {reason})"
     elif snapshot.was_linked:

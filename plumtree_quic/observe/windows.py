@@ -19,7 +19,7 @@ class CounterWindow:
     """Measures how much counters have grown in roughly the last `window_s` seconds.
 
     Incrementing a counter costs nothing extra: `sample` takes periodic snapshots, and `growth`
-    subtracts the one from a window ago. Pass the time at which all counters were 0 as `started_at`.
+    subtracts the one taken a window earlier. `started_at` is when all counters were 0.
     """
 
     window_s: float

@@ -1,7 +1,7 @@
 """A simulated cluster: nodes on a virtual network with a shared clock, and fault injection.
 
-Each node is a `Host`. The journal (journal.py) checks invariants and numbers the bundles, the
-batches in which messages are broadcast.
+Each node is a `Host`. Messages are broadcast in batches called bundles. The journal (journal.py)
+gives each bundle an index, and checks invariants.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -24,10 +24,10 @@ from plumtree_quic.sim.world import START_S, World, sim_id
 from plumtree_quic.store.memory import MemoryStore
 
 CHECK_INTERVAL_S = 1.0
-# The overlay counts as stable after this long without a link change. That is longer than a link
-# stays open when it was needed only for joining.
+# The overlay counts as stable after this long without a link change. This outlasts the temporary
+# links that nodes open only to join.
 STABLE_AFTER_S = 6.0
-# The same for a preloaded cluster, where the overlay only drops one surplus link per second.
+# The equivalent with preloaded membership, where the overlay just drops one extra link per second.
 PRELOADED_STABLE_AFTER_S = 2.5
 
 
@@ -58,7 +58,7 @@ class Cluster(World[Host]):
         self.config = attrs.evolve(config or PlumtreeConfig.lan(), engine="aioquic")
         super().__init__(self.config, conditions, seed)
         self.hosts: dict[str, Host] = {}
-        # The latest node at each location.
+        # The most recently started node at each location (a named address).
         self.locations: dict[str, Host] = {}
         self._settings = NetSettings()
         self.time.after(CHECK_INTERVAL_S, self._check_invariants)

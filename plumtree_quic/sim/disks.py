@@ -101,11 +101,11 @@ class Disk:
         return ticket, offset
 
     def mark_joined(self) -> int:
-        """Queue the joined marker for the next commit."""
+        """Queue a write that records that the node has joined a cluster."""
         return self._queue(self._saved.mark_joined)
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
-        """Queue a seen range for the next commit."""
+        """Queue a write that marks these messages as seen without storing them."""
         return self._queue(lambda: self._saved.see(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:

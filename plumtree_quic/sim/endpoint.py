@@ -1,8 +1,8 @@
 """A simulated endpoint and its links, with the same interfaces as the real ones.
 
-Handshakes are not simulated: a dial takes as long as a handshake would, then succeeds or fails. The
-QUIC behavior that a driver can observe is modeled: one link per peer, replaced links that drain
-their data, and reconnects. A lane is one QUIC stream, and a turn is one iteration of the driver.
+A dial takes as long as a handshake would, then succeeds or fails. Only the QUIC behavior that a
+driver can observe is modeled: one link per peer, reconnects, and the draining of a replaced link. A
+lane is one QUIC stream, and a turn is one iteration of the driver.
 """
 
 from collections.abc import Callable, Sequence
@@ -66,7 +66,7 @@ class Process(Protocol):
         """Report a received frame to the journal."""
 
     def apply_slowdown(self) -> None:
-        """If the process is slowed down, pause it for the duration of one frame."""
+        """If the process is slowed down, pause it for the time it takes to handle one frame."""
 
     def read_soon(self) -> None:
         """Have the driver process the endpoint's events after the current callback."""
@@ -176,7 +176,7 @@ class SimLink:
         return self.end.acknowledged(lane)
 
     def withhold_credit(self, lane: Lane, held: bool) -> None:
-        """Withhold credit from the peer on this lane while `held` is true."""
+        """Withhold flow-control credit from the peer on this lane while `held` is true."""
         self.end.hold(lane, held)
 
     @property
@@ -384,7 +384,7 @@ class SimEndpoint:
             self.process.read_soon()
 
     def emit_later(self, event: Event) -> None:
-        """Queue an event for the driver, to be batched with others for up to one ACK delay."""
+        """Queue an event, and delay its processing by up to ACK_DELAY_S to batch it with others."""
         if not self.events:
             self.process.read_later(ACK_DELAY_S)
         self.events.append(event)
@@ -401,7 +401,7 @@ class SimEndpoint:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
     def on_down(self, link: SimLink, reason: str, *, by_peer: bool) -> None:
-        """Report a closed link to the driver, and schedule a reconnect if the peer is wanted."""
+        """Report a closed link to the driver, and schedule a reconnect if it is still needed."""
         peer = link.peer
         if self._links.get(peer) is not link:
             self._reconnector.on_dial_failed(link, self.now())
@@ -437,7 +437,7 @@ class SimEndpoint:
         if not (
             self._delegate.admit(peer, their_key_id) and other._delegate.admit(local_id, our_key_id)
         ):
-            # The dialer validates first, and gets an alert only if the acceptor rejects it.
+            # The dialer checks first, so it gets a TLS alert only if it has accepted the peer.
             link.alert = Alert.ACCESS_DENIED if self._delegate.admit(peer, their_key_id) else None
             self.fail(link, IdentityError("not admitted"), is_rejected=True)
             return

@@ -54,17 +54,19 @@ class Fault:
 
     The less obvious kinds:
         suspend: the machine sleeps, and its monotonic clock stops.
+        cut: all packets from the first node to the second are dropped.
+        silent_break: a link breaks, and its ends find out only through their idle timeouts.
         busy_disk: the disk is full, with a write backlog large enough to trigger backpressure.
         flood: the first node sends the second more frames than its quota allows.
-        debt: the second node has exhausted its signature quota at the first, which drops its signed
-            frames.
+        debt: the first node treats the second as having exhausted its signature verification quota,
+            and drops its signed frames.
         conditions: the network changes to the fault's `conditions`.
 
     Attributes:
         at: seconds from the start of the schedule.
         names: the affected nodes: sender and receiver for a cut, one side for a partition.
         seconds: the duration. For a crash, the time until the restart, or 0 for none.
-        amount_s: the time per frame for a slow node, or the offset for a clock.
+        amount_s: the processing time per frame for "slow", or the clock offset for "clock".
     """
 
     at: float
@@ -129,7 +131,7 @@ def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...
 
 
 def _random_duration(rng: Random) -> float:
-    """Pick a duration too short for probes to notice, enough for a suspicion, or outlasting it."""
+    """Pick a duration that probes miss, that raises a suspicion, or that outlasts a suspicion."""
     return rng.choice((rng.uniform(0.05, 0.5), rng.uniform(0.5, 5.0), rng.uniform(5.0, 60.0)))
 
 

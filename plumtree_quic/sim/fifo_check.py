@@ -1,4 +1,4 @@
-"""Checks FIFO delivery in a simulation, with one ordered subscriber per process run.
+"""Checks FIFO delivery in a simulation, using one ordered subscriber for each run of a node.
 
 Like the journal (journal.py), the checker only observes. It enforces these invariants:
 
@@ -58,10 +58,10 @@ class FifoChecker:
         key, epoch, first, last = bundle.origin, bundle.epoch, bundle.first, bundle.last
         items = [(key, epoch, seq) for seq in range(first, last + 1)]
         subscriber.delivered += len(items)
-        late = subscriber.queue.late
+        late_before = subscriber.queue.late
         ready = subscriber.queue.put(key, epoch, first, last, items, now, bundle.previous)
-        if subscriber.queue.late > late:
-            # It arrived after its gap was already reported.
+        if subscriber.queue.late > late_before:
+            # The bundle arrived after it had already been reported as a gap.
             ready = []
         self._release(run, subscriber, ready)
 

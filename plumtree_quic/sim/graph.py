@@ -14,7 +14,7 @@ class Flood:
 
     Attributes:
         seconds: the time until the last node receives it.
-        hops: the highest hop count of a first copy.
+        hops: the largest number of hops that the message took to first reach a node.
         reached: the number of nodes reached, including the origin.
     """
 
@@ -54,7 +54,7 @@ class Graph:
         return sorted(len(peers) for peers in self.links.values())
 
     def flood(self, origin: str) -> Flood:
-        """Flood a message from `origin`. First copies follow the shortest paths (Dijkstra)."""
+        """Flood a message from `origin`. It reaches each node by the shortest path (Dijkstra)."""
         best: dict[str, tuple[float, int]] = {origin: (0.0, 0)}
         queue = [(0.0, 0, origin)]
         while queue:

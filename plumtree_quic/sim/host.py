@@ -131,7 +131,7 @@ class Host:
 
     Attributes:
         location: the name of the address at which it listens.
-        run: its entry in the journal.
+        run: the journal's record of this process.
         strikes, rejections: the protocol violations and bad signatures that it has detected.
         superseded_by_epoch: set if a newer process with the same ID made this one stop.
         peak_overlay_links, peak_join_links: the peak numbers of links to neighbors and to joining
@@ -255,7 +255,7 @@ class Host:
 
     @property
     def links(self) -> dict[NodeId, LinkEnd]:
-        """This end of each link, by peer."""
+        """This node's end of each link, by peer."""
         return self.endpoint.ends
 
     def publish(self, *payloads: bytes, topic: str = "") -> Bundle:
@@ -274,7 +274,7 @@ class Host:
             remaining = remaining[accepted:]
 
     def publish_large(self, payload: bytes) -> None:
-        """Broadcast a chunked message, unless another one is in progress."""
+        """Broadcast a message that is split into chunks, unless one is already in progress."""
         publisher = self.driver.publisher
         if not publisher.is_sending_large:
             publisher.accept_large("", payload)
@@ -384,7 +384,7 @@ class Host:
             quota.charge_signatures(int(burst + seconds * rate), self.now())
 
     def apply_slowdown(self) -> None:
-        """If the process is slowed down, pause it for the duration of one frame or timer."""
+        """If the process is slowed down, pause it for the time that one frame or timer takes."""
         if self._slow_s:
             now = self._time.now
             if now >= self._slow_until:
@@ -508,7 +508,7 @@ class Host:
         if not self.alive:
             return
         now = self._time.now
-        # A slow node announces late, so defer the check until it has caught up.
+        # A slow or paused node sends its announcements late, so defer the check until it recovers.
         ready_at = max(self._paused_until, self._slow_until)
         if now < ready_at:
             self._is_checking = True

@@ -1,8 +1,8 @@
 """Moves the heap into transparent huge pages, which speeds up large simulations on Linux.
 
 Consecutive events belong to different nodes, so memory access is scattered, and with 4 KiB pages
-TLB misses cost more than the reads themselves. One 2 MiB page holds about a dozen nodes. Python's
-allocator gets huge pages only if they are enabled system-wide.
+TLB misses cost more than the reads themselves. One 2 MiB page holds the state of about a dozen
+nodes. Without this module, Python's heap uses huge pages only if they are enabled system-wide.
 """
 
 import ctypes
@@ -38,8 +38,8 @@ def regions(maps: str) -> list[tuple[int, int]]:
     """
     ranges: list[tuple[int, int]] = []
     for line in maps.splitlines():
-        span, access, _, _, inode, *path = line.split(maxsplit=5)
-        if access != "rw-p" or inode != "0" or path not in ([], ["[heap]"]):
+        span, permissions, _, _, inode, *path = line.split(maxsplit=5)
+        if permissions != "rw-p" or inode != "0" or path not in ([], ["[heap]"]):
             continue
         low, high = (int(bound, 16) for bound in span.split("-"))
         start, end = -(-low // PAGE_BYTES) * PAGE_BYTES, high // PAGE_BYTES * PAGE_BYTES

@@ -56,6 +56,7 @@ class ProcessRun:
 
     Attributes:
         linked_at: when its first link came up. It must receive everything published after that.
+        delivered: the indexes of the bundles that it has delivered.
         due: (deadline, bundle index, links) for each bundle that it still has to push or announce.
     """
 
@@ -91,7 +92,11 @@ class BundleStats:
 
 @attrs.frozen
 class Detection:
-    """Seconds from a crash until the survivors detected it, or None if they did not."""
+    """Seconds from a crash until the survivors detected it, or None if they did not.
+
+    `first_suspected_s` is until any survivor suspected the node, `suspected_s` until all did, and
+    `failed_s` until all declared it dead.
+    """
 
     name: str
     first_suspected_s: float | None
@@ -109,7 +114,11 @@ class Report:
         rmr_total: relative message redundancy, the redundant copies per delivery (Leitao et al.,
             section 4.1).
         rmr: the same, excluding each origin's first bundle, which is flooded.
-        hop_flooded, hop_last: the highest hop count of each origin's first bundle, and of the rest.
+        hop_flooded, hop_last: the highest hop count among origins' first bundles, and among all
+            later bundles (the last delivery hop of Leitao et al.).
+        latency_s: the p50, p99 and maximum delivery latency.
+        strikes: the protocol violations that nodes detected.
+        trace: a hash of all events, for checking that a run is deterministic.
     """
 
     nodes: int
@@ -161,7 +170,7 @@ class Journal:
         self._published: list[BundleStats] = []
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
-        # Trace data waiting to be hashed. Hashing it in batches is faster.
+        # Event data waiting to be added to the trace hash. Hashing in batches is faster.
         self._unhashed: list[bytes] = []
         self.frames = 0
         self.counts: Counter[str] = Counter()
@@ -182,7 +191,7 @@ class Journal:
     def on_frame(
         self, now: float, source: LinkEnd, target: LinkEnd, lane: Lane | None, body: bytes
     ) -> None:
-        """Add an arriving frame or datagram to the trace."""
+        """Add an arriving frame or datagram to the trace hash."""
         self.frames += 1
         head = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed

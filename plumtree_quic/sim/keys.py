@@ -1,4 +1,4 @@
-"""Simulated signatures: unforgeable by simulated nodes, and 100 times cheaper than real ones.
+"""Simulated signatures, which simulated nodes cannot forge. They cost 1% as much as real ones.
 
 An authority issues each node a secret and a "certificate" that contains only its name. A signature
 is a keyed hash, and verifiers get the secret from the authority. This provides no security outside

@@ -23,7 +23,7 @@ class LoadGenerator:
 
     @property
     def last_wait_s(self) -> float:
-        """How long the latest call was blocked, or has been so far."""
+        """How long the latest broadcast waited for backpressure, or has waited so far."""
         if self._waiting_since is not None:
             return self.host.world.time.now - self._waiting_since
         return self._waited_s

@@ -27,7 +27,7 @@ class LoopOwner(Protocol):
         """Return how much longer the process stays paused."""
 
     def apply_slowdown(self) -> None:
-        """Pause the process for one timer's duration, if it is slowed down."""
+        """If the process is slowed down, pause it for the time it takes to handle one timer."""
 
 
 class Handle:
@@ -162,7 +162,7 @@ class SimLoop:
 
     def _fire(self, armed_at: float) -> None:
         if armed_at != self._armed_at:
-            # This event was superseded by one for an earlier timer.
+            # This wakeup is obsolete: the loop was rearmed for a different time.
             return
         self._armed_at = _NEVER
         process, timers = self._process, self._timers
@@ -175,7 +175,7 @@ class SimLoop:
             if fired > MAX_TIMERS_PER_INSTANT:
                 raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
             if paused_s := process.pause_remaining_s():
-                # On resume, buffered packets are read before timers fire.
+                # Fire just after the pause ends, so that buffered packets are read first.
                 self._armed_at = self._clock.now + paused_s + ROUNDING_S
                 self._clock.at(self._armed_at, self._fire, self._armed_at)
                 return

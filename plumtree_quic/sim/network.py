@@ -1,9 +1,9 @@
 """The simulator's virtual clock and network.
 
 A simulated connection behaves like QUIC. Its lanes (one QUIC stream per priority) are ordered and
-reliable: a lost packet becomes a delay on its own lane only. Datagrams can be lost, duplicated or
-replayed much later, because not every packet engine drops duplicates. A broken connection loses
-everything in flight. A crashed peer is detectable only by its silence.
+reliable: a lost packet delays only its own lane. Datagrams can be lost. They can also be duplicated
+or replayed much later, because not every QUIC implementation drops duplicates. A broken connection
+loses everything in flight. A crashed peer is detectable only by its silence.
 """
 
 import heapq
@@ -176,7 +176,7 @@ class JournalState:
 class LinkEnd:
     """One end of a simulated connection. It models the traffic that this end sends.
 
-    The class has slots, because a 10,000-node cluster has a quarter of a million instances.
+    The class uses `__slots__`, because a 10,000-node cluster has 250,000 instances.
 
     Attributes:
         owner: the node at this end.
@@ -209,7 +209,7 @@ class LinkEnd:
     _decoder: wire.LinkDecoder = attrs.field(factory=wire.LinkDecoder)
     # Created on first use, because most links use only a few lanes.
     _lanes: list[_Lane | None] = attrs.field(factory=lambda: [None] * len(_ZERO_PER_LANE))
-    # Per lane, the bytes that the other end has received, acknowledged, and credited back.
+    # Per lane, the bytes that the other end has received, acknowledged, and returned credit for.
     _arrived: list[int] = attrs.field(factory=lambda: list(_ZERO_PER_LANE))
     _acked: tuple[int, ...] = _ZERO_PER_LANE
     _credited: tuple[int, ...] = _ZERO_PER_LANE
@@ -360,7 +360,7 @@ class LinkEnd:
         lane.in_flight.append((arrival, body))
 
     def _arrive(self, lane: _Lane) -> None:
-        """Deliver the frames that are due to the other end, or retry if it cannot receive them."""
+        """Deliver the frames that are due, or retry later if the other end cannot receive them."""
         other, network = self.other, self.network
         if self.link.broken or not other.up:
             return
@@ -409,7 +409,7 @@ class LinkEnd:
         lost = loss and network.random() < loss
         reachable = network.is_intact or network.can_reach(self.peer, owner.id)
         if lost or not reachable or not owner.is_running():
-            # The packet would be retransmitted, and acknowledged again.
+            # The ACK is lost. QUIC would retransmit the packet and get a new ACK.
             time.after(min(self.pto_s, MAX_RETRY_S), self._on_ack, arrived)
             return
         self._acked = arrived
@@ -678,7 +678,7 @@ class Network:
         self.is_intact = not (self._cut or self._side)
 
     def handshake_s(self, source: NodeId, target: NodeId) -> float:
-        """Return the duration of a handshake with Retry: two round trips, plus retransmissions."""
+        """Return how long a handshake takes: two round trips (with QUIC Retry), plus any losses."""
         forward_s, reverse_s = self.latencies(source, target)
         conditions = self.conditions
         total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()

@@ -28,11 +28,11 @@ def sim_id(name: str) -> NodeId:
 
 
 class World(ABC, Generic[_Host]):
-    """The environment of the `Host` processes. Each listens at a location: a named address."""
+    """The environment that all `Host` processes share. A location is a name for an address."""
 
     def __init__(self, config: PlumtreeConfig, conditions: NetworkConditions, seed: int) -> None:
         self.seed = seed
-        # The bundles that are durable in their origin's store.
+        # The bundles (batches of messages) that are durable in their origin's store.
         self.accepted: list[Bundle] = []
         self.journal = Journal(max_ihave_delay_s(config))
         self.time = VirtualClock(START_S)

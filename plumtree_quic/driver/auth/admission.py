@@ -1,8 +1,8 @@
 """Admission control: decides which peers may connect and which frames reach the protocol core.
 
 A frame must be within its sender's quota, have valid signatures, and be allowed by the policy. A
-bundle is a signed batch of messages from one origin, a record is a member's signed identity and
-addresses, and a strike is a counted protocol violation.
+bundle is a signed batch of messages from one origin. A record is a member's signed identity and
+addresses. A strike is a recorded protocol violation.
 """
 
 from collections.abc import Callable, Sequence
@@ -41,7 +41,7 @@ class Admission:
 
     Attributes:
         next_deadline: returns when `advance` must next be called, or None.
-        trace_copy: called for every received copy of a bundle, including duplicates.
+        on_bundle_copy: called for every received copy of a bundle, including duplicates.
     """
 
     _driver: DriverContext
@@ -54,7 +54,7 @@ class Admission:
     trace_copy: Callable[[Bundle], None] | None = None
 
     def __attrs_post_init__(self) -> None:
-        # Lambdas, because the core does not exist yet, and is replaced when the epoch changes.
+        # These are lambdas because the core does not exist yet, and may be replaced later.
         driver = self._driver
         self._verifier = MessageVerifier(
             self._keys.verifier,
@@ -88,7 +88,7 @@ class Admission:
         return self._driver.core.record_of(peer)
 
     def is_wanted(self, peer: NodeId) -> bool:
-        """Return whether the overlay wants a link to `peer`."""
+        """Return whether the overlay (the choice of neighbors) needs a link to `peer`."""
         return self._driver.core.overlay.wants(peer)
 
     def filter_for_legacy(self, frame: Frame) -> Frame | None:
@@ -127,7 +127,7 @@ class Admission:
         self._penalties.accounts.link_up(link.peer, link.key_id)
 
     def link_down(self, event: LinkDown, now: float) -> None:
-        """Stop tracking a link, and drop the frames that were waiting for its certificates."""
+        """Stop tracking a link, and drop its frames that were waiting for a certificate."""
         if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:
             # A slow but honest peer never causes a protocol error, so this counts as a strike.
             self._penalties.accounts.strike(event.peer, now)
@@ -139,7 +139,7 @@ class Admission:
     def admit_frame(
         self, link: LinkProtocol, peer: NodeId, message: Frame, now: float
     ) -> Sequence[Frame]:
-        """Return the valid part of `message`, and any queued frames that it unblocks."""
+        """Return the valid part of `message`, plus queued frames that can now be verified."""
         quota = self._penalties.accounts.quota(peer)
         action = quota.charge(message, now) if quota is not None else QuotaAction.ACCEPT
         if action is QuotaAction.PAUSE and quota is not None:
@@ -165,12 +165,12 @@ class Admission:
             self._driver.core.broadcasts.puller.on_reply(peer, now)
         return admitted.frames
 
-    def _count_copy(self, message: Gossip | Chunk | Repair) -> None:
+    def _count_copy(self, frame: Gossip | Chunk | Repair) -> None:
         """Count a received bundle, whether or not it will be admitted."""
-        counters, bundle = self._driver.counters, message.bundle
-        if type(message) is Gossip:
+        counters, bundle = self._driver.counters, frame.bundle
+        if type(frame) is Gossip:
             counters.copies_gossip += bundle.count
-        elif type(message) is Chunk:
+        elif type(frame) is Chunk:
             counters.copies_bulk += 1
         else:
             counters.copies_repair += bundle.count
@@ -178,7 +178,7 @@ class Admission:
             self.trace_copy(bundle)
 
     def register_origin(self, bundle: Bundle) -> None:
-        """Give the core the origin's ID if it is known only from the bundle's certificate."""
+        """Give the core the origin's node ID from the bundle's certificate, if it lacks that ID."""
         core = self._driver.core
         if core.node_id_of(bundle.origin) is None:
             origin = self._verifier.origin_of(bundle)
@@ -205,7 +205,7 @@ class Admission:
             self._driver.perform([Strike(origin, "two bundles with the same sequence number")], now)
 
     def on_contradiction(self, origin: NodeId, reason: str, now: float) -> None:
-        """Penalize an origin whose signed chunks contradict each other."""
+        """Penalize an origin that signed inconsistent chunks of one large message."""
         self._penalties.on_malformed(member_key(origin), reason, now)
         self._driver.perform([Strike(origin, reason)], now)
 

@@ -48,11 +48,11 @@ class Keys:
     """Static keys for a node without certificate files, as in the simulator.
 
     Attributes:
-        node_id: the node's ID, whose identity the signer proves.
+        node_id: the node's ID. The signer's certificate proves this identity.
         key: the member key, a short form of the node ID. It is not a cryptographic key.
         signer: None if the cluster does not sign messages.
         retired_chains: stored certificate chains that no longer lead to a trusted CA, by key ID.
-        unknown_reasons: why the revocation status of some certificates could not be determined.
+        unknown_status_reasons: why some certificates' revocation status could not be determined.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Keys:
         self.unknown_reasons: dict[str, None] = {}
 
     def set_instance(self, instance: str) -> None:
-        """Add an instance name to the node's ID. Call this before anything is signed."""
+        """Add the name that tells apart processes sharing a certificate. Call before signing."""
         self.node_id = self.node_id.with_instance(instance)
         self.key = member_key(self.node_id)
 
@@ -84,7 +84,7 @@ class Keys:
         """Evict certificates that have not been used recently, except the key IDs in `in_use`."""
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:  # noqa: ARG002
-        """Return whether a certificate in `path` is revoked, or denied for `node_id`."""
+        """Return whether a certificate in `path` is revoked, or `node_id` is denied its use."""
         return False
 
     def check_stored(self, bundle: Bundle, origin: NodeId) -> RevocationResult:  # noqa: ARG002
@@ -103,8 +103,8 @@ class Keys:
 class CertificateKeys(Keys):
     """The keys of a real node, backed by its current certificate files.
 
-    `signs` is whether the cluster signs messages. `retention_s` is how long messages are retained,
-    and with them their origins' certificates.
+    `signs` is whether the cluster signs messages. `retention_s` is how long messages are retained.
+    Their origins' certificates must stay cached for just as long.
     """
 
     def __init__(self, quic: QuicConfig, *, signs: bool, retention_s: float) -> None:
@@ -168,13 +168,13 @@ class CertificateKeys(Keys):
         if path:
             result = self._check(path, origin)
         else:
-            # The signer's CA was replaced, which alone does not invalidate its signatures.
+            # The signer's CA was replaced, but that alone does not invalidate its signatures.
             chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
             result = self._check_retired(chain, origin)
         policy = self._policy
         if result.status is RevocationStatus.REVOKED or policy.may_join(origin):
             return result
-        # A missing allow rule may be a typo, so unlike a deny rule it is not final.
+        # A deny rule is final. A missing allow rule is not, because it may be a typo.
         is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
         status = RevocationStatus.REVOKED if is_final else RevocationStatus.GOOD
         reason = f"{policy.name} does not allow it to join"

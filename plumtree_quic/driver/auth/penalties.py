@@ -19,7 +19,7 @@ from plumtree_quic.security.verifier import Rejection
 
 logger = logging.getLogger("plumtree_quic")
 
-# Minimum interval between security log entries for malformed bundles, and for each throttled peer.
+# Minimum interval between security log entries about malformed bundles, or one throttled peer.
 LOG_INTERVAL_S = 10.0
 
 
@@ -62,7 +62,7 @@ class Penalties:
                 self._log_event("quota.demoted", fields)
             case QuotaAction.DISCONNECT:
                 counters.peers_cut += 1
-                self._log_event("quota.cut", fields)
+                self._log_event("quota.cut", fields)  # "cut" means disconnected
                 self.accounts.ban(peer, now)
                 link.close(CloseCode.LIMIT_EXCEEDED, f"too many {quota.exceeded}"[:32], now)
             case _:
@@ -94,7 +94,7 @@ class Penalties:
         self._log_event("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
     def on_stored_waiting(self, origin: NodeId, reason: str) -> None:
-        """Log that a subscription is blocked until the revocation status of `origin` is known."""
+        """Log that delivery to a subscription is blocked until `origin` is known to be trusted."""
         self._log_event("stored.waiting", {"origin": origin, "reason": reason})
 
     def on_equivocation(self, effect: Equivocated, origin: NodeId | None) -> None:
@@ -107,6 +107,7 @@ class Penalties:
             "last": bundle.last,
             "header": bundle.signed_parts[0].hex(),
             "signature": bundle.signature.hex(),
+            # The "held" fields describe the conflicting bundle that this node received first.
             "held_header": earlier.signed_parts[0].hex() if earlier is not None else "",
             "held_signature": earlier.signature.hex() if earlier is not None else "",
         }

@@ -5,11 +5,13 @@ Enforcement escalates: excess frames are dropped (throttle), then the peer is no
 parent in any broadcast tree (demote), and finally its link is closed (disconnect). A strike is a
 protocol violation, and MAX_STRIKES of them get a peer banned.
 
-Dropped RPC frames and direct messages would never be retransmitted. Instead, the node withholds
-flow-control credit on their lane (QUIC stream) until the peer is back within its limit (pause).
+RPC frames and direct messages would never be retransmitted if they were dropped. The node therefore
+accepts them, but withholds flow-control credit on their lane (QUIC stream) until the peer is back
+within its limit (pause).
 
 Quotas are tracked per member and outlive a link, so reconnecting does not reset them. Strikes and
-bans are tracked per certificate, so changing the instance name does not reset those either.
+bans are tracked per certificate, so a process cannot reset them by changing its instance name (the
+part of the node ID that distinguishes processes with the same certificate).
 
 Other limits are enforced elsewhere: bytes in flight by flow control, pings in probing.py, grafts
 and announced IDs in proto/broadcast/, and handshakes in net/accept/acceptor.py.
@@ -36,7 +38,7 @@ RESET_AFTER_S = 2.0
 # How long a disconnected peer is banned. It still receives broadcasts through other nodes.
 BAN_DURATION_S = 30.0
 MAX_STRIKES = 3
-# How long an account outlives its link. By then, all its token buckets have refilled.
+# How long a peer's quota is kept after its link closes. By then, its token buckets have refilled.
 ACCOUNT_TTL_S = 60.0
 
 # Measured at full load with 8 nodes, each link carries 600 bundles, 200 announcements, 60 grafts
@@ -70,7 +72,7 @@ LIMITS: dict[type, tuple[float, float]] = {
     Ping: (1_000.0, 4_000.0),
     Ack: (1_000.0, 4_000.0),
 }
-"""(frames per second, burst) by type. Hello is sent only once, and net/link.py consumes Credit."""
+"""(frames per second, burst). Hello (sent once) and Credit (handled in net/link.py) are exempt."""
 ANNOUNCEMENTS_PER_S = (200_000.0, 1_000_000.0)
 """Announcements across all IHAVE frames. An estimate: 1,000 origins at 200 messages per second."""
 BYTES_PER_S = (256.0 * (1 << 20), 1024.0 * (1 << 20))
@@ -82,8 +84,9 @@ SIGNATURES_PER_S = (2_000.0, 20_000.0)
 (benchmarks/signatures.py), and one peer may use a fifth of that on average.
 """
 MAX_PAUSED_FRAMES = 2 * MAX_WINDOW_BYTES // 4
-"""How far a paused peer can overshoot its limit: the largest windows of a link and its replacement,
-filled with 4-byte frames. Only a peer that reconnects to get fresh credit can exceed this.
+"""How many frames a paused peer can send beyond its limit: enough 4-byte frames to fill the largest
+flow-control windows of both a link and its replacement. Only a peer that reconnects to get fresh
+credit can exceed this.
 """
 
 _PAUSABLE = (Direct, Piece)
@@ -101,9 +104,9 @@ class QuotaAction(Enum):
     THROTTLE = "throttle"
     """Drop the frame."""
     DEMOTE = "demote"
-    """Drop the frame, and stop using this peer as a parent for any origin. Returned once."""
+    """Drop the frame, and stop using this peer as a tree parent. Returned once per escalation."""
     DISCONNECT = "disconnect"
-    """Drop the frame and close the link. Returned once."""
+    """Drop the frame and close the link. Returned once per escalation."""
 
 
 @attrs.define

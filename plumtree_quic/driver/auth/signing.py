@@ -17,8 +17,8 @@ from plumtree_quic.store.contract import Recovered
 logger = logging.getLogger("plumtree_quic")
 
 RECORD_VALID_MS = 24 * 3600 * 1000
-# A shorter lifetime for nodes with an instance name, which share a certificate. Peers remember a
-# departed member until its record expires, and thousands of instances may come and go in a day.
+# A shorter lifetime for instances (processes that share a certificate). Peers remember a departed
+# member until its record expires, and thousands of instances may come and go in a day.
 INSTANCE_VALID_MS = 3600 * 1000
 
 
@@ -60,9 +60,9 @@ class MessageSigner:
     def is_superseded_by(self, record: Record) -> bool:
         """Whether a peer's record of this node comes from another run and supersedes this one.
 
-        A record with the same epoch is normally this run's own: the peer received it in a Hello on
-        a link that never came up at this end. If its address differs, it belongs to another process
-        that started in the same millisecond.
+        A record with the same epoch is normally this run's own: the peer received it during a
+        handshake that completed only on the peer's side. If its address differs, it belongs to
+        another process that started in the same millisecond.
         """
         if record.epoch == self.epoch:
             return record.addresses != (self.address,)
@@ -99,7 +99,7 @@ class MessageSigner:
             logger.warning(
                 "this node's member data and handlers are not advertised to peers: %s",
                 error,
-                extra={"event": "node.unsaid"},
+                extra={"event": "node.unsaid"},  # "unsaid" means not advertised
             )
             return self.build_record_with(AppData(), incarnation)
 
@@ -143,7 +143,7 @@ class MessageSigner:
         )
 
     def _last_earlier_message(self) -> Range | None:
-        """Return the last (epoch, seq) before this epoch. Later epochs come from a wrong clock."""
+        """Return the last (epoch, seq) of a previous run. A later epoch means a wrong clock."""
         earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
         return Recovered(earlier).last_of(self._keys.key)
 

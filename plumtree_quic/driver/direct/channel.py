@@ -1,7 +1,7 @@
 """Sends point-to-point frames with backpressure, and keeps links open for pending requests.
 
-In a large cluster, the overlay keeps links only to neighbors. Other links close after a few
-seconds, but a handler may take longer than that, so each request holds a lease on its link.
+In a large cluster, a node keeps permanent links only to its overlay neighbors. Other links close
+after a few seconds, but an RPC handler may take longer, so each request holds a lease on its link.
 """
 
 import attrs
@@ -39,7 +39,7 @@ class DirectChannel:
                 link.
         """
         if message.kind is not DirectKind.CALL:
-            # The payload of a CALL (an RPC request) was checked before it was packed.
+            # The payload of a CALL (an RPC request) was already checked, before it was encoded.
             check_message("", message.payload, b"", wire.MAX_PAYLOAD_BYTES)
         link = self._driver.endpoint.link(peer)
         if link is None:

@@ -69,7 +69,7 @@ class IncomingTransfer:
 
 @attrs.define
 class _Usage:
-    """The bytes reserved for one peer's calls or replies, and when they last made progress."""
+    """The bytes reserved for one peer's calls or replies, and when a transfer last advanced."""
 
     bytes: int = 0
     progress_at: float = 0.0
@@ -135,7 +135,7 @@ class PieceReceiver:
                 # A peer that is over its budget does not block other peers.
                 continue
             if self._total_bytes[is_reply] + size > MAX_PARTIALS_PER_NODE * self._max_bytes:
-                # Hold back later transfers, or small ones could starve this one.
+                # Hold back later transfers too, so that small ones cannot starve this one.
                 is_full[is_reply] = True
                 continue
             del self._waiting[key]

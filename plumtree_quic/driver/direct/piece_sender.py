@@ -18,8 +18,8 @@ from plumtree_quic.messages.direct import Piece
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
 
-# Leave this much of the lane free for the chunks of large broadcasts. If a chunk filled the lane,
-# the remaining chunks would be announced with IHAVE instead of being pushed eagerly.
+# Leave this much of the lane's send capacity for large broadcasts, which are sent in chunks. If one
+# of their chunks filled the lane, the rest would only be announced with IHAVE, not pushed eagerly.
 HEADROOM_BYTES = 2 * wire.PIECE_BYTES
 
 
@@ -27,8 +27,8 @@ HEADROOM_BYTES = 2 * wire.PIECE_BYTES
 class OutgoingTransfer:
     """A large call or reply that is being sent to `peer`.
 
-    `is_reply` and `seq` identify the transfer, as in `Piece`. `sent` is the offset of the next
-    piece, and `on_sent` is called after the last one.
+    `is_reply` and `seq` identify the transfer, as in `Piece`. `next_offset` is where the next piece
+    starts in the payload, and `on_sent` is called after the last piece.
     """
 
     peer: NodeId
@@ -77,7 +77,7 @@ class _PeerQueue:
 
 @attrs.define(eq=False)
 class PieceSender:
-    """Sends a node's large calls and replies. `active_queues` holds requested transfers."""
+    """Sends a node's large calls and replies. `active_queues` holds those that peers requested."""
 
     _driver: DriverContext
     active_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)

@@ -16,9 +16,9 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
-# How long a full link may block others. Without a limit, nodes whose trees cross could deadlock.
+# How long a full link may block others. Without a limit, nodes relaying to each other can deadlock.
 BLOCKED_S = 0.25
-# The same limit for a full link that is still making progress. An estimate.
+# The limit that applies instead while the full link is still making progress. An estimate.
 MAX_BLOCKED_S = 1.0
 
 _PeerLane = tuple[NodeId, Lane]
@@ -40,7 +40,7 @@ class Backpressure:
     """Tracks a node's full links and withholds credit accordingly.
 
     Attributes:
-        is_disk_full: whether the store's write backlog is full, which withholds credit from all.
+        is_store_backlogged: whether the store is too far behind, so that no peer gets credit.
         due: when `advance` must next be called. Infinity while no lane is full or paused.
     """
 
@@ -52,7 +52,7 @@ class Backpressure:
     _blocked: dict[_PeerLane, _Blocked] = attrs.field(factory=dict)
     # For each full lane, the peers whose bundles are queued on it.
     _sources: dict[_PeerLane, dict[NodeId, None]] = attrs.field(factory=dict)
-    # The incoming lanes whose credit is withheld because they feed a full lane.
+    # The incoming lanes whose credit is withheld because their bundles go out on a full lane.
     _held: set[_PeerLane] = attrs.field(factory=set)
     _congested: set[_PeerLane] = attrs.field(factory=set)
     # The lanes that exceeded their quota, and when each pause ends.
@@ -139,10 +139,10 @@ class Backpressure:
         self.due = min((due, *self._paused.values()))
         return congested
 
-    def set_disk_full(self, is_disk_full: bool) -> None:
-        """Hold or release all peers, depending on whether the store's write backlog is full."""
-        self.is_disk_full = is_disk_full
-        self._counters.store_full += is_disk_full
+    def set_disk_full(self, is_backlogged: bool) -> None:
+        """Withhold credit from all peers if the store is backlogged, or else grant it again."""
+        self.is_disk_full = is_backlogged
+        self._counters.store_full += is_backlogged
         for link in self._endpoint.links():
             self.apply(link)
 

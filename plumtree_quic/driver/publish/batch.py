@@ -15,7 +15,7 @@ _OVERHEAD_BYTES = 8
 _MAX_PAYLOAD_BYTES = wire.MAX_PAYLOAD_BYTES
 
 
-def check_message(topic: str, payload: bytes, trace: bytes, max_bytes: int) -> None:
+def check_message(topic: str, payload: bytes, trace_context: bytes, max_bytes: int) -> None:
     """Check that peers can decode this message, and that its payload is at most `max_bytes`.
 
     Raises:
@@ -30,8 +30,10 @@ def check_message(topic: str, payload: bytes, trace: bytes, max_bytes: int) -> N
         raise ConfigError(f'a topic must be a string ("" for none), not {quote(topic)}')
     if topic:
         wire.check_text(topic, wire.MAX_TOPIC_BYTES)
-    if trace and (not isinstance(trace, bytes) or len(trace) != wire.TRACE_BYTES):
-        raise ConfigError("a trace must be packed with wire.pack_trace")
+    if trace_context and (
+        not isinstance(trace_context, bytes) or len(trace_context) != wire.TRACE_BYTES
+    ):
+        raise ConfigError("a trace context must be packed with wire.pack_trace")
 
 
 class Batch:
@@ -59,40 +61,42 @@ class Batch:
     def __len__(self) -> int:
         return len(self._messages)
 
-    def add(self, topic: str, payload: bytes, trace: bytes, headers: bytes = b"") -> bool:
+    def add(self, topic: str, payload: bytes, trace_context: bytes, headers: bytes = b"") -> bool:
         """Validate and add a message, and return whether the batch is now full.
 
-        `headers` is the result of `wire.pack_headers`.
+        `trace_context` is the result of `wire.pack_trace`, and `headers` of `wire.pack_headers`.
 
         Raises:
             ConfigError, MessageTooLarge: as for `check_message`. The message was not added.
         """
-        # Hot path: skip the call to `check_message` for a plainly valid message.
+        # Hot path: skip the call to `check_message` if the message is obviously valid.
         topics, messages = self._topics, self._messages
-        has_topic = type(topic) is str and topic in topics
+        is_topic_in_batch = type(topic) is str and topic in topics
         if (
-            not has_topic
-            or trace
+            not is_topic_in_batch
+            or trace_context
             or type(payload) is not bytes
             or len(payload) > _MAX_PAYLOAD_BYTES
         ):
-            check_message(topic, payload, trace, _MAX_PAYLOAD_BYTES)
-        size = len(payload) + len(trace) + _OVERHEAD_BYTES
+            check_message(topic, payload, trace_context, _MAX_PAYLOAD_BYTES)
+        size = len(payload) + len(trace_context) + _OVERHEAD_BYTES
         shares_headers = bool(headers) and self._matches_last_headers(headers)
         if headers and not shares_headers:
             size += len(headers) + wire.RUN_BYTES
         if not messages:
             self.due = self._clock() + self._linger_s
-        elif self.size + size > self._max_bytes or not (has_topic or len(topics) < wire.MAX_TOPICS):
+        elif self.size + size > self._max_bytes or not (
+            is_topic_in_batch or len(topics) < wire.MAX_TOPICS
+        ):
             self._flush()
-            return self.add(topic, payload, trace, headers)
-        if trace:
-            self._traces.append((len(messages), trace))
+            return self.add(topic, payload, trace_context, headers)
+        if trace_context:
+            self._traces.append((len(messages), trace_context))
         if headers:
             first = self._headers.pop()[0] if shares_headers else len(messages)
             self._headers.append((first, len(messages), headers))
         messages.append((topic, payload))
-        if not has_topic:
+        if not is_topic_in_batch:
             topics.add(topic)
         self.size += size
         return self.is_full
@@ -106,30 +110,30 @@ class Batch:
         """Whether the last message has these headers, so that the next one can share them."""
         return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
 
-    def add_more(self, payloads: Sequence[bytes], trace: bytes) -> int:
+    def add_more(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
         """Add payloads with the last message's topic and headers, and return how many fit.
 
         Stops at the first invalid payload. Passing that one to `add` raises the error.
         """
         messages, size = self._messages, self.size
-        before, topic = len(messages), messages[-1][0]
-        extra = len(trace) + _OVERHEAD_BYTES
-        for payload in payloads[: self._max_messages - before]:
-            if type(payload) is not bytes or size + len(payload) + extra > self._max_bytes:
+        count_before, topic = len(messages), messages[-1][0]
+        overhead = len(trace_context) + _OVERHEAD_BYTES
+        for payload in payloads[: self._max_messages - count_before]:
+            if type(payload) is not bytes or size + len(payload) + overhead > self._max_bytes:
                 break
-            if trace:
-                self._traces.append((len(messages), trace))
+            if trace_context:
+                self._traces.append((len(messages), trace_context))
             messages.append((topic, payload))
-            size += len(payload) + extra
+            size += len(payload) + overhead
         self.size = size
-        if self._headers and self._headers[-1][1] == before - 1:
+        if self._headers and self._headers[-1][1] == count_before - 1:
             self._headers[-1] = (self._headers[-1][0], len(messages) - 1, self._headers[-1][2])
-        return len(messages) - before
+        return len(messages) - count_before
 
     def contents(
         self,
     ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRun]]:
-        """Return the messages, their traces by index, and the ranges that share headers."""
+        """Return the messages, their trace contexts by index, and the ranges that share headers."""
         return self._messages, self._traces, self._headers
 
     def clear(self) -> None:

@@ -1,8 +1,8 @@
 """Paces large payloads, so that they do not starve small messages. No I/O.
 
-Broadcast chunks and RPC pieces are sent in short bursts. Once a burst is acknowledged, the sender
-idles for IDLE_RATIO times as long as the burst took. This reserves a share of bandwidth and CPU for
-small messages, however few there are. All of a node's large broadcasts share one pacer.
+A payload is sent in short bursts of pieces (called chunks in a broadcast). Once a burst is
+acknowledged, the sender idles for IDLE_RATIO times as long as it took. This always leaves some
+bandwidth and CPU free for small messages. All of a node's large broadcasts share one pacer.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class Pacer:
         # The pieces remaining in this burst, and when it started.
         self._remaining = 0
         self._started_at = float("-inf")
-        # The burst has been sent but not yet acknowledged.
+        # Whether a burst has been sent but not yet acknowledged.
         self._is_in_flight = False
         self._idle_until = float("-inf")
 

@@ -29,9 +29,9 @@ from plumtree_quic.proto.flow.controller import FlowController
 # A message too large for one bundle is split into chunks of at most this size. Smaller chunks would
 # delay small messages less but cost more, because each chunk is signed.
 CHUNK_BYTES = 32_768
-# A node's first bundle floods every link, and the resulting prunes form its broadcast tree. That
-# bundle holds a single message, and the next one waits four round trips, clamped to these
-# (min, max) bounds. These values are estimates, tested with 16 busy processes.
+# A node's first bundle floods every link, and the resulting PRUNE replies form its broadcast tree.
+# That bundle holds a single message. The next one is delayed by four round trips, clamped to these
+# (min, max) bounds. The values are estimates, tested with 16 busy processes.
 TREE_FORMING_S = (0.05, BLOCKED_S)
 TREE_FORMING_ROUND_TRIPS = 4
 
@@ -46,7 +46,7 @@ class _LargeMessage:
     Attributes:
         uncommitted: the number of chunks that are not stored yet.
         done: resolved when all chunks are stored.
-        trace, headers: in packed form, or empty.
+        trace, headers: the encoded trace context and headers, or empty.
     """
 
     topic: str
@@ -81,7 +81,7 @@ class Publisher:
     # Whether the first bundle was sent, and until when the next one waits for the tree to form.
     _sent_first: bool = False
     _forming_until: float = 0.0
-    # Only one large message is sent at a time, so that receivers see a single gap.
+    # Large messages are sent one at a time, so that receivers see only one sequence number gap.
     _large: _LargeMessage | None = None
     # Large messages with uncommitted chunks, including those that are fully sent.
     _uncommitted_large: set[_LargeMessage] = attrs.field(factory=set)
@@ -118,7 +118,7 @@ class Publisher:
     @property
     def is_writable(self) -> bool:
         """Whether the store, the members and the links can all accept another small message."""
-        # Hot path: inlines `_is_throttled` and part of `_is_forming` to save calls.
+        # Hot path: inlines `_is_throttled` and part of `_is_tree_forming` to save calls.
         backpressure = self._backpressure
         return (
             not backpressure.is_disk_full
@@ -142,9 +142,9 @@ class Publisher:
     async def wait_writable(self) -> None:
         """Wait until `is_writable`.
 
-        There is no time limit on waiting for the store or for slow members. A full link blocks
-        until it drains or is marked congested. While most links are congested, the wait ends after
-        BLOCKED_S.
+        There is no time limit on waiting for the store or for slow members. A full link blocks the
+        caller until the link drains or is marked congested. If the only obstacle is that most links
+        are congested, the wait ends after BLOCKED_S.
         """
         deadline = self._driver.loop.time() + BLOCKED_S
         while not self._closed and not self.is_writable:
@@ -160,7 +160,7 @@ class Publisher:
     ) -> tuple[int, int, bool]:
         """Queue the first payload, and as many of the following ones as fit in the same bundle.
 
-        `trace` and `headers` are packed by `wire.pack_trace` and `wire.pack_headers`, or empty.
+        `trace` (a trace context) and `headers` are empty, or packed by `wire.pack_*`.
 
         Returns:
             The last sequence number, the number accepted, and whether the bundle filled up.
@@ -312,7 +312,7 @@ class Publisher:
     def is_durable(self, last: int) -> bool:
         """Whether the message ending at sequence number `last` is known to be sent and stored.
 
-        A large message counts only once a later small message is durable too.
+        For a large message, this returns True only once a later small message is durable too.
         """
         if any(0 <= last - large.first < large.count for large in self._uncommitted_large):
             return False
@@ -320,7 +320,7 @@ class Publisher:
 
     async def wait_durable(self, seq: int) -> bool:
         """Wait until message `seq` is stored. Return False if the node closes first."""
-        # A number above `last_seq` was assigned just before an epoch change.
+        # A `seq` above `last_seq` belongs to the previous epoch, which has just been replaced.
         position = (self._epoch_changes - (seq > self.last_seq), seq)
         if position > self._durable_through and not self._closed:
             waiter = self._driver.loop.create_future()
