@@ -136,9 +136,9 @@ class Bench:
             await self.expect(restarted, missed, base)
         restarted.send("join", seeds=[each.address for each in self.others])
         catching_up = await self.paced(
-            lambda: restarted.latest("done") or check_timeout(restarted_at)
+            lambda: restarted.latest_event("done") or check_timeout(restarted_at)
         )
-        done_s = restarted.latest("done")["at"] - restarted_at
+        done_s = restarted.latest_event("done")["at"] - restarted_at
         restarted.send("report")
         report = await restarted.wait("report")
         all_back = await self.steady_state()

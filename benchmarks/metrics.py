@@ -51,7 +51,7 @@ def report(node):
         if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
             raise AssertionError
         driver.measures.loop_lag.observe(0.001)
-        node._lifecycle.parts.delivery._measure(stored, bundle.count)
+        node._lifecycle.parts.delivery._record_latency(stored, bundle.count)
 
     for label, work in (
         ("a delivered bundle", record_bundle),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.signatures import best_us
 from plumtree_quic import MemberState, Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.admin.dashboard import Recorder, view
+from plumtree_quic.admin.dashboard import HistoryRecorder, view
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.admin.reports import status
 from plumtree_quic.ids import NodeId
@@ -51,7 +51,7 @@ async def main():
         cert = ca.issue("a")
         quic = QuicConfig(cert.cert_path, cert.key_path, Path(directory) / "ca.crt")
         async with LargeClusterNode(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
-            recorder = Recorder(node)
+            recorder = HistoryRecorder(node)
             for label, work in (
                 ("dashboard data", lambda: view(node, recorder)),
                 ("/status", lambda: status(node)),

@@ -73,7 +73,7 @@ class Bench:
 async def measure(options):
     async with local_cluster() as cluster:
         await cluster.start(options.nodes)
-        bench = Bench(cluster.live(), options.size)
+        bench = Bench(cluster.live_workers(), options.size)
         edges = options.nodes - 1
         # The first bundle is flooded and builds the tree.
         await bench.publish(WARM_MESSAGES, GUIDE_RATE)

@@ -26,7 +26,7 @@ from types import FunctionType, ModuleType
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.driver.auth.signing import INSTANCE_VALID_MS
+from plumtree_quic.driver.auth.signing import INSTANCE_RECORD_VALID_MS
 from plumtree_quic.ids import MemberKey, NodeId, instance_from_address, member_key
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Hello
@@ -93,7 +93,7 @@ def _record(node_id: NodeId, epoch: int, signed_ms: int) -> Record:
         epoch=epoch,
         incarnation=0,
         addresses=("10.0.0.1:7946",),
-        valid_until=signed_ms + INSTANCE_VALID_MS,
+        valid_until=signed_ms + INSTANCE_RECORD_VALID_MS,
         signed_at=signed_ms,
         minor=2,
     )

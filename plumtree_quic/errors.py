@@ -87,7 +87,7 @@ def redact(text: str) -> str:
     return text
 
 
-def is_document(text: str) -> bool:
+def looks_like_file_contents(text: str) -> bool:
     """Return whether `text` looks like file contents: multiple lines or a JSON object."""
     return re.search(r'[\r\n]|\A\{\s*"', text.strip()) is not None
 
@@ -101,7 +101,7 @@ def quote(value: object) -> str:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     if isinstance(value, str):
-        if is_document(value):
+        if looks_like_file_contents(value):
             return f"<text of {len(value):,} characters>"
         text = redact(str.__str__(value))
         return repr(text[:_MAX_QUOTED_CHARACTERS]) + "..." * (len(text) > _MAX_QUOTED_CHARACTERS)

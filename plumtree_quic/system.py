@@ -164,7 +164,7 @@ def enable_pktinfo(sock: socket.socket) -> None:
         _try_setsockopt(sock, socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
 
-def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
+def source_address_ancillary(received: Ancillary) -> tuple[Ancillary, ...]:
     """Return the control messages that make a reply come from the local address in `received`.
 
     The interface is left to the routing table, because the return route may use a different one.
@@ -276,7 +276,7 @@ CREATE_GROUP = "dseditgroup -o create {group}" if _IS_MACOS else "groupadd {grou
 ADD_TO_GROUP = (
     "dseditgroup -o edit -a {user} -t user {group}" if _IS_MACOS else "usermod -aG {group} {user}"
 )
-RAISE_BUFFER = (
+RAISE_BUFFER_LIMIT = (
     "sysctl -w kern.ipc.maxsockbuf={twice}"
     if _IS_MACOS
     else "sysctl -w net.core.{which}mem_max={size} (add it to /etc/sysctl.d/ to persist)"

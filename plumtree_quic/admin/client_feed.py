@@ -22,7 +22,7 @@ from plumtree_quic.node.pubsub.subscription import GapReached
 MAX_UNACKED_MESSAGES = 16_384
 # The maximum number of sequence number ranges to track for echo suppression. Beyond this, the
 # client's oldest broadcasts are echoed back to it.
-_MAX_OWN_RANGES = 65_536
+_MAX_ECHO_RANGES = 65_536
 # How often to check whether the subscription has closed while the client is not reading.
 _POLL_INTERVAL_S = 1.0
 # Messages are written in batches of about this size.
@@ -66,11 +66,11 @@ class Forwarder:
         """Record the client's own broadcasts, so that they are not echoed back to it."""
         if not self._include_own and self._subscription.matches(topic):
             self._pending_echoes.add(first, last)
-            if len(self._pending_echoes) > _MAX_OWN_RANGES:
+            if len(self._pending_echoes) > _MAX_ECHO_RANGES:
                 oldest = self._pending_echoes.lowest
                 self._pending_echoes.remove(oldest, self._pending_echoes.end_of(oldest))
 
-    def on_read(self, size: int) -> None:
+    def on_bytes_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
         self._unread_bytes -= size
         self._credit_received.set()

@@ -12,12 +12,12 @@ from plumtree_quic.errors import LocalProtocolError
 # Each limit is 8 times max_message_size, but at least 8 times 8 MiB.
 _MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
-_GRACE_S, _BYTES_PER_S = 5.0, 10_000_000
+_GRACE_S, _MIN_UPLOAD_BYTES_PER_S = 5.0, 10_000_000
 
 
 def upload_timeout(size: int) -> float:
     """Return how many seconds a client may take to send a frame of `size` bytes."""
-    return _GRACE_S + size / _BYTES_PER_S
+    return _GRACE_S + size / _MIN_UPLOAD_BYTES_PER_S
 
 
 class MemoryBudget:

@@ -44,7 +44,7 @@ from plumtree_quic.errors import (
     ReplyLost,
 )
 from plumtree_quic.node import Node, Receipt
-from plumtree_quic.node.node import broadcast_with_callback, driver_of, subscribe_to
+from plumtree_quic.node.node import broadcast_with_callback, driver_of, subscribe_with_options
 from plumtree_quic.node.pubsub.receipt import covered_through
 from plumtree_quic.node.pubsub.subscription import raise_on_gap
 from plumtree_quic.system import NO_ID
@@ -295,7 +295,7 @@ class _ClientSession:
             if type(size) is not int or size < 0:
                 raise ValueError("'bytes' must be a non-negative integer")
             if forwarder is not None:
-                forwarder.on_read(size)
+                forwarder.on_bytes_read(size)
             return None
         if number in self._calls or number in self._forward_tasks:
             raise ValueError(f"call number {number} is in use")
@@ -342,7 +342,7 @@ class _ClientSession:
                 # sends this one's messages.
                 self._writer.flush()
             if number in self.forwarders:
-                self._forward(number)
+                self._start_forwarding(number)
         except ConnectionError:
             pass  # `run` handles the disconnect
         finally:
@@ -361,14 +361,14 @@ class _ClientSession:
         try:
             self._backlog.add(len(payload))
         except LocalProtocolError as error:
-            self._disconnect_slow(error)
+            self._disconnect_slow_client(error)
             raise ConnectionAbortedError
         try:
             await self._writer.send(pack(fields, payload))
         finally:
             self._backlog.remove(len(payload))
 
-    def _disconnect_slow(self, error: PlumtreeError) -> None:
+    def _disconnect_slow_client(self, error: PlumtreeError) -> None:
         logger.warning(
             "disconnected a client that was reading too slowly: %s",
             error,
@@ -379,7 +379,7 @@ class _ClientSession:
 
     async def _publish(self, number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
         topic, sizes = fields.get("topic", ""), fields.get("sizes")
-        payloads = [payload] if sizes is None else _split(payload, sizes)
+        payloads = [payload] if sizes is None else _split_batch(payload, sizes)
         is_sequenced = False
 
         def on_sequenced(first: int, last: int) -> None:
@@ -528,7 +528,7 @@ class _ClientSession:
                 'ack="manual" needs a known user, but this uid is not mapped into the user '
                 "namespace of the node"
             )
-        subscription = subscribe_to(self._node, options)
+        subscription = subscribe_with_options(self._node, options)
         if options.name and options.uid is not None:
             # Log both values, because Node.forget_reader needs them to delete the subscription.
             logger.info(
@@ -559,7 +559,7 @@ class _ClientSession:
             self.acks_in_progress -= 1
         return {}, b""
 
-    def _forward(self, number: int) -> None:
+    def _start_forwarding(self, number: int) -> None:
         task = asyncio.create_task(self._send_messages(self.forwarders[number]))
         self._forward_tasks[number] = task
 
@@ -575,7 +575,7 @@ class _ClientSession:
         except ConnectionError:
             return
         except PlumtreeError as error:
-            self._disconnect_slow(error)
+            self._disconnect_slow_client(error)
         except Exception:
             _log_failure("subscription")
         self._writer.abort()
@@ -585,7 +585,7 @@ def _log_failure(operation: str) -> None:
     logger.exception("internal error in a client %s", operation, extra={"event": "program.error"})
 
 
-def _split(payload: bytes, sizes: object) -> list[bytes]:
+def _split_batch(payload: bytes, sizes: object) -> list[bytes]:
     """Split a batch payload into messages of the given sizes."""
     if (
         not isinstance(sizes, list)

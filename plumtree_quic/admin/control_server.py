@@ -32,12 +32,12 @@ from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.node import (
+    admin_service_of,
     credentials_of,
     instance_dir_of,
     read_crls_of,
-    service_of,
     state_dir_of,
-    wait_for_clients,
+    wait_for_clients_on_shutdown,
 )
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
 
@@ -112,7 +112,7 @@ class ControlServer:
         # We own the control socket, so any existing client socket is stale.
         self.client_socket_path.unlink(missing_ok=True)
         await self._clients.start(self._bind(self.client_socket_path))
-        wait_for_clients(self._node, self._clients.drain)
+        wait_for_clients_on_shutdown(self._node, self._clients.drain)
 
     @property
     def client_socket_path(self) -> Path:
@@ -235,7 +235,7 @@ class ControlServer:
                 return {"acknowledged": await node.drain()}
             case "leave":
                 self.leave_asked.set()
-                service_of(node).on_leave()
+                admin_service_of(node).on_leave()
                 return {"within_s": node.config.shutdown_timeout}
             case other:
                 raise ValueError(f"unknown op {other!r}")

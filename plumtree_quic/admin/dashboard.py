@@ -37,7 +37,7 @@ MAX_SAMPLES = 150
 # Latency percentiles are computed over this many samples, which is one minute.
 LATENCY_SAMPLES = 30
 
-_RATES = {
+_RATE_COUNTERS = {
     "delivered": "messages_delivered",
     "broadcast": "messages_accepted",
     "bytes_in": "net_bytes_in",
@@ -62,7 +62,7 @@ class _Sample:
     latencies: list[tuple[float, int]]
 
 
-class Recorder:
+class HistoryRecorder:
     """Records a node's recent history: its events, and a counter sample every two seconds."""
 
     def __init__(self, node: Node) -> None:
@@ -111,7 +111,7 @@ class Recorder:
                 )
                 for before, after in pairs
             ]
-            for index, name in enumerate(_RATES)
+            for index, name in enumerate(_RATE_COUNTERS)
         }
 
     def recent_losses(self) -> int:
@@ -127,7 +127,7 @@ class Recorder:
         return [(bound, after - before) for (bound, before), (_, after) in pairs]
 
 
-def view(node: Node, recorder: Recorder) -> dict[str, Any]:
+def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     """Return everything that the page shows, as JSON-serializable data.
 
     Raises:
@@ -183,7 +183,7 @@ def _sample(node: Node) -> _Sample:
     stats = node.stats()
     return _Sample(
         time.monotonic(),
-        tuple(stats[key] for key in _RATES.values()),
+        tuple(stats[key] for key in _RATE_COUNTERS.values()),
         _count_lost(stats),
         node.measures().delivery_latency.cumulative(),
     )

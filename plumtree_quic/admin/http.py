@@ -19,12 +19,12 @@ from importlib.resources import files
 
 import attrs
 
-from plumtree_quic.admin.dashboard import Recorder, view
+from plumtree_quic.admin.dashboard import HistoryRecorder, view
 from plumtree_quic.admin.reports import status
 from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.node import HealthStatus, Node
-from plumtree_quic.node.instance import is_address_in_use, next_ports
+from plumtree_quic.node.instance import candidate_ports, is_address_in_use
 
 try:
     from aiohttp import web
@@ -49,7 +49,7 @@ MAX_CONNECTIONS = 64
 ACCEPT_BATCH = 4
 LISTEN_BACKLOG = 128
 # Limit on buffered response bytes across all connections. A large cluster's status is a few MB.
-MAX_UNREAD_BYTES = 16 << 20
+MAX_UNSENT_BYTES = 16 << 20
 MAX_HEADER_BYTES = 8_190
 MAX_HEADERS = 64
 # A response's cache TTL is its build time multiplied by this factor. Each path then uses at most 2%
@@ -117,7 +117,7 @@ class HttpServer:
         self._allowed_hosts = {
             _normalize_host(name) for name in (*_LOOPBACK, self._bind_address[0], *names)
         } - {""}
-        self._recorder = None if probes_only else Recorder(node)
+        self._recorder = None if probes_only else HistoryRecorder(node)
         self._static = {} if probes_only else _load_static_files()
         self._cache: dict[str, _CacheEntry] = {}
         self._server: asyncio.Server | None = None
@@ -131,7 +131,9 @@ class HttpServer:
         self._web_server = web.Server(self._respond)
         try:
             shared = bool(self._node.id.instance)
-            self._server = await open_server(self._accept, self._bind_address, shared=shared)
+            self._server = await open_server(
+                self._create_connection, self._bind_address, shared=shared
+            )
         except PlumtreeError:
             await self._web_server.shutdown(0)
             raise
@@ -169,7 +171,7 @@ class HttpServer:
 
     # --- connections ----------------------------------------------------------------------------
 
-    def _accept(self) -> "_Connection":
+    def _create_connection(self) -> "_Connection":
         if len(self._connections) >= MAX_CONNECTIONS:
             # Drop the oldest, so that health checks succeed even if others hog every slot.
             next(iter(self._connections)).abort()
@@ -188,14 +190,14 @@ class HttpServer:
                 "failed to handle a request for %s", request.path, extra={"event": "http.error"}
             )
             result = _text(500, "internal error; see the node's log")
-        self._limit_buffered(len(result.body))
+        self._make_room_for_response(len(result.body))
         return _to_aiohttp(result)
 
-    def _limit_buffered(self, size: int) -> None:
+    def _make_room_for_response(self, size: int) -> None:
         """Close the connections with the most unsent bytes until `size` more bytes fit."""
         total = size + sum(connection.unsent_bytes for connection in self._connections)
         for connection in sorted(self._connections, key=lambda each: -each.unsent_bytes):
-            if total <= MAX_UNREAD_BYTES or not connection.unsent_bytes:
+            if total <= MAX_UNSENT_BYTES or not connection.unsent_bytes:
                 return
             total -= connection.unsent_bytes
             connection.abort()
@@ -270,7 +272,7 @@ async def open_server(
         LinkError: the address is in use, is not local, or does not resolve.
     """
     host, port = address
-    *ports, last = next_ports(port) if shared else (port,)
+    *ports, last = candidate_ports(port) if shared else (port,)
     for candidate in ports:
         try:
             return await _open_server(protocol_factory, host, candidate)

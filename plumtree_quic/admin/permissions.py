@@ -48,7 +48,7 @@ _REQUIRED_PERMISSION = {
 MAX_GUEST_CONNECTIONS = 240
 """Connection limit shared fairly among all guests. The owner's connections do not count."""
 # A guest with no permissions may connect briefly, so that it can be told why it is denied.
-_MAX_UNAUTHORIZED = 16
+_MAX_UNAUTHORIZED_CONNECTIONS = 16
 _UNAUTHORIZED_TIMEOUT_S = 5.0
 
 
@@ -105,14 +105,14 @@ class AccessControl:
                 f"socket_group needs peer credentials to tell users apart, but {reason}; remove "
                 "socket_group and run the clients as the node's user"
             )
-        self._has_credentials = not reason
+        self._trusts_peer_credentials = not reason
         self._groups = [
             _Group(_gid_of(name), name, frozenset(permissions))
             for name, permissions in parse_groups(groups).items()
         ]
         # The uid of each guest connection, oldest first. Each connection is keyed by its asyncio
         # timeout, so that we can evict it by making that timeout expire.
-        self._guests: dict[asyncio.Timeout, int] = {}
+        self._guest_connections: dict[asyncio.Timeout, int] = {}
         self._unauthorized_count = 0
 
     # --- connections ------------------------------------------------------------------------------
@@ -128,7 +128,11 @@ class AccessControl:
                 connection was evicted to make room for another user.
         """
         try:
-            peer = get_peer_user(writer.get_extra_info("socket")) if self._has_credentials else None
+            peer = (
+                get_peer_user(writer.get_extra_info("socket"))
+                if self._trusts_peer_credentials
+                else None
+            )
         except OSError:
             peer = PeerUser(NO_ID, frozenset())
         if peer is None or peer.uid in (os.geteuid(), 0):
@@ -144,10 +148,10 @@ class AccessControl:
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
             # If no groups are configured, guests are not expected and get no explanation.
-            if not self._groups or self._unauthorized_count >= _MAX_UNAUTHORIZED:
+            if not self._groups or self._unauthorized_count >= _MAX_UNAUTHORIZED_CONNECTIONS:
                 raise ConnectionRefusedError
-        if len(self._guests) >= MAX_GUEST_CONNECTIONS and (
-            is_unauthorized or not self._evict_for(peer.uid)
+        if len(self._guest_connections) >= MAX_GUEST_CONNECTIONS and (
+            is_unauthorized or not self._evict_to_make_room(peer.uid)
         ):
             logger.warning(
                 "refused a connection: guest users have reached their limit of %d connections",
@@ -156,7 +160,7 @@ class AccessControl:
             )
             raise ConnectionRefusedError
         timeout = asyncio.timeout(_UNAUTHORIZED_TIMEOUT_S if is_unauthorized else None)
-        self._guests[timeout] = peer.uid
+        self._guest_connections[timeout] = peer.uid
         self._unauthorized_count += is_unauthorized
         try:
             async with timeout:
@@ -166,24 +170,24 @@ class AccessControl:
         except TimeoutError:
             raise ConnectionAbortedError
         finally:
-            self._guests.pop(timeout, None)
+            self._guest_connections.pop(timeout, None)
             self._unauthorized_count -= is_unauthorized
             if writer.transport.get_write_buffer_size():
                 # Abort, because a graceful close would keep the socket open until the peer read the
                 # buffered data, and the socket no longer counts toward the connection limit.
                 writer.transport.abort()
 
-    def _evict_for(self, uid: int) -> bool:
+    def _evict_to_make_room(self, uid: int) -> bool:
         """Make room for `uid` by evicting another guest's connection, and return whether we did.
 
         The victim is the newest connection of the guest with the most connections, provided that
         this guest has at least two more than `uid`.
         """
-        counts = Counter(self._guests.values())
+        counts = Counter(self._guest_connections.values())
         max_count = max(counts.values(), default=0)
-        for timeout, other_uid in reversed(self._guests.items()):
+        for timeout, other_uid in reversed(self._guest_connections.items()):
             if counts[uid] + 1 < counts[other_uid] == max_count:
-                del self._guests[timeout]
+                del self._guest_connections[timeout]
                 if not timeout.expired():
                     timeout.reschedule(0)
                 logger.warning(
@@ -249,7 +253,7 @@ class AccessControl:
     def set_socket_group(self, path: Path) -> None:
         """If exactly one group is configured, assign the socket to it. Raises ConfigError."""
         if len(self._groups) == 1 and path.lstat().st_gid != self._groups[0].gid:
-            with self._explain_errors(path):
+            with self._translate_os_errors(path):
                 os.chown(path, -1, self._groups[0].gid, follow_symlinks=False)
 
     def _grant_access(self, directory: Path, mode_bits: int) -> None:
@@ -258,7 +262,7 @@ class AccessControl:
         If exactly one group is configured, the directory is assigned to it, unless that would take
         access away from its current group. In all other cases, every user gets this access.
         """
-        with self._explain_errors(directory), _directory_fd(directory) as fd:
+        with self._translate_os_errors(directory), _directory_fd(directory) as fd:
             info, gid = os.fstat(fd), self._groups[0].gid
             mode = stat.S_IMODE(info.st_mode)
             if len(self._groups) == 1 and (info.st_gid == gid or not mode & 0o070):
@@ -271,7 +275,7 @@ class AccessControl:
                 os.fchmod(fd, new_mode)
 
     @contextlib.contextmanager
-    def _explain_errors(self, path: Path) -> Iterator[None]:
+    def _translate_os_errors(self, path: Path) -> Iterator[None]:
         try:
             yield
         except OSError as error:

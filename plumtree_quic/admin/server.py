@@ -12,13 +12,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.concurrency.fork import OpenResource, is_disowned, watch
+from plumtree_quic.concurrency.fork import OpenResource, is_disowned, register_fork_hook
 from plumtree_quic.config import Settings
 from plumtree_quic.config.addresses import parse_address
-from plumtree_quic.config.arguments import check_instance
+from plumtree_quic.config.arguments import check_isinstance
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import service_of
+from plumtree_quic.node.node import admin_service_of
 from plumtree_quic.node.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
@@ -60,21 +60,21 @@ class AdminServer:
     """
 
     def __init__(self, node: Node, settings: Settings) -> None:
-        check_instance("node", node, Node, "a Node")
-        check_instance("settings", settings, Settings, "the result of Settings.read()")
+        check_isinstance("node", node, Node, "a Node")
+        check_isinstance("settings", settings, Settings, "the result of Settings.read()")
         self._is_open = False
         self._node = node
         self._node_watcher: SupervisedTask | None = None
-        watch(self, self._after_fork)
+        register_fork_hook(self, self._after_fork)
         self.control: ControlServer | None = None
         self.http: list[HttpServer] = []
-        with self._guard("the control socket"):
+        with self._error_handler("the control socket"):
             self.control = _control_server(node, settings)
         for key in ("http", "http_probes"):
-            with self._guard(key):
+            with self._error_handler(key):
                 self.http += _http_servers(node, settings, key)
         self.leave_asked = self.control.leave_asked if self.control else asyncio.Event()
-        service_of(node).has_own_server |= not isinstance(self, AutomaticServer)
+        admin_service_of(node).has_own_server |= not isinstance(self, AutomaticServer)
 
     async def __aenter__(self) -> Self:
         return self
@@ -95,19 +95,19 @@ class AdminServer:
             ConfigError: another node is using the state directory, or a setting is unusable.
             LinkError: an HTTP address cannot be bound.
         """
-        service = service_of(self._node)
+        service = admin_service_of(self._node)
         if service.automatic is not self:
             await service.close_automatic()
         self._is_open = True
         self._node_watcher = SupervisedTask("admin server", self._watch_node)
         for server in self.http:
-            with self._guard("http_probes" if server.probes_only else "http"):
+            with self._error_handler("http_probes" if server.probes_only else "http"):
                 await server.start()
         if self.control is not None:
-            with self._guard("the control socket"):
+            with self._error_handler("the control socket"):
                 await self.control.start()
 
-    def _guard(self, _component: str, /) -> contextlib.AbstractContextManager[None]:
+    def _error_handler(self, _component: str, /) -> contextlib.AbstractContextManager[None]:
         """Return a context manager to wrap a server's setup. A subclass may suppress errors."""
         return contextlib.nullcontext()
 
@@ -127,7 +127,7 @@ class AdminServer:
         self.leave_asked.set()
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
-        """Return the sockets that a forked child must release (see `concurrency.fork.watch`)."""
+        """Return the sockets that a forked child must release (see `register_fork_hook`)."""
         if not self._is_open:
             return None
         sockets: list[OpenResource] = [
@@ -144,7 +144,7 @@ class AutomaticServer(AdminServer):
     """The server started by `Node.run` and `Node.lifespan`. Failures are logged, not raised."""
 
     @contextlib.contextmanager
-    def _guard(self, component: str) -> Iterator[None]:
+    def _error_handler(self, component: str) -> Iterator[None]:
         try:
             yield
         except (PlumtreeError, OSError) as error:

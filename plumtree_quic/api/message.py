@@ -115,7 +115,7 @@ class _Draft(Draft, Message):
     __slots__ = ()
 
 
-def open_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
+def decode_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
     """Decode the messages in a bundle (a publisher's batch). Raises WireError if malformed."""
     epoch, seq = bundle.epoch, bundle.first
     messages: list[Message] = []
@@ -134,7 +134,7 @@ def open_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float)
         draft.__class__ = Message
         messages.append(draft)
         seq += 1
-    annotate(messages, bundle)
+    attach_traces_and_headers(messages, bundle)
     return messages
 
 
@@ -190,7 +190,7 @@ def with_blocking_ack(
     return with_ack(message, ack, redelivered=message.redelivered)
 
 
-def annotate(messages: Sequence[Message], bundle: Bundle) -> None:
+def attach_traces_and_headers(messages: Sequence[Message], bundle: Bundle) -> None:
     """Attach the bundle's traces and headers. Mutates `messages`, so call it before delivery."""
     extras = bundle.extras
     if extras.traces:

@@ -62,7 +62,7 @@ class SubscribeOptions:
     when_full: WhenFull
     since_ms: int | None
     name: str
-    is_stored: bool
+    reads_from_store: bool
     on_gap: OnGap | None = None
     uid: int | None = None
 
@@ -122,7 +122,7 @@ class SubscribeOptions:
             when_full=cast(WhenFull, when_full),
             since_ms=since_ms,
             name=str(name) if is_manual else "",
-            is_stored=reads_from_store,
+            reads_from_store=reads_from_store,
             on_gap=cast("OnGap | None", on_gap),
             uid=uid,
         )
@@ -130,7 +130,7 @@ class SubscribeOptions:
 
 def check_store(options: SubscribeOptions, *, has_store: bool) -> None:
     """Raise ConfigError if the subscription needs a store and the node has none."""
-    if options.is_stored and not has_store:
+    if options.reads_from_store and not has_store:
         raise ConfigError(
             'since, ack="manual" and when_full="wait" read from the store, and this node has '
             "none: pass store= (MemoryStore, SqliteStore) or set storage.enabled"

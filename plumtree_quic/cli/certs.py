@@ -174,15 +174,15 @@ def inspect(
 
 
 def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str | None) -> bool:
-    leaf, *chain = load_certificates(read_file(path), str(path), _password())
+    leaf, *chain = load_certificates(read_file(path), str(path), _password_from_environment())
     click.echo(str(path))
     _print_field("identity", ", ".join(map(_sanitize, uris_of(leaf))) or "none")
     _print_field("subject", _sanitize(leaf.subject.rfc4514_string()))
     _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
     _print_field("serial", f"{leaf.serial_number:x}")
-    _print_field("valid", _validity(leaf))
+    _print_field("valid", _format_validity(leaf))
     _print_field("key", describe_key(public_key_of(leaf)))
-    _print_field("usages", ", ".join(_usages(leaf)) or "none")
+    _print_field("usages", ", ".join(_key_usages(leaf)) or "none")
     _print_field("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
     _print_field("SHA-256", leaf.fingerprint(hashes.SHA256()).hex())
     _print_field("key SHA-256", spki_sha256_of(leaf).hex())
@@ -219,7 +219,9 @@ def _validate(
     """
     anchors = [leaf]
     if ca_path is not None:
-        anchors, warnings = load_anchors(read_file(ca_path), str(ca_path), _password())
+        anchors, warnings = load_anchors(
+            read_file(ca_path), str(ca_path), _password_from_environment()
+        )
         for warning in warnings:
             _print_field("CA", _sanitize(warning))
     now = datetime.datetime.now(datetime.UTC)
@@ -264,12 +266,12 @@ def _print_rejection(step_number: int, alert: int, reason: str) -> None:
     _print_field("", reason)
 
 
-def _password() -> str | None:
+def _password_from_environment() -> str | None:
     """Return the password for PKCS#12 files, from the environment variable that a node uses."""
     return os.environ.get("PLUMTREE_KEY_PASSWORD") or None
 
 
-def _validity(cert: x509.Certificate) -> str:
+def _format_validity(cert: x509.Certificate) -> str:
     now = datetime.datetime.now(datetime.UTC)
     remaining = cert.not_valid_after_utc - now
     if remaining < datetime.timedelta():
@@ -284,7 +286,7 @@ def _validity(cert: x509.Certificate) -> str:
     return f"{start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC ({state})"
 
 
-def _usages(cert: x509.Certificate) -> list[str]:
+def _key_usages(cert: x509.Certificate) -> list[str]:
     names = {
         ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",
         ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",

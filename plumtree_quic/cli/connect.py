@@ -41,7 +41,7 @@ HELLO_STEP = ValidationStep(14, "the peer accepts us and sends its Hello", "")
 CLOSE_TIMEOUT_S = 0.2
 _MAX_DATAGRAM_BYTES = 65_535
 # Step numbers in security.identity.CHECKS.
-_CERTIFICATE_STEPS = (5, 8, 9, 10)
+_CERTIFICATE_STEP_NUMBERS = (5, 8, 9, 10)
 _EXPECTED_PEER_STEP = 12
 
 _COMPARE_HINT = "compare both certificates with `plumtree-quic certs inspect`"
@@ -453,7 +453,7 @@ def _explain_failure(
 ) -> str:
     """Describe in one sentence what is wrong with the peer's certificate."""
     certificates = attempt.link.engine.peer_certificates
-    if failure.step in _CERTIFICATE_STEPS and certificates:
+    if failure.step in _CERTIFICATE_STEP_NUMBERS and certificates:
         leaf, *chain = certificates
         cert_name, anchors = "the peer's certificate", credentials.anchors
         return explain(failure, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)

@@ -39,7 +39,7 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     text = read_text(Path(file), MAX_POLICY_BYTES, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
     rules = Policy(**parse_policy(text, file, domain))
-    node_id = NodeId.parse(identity if domain else _with_domain(identity, rules))
+    node_id = NodeId.parse(identity if domain else _expand_to_spiffe_id(identity, rules))
     for warning in rules.warnings:
         click.echo(f"warning: {warning}", err=True)
     is_allowed = _print_decision(rules, node_id, action or "join", name)
@@ -49,7 +49,7 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     return 0 if is_allowed else 1
 
 
-def _with_domain(path: str, rules: Policy) -> str:
+def _expand_to_spiffe_id(path: str, rules: Policy) -> str:
     """Expand a path to a SPIFFE ID.
 
     The trust domain matters only to the deny list, so take it from a deny list entry with this

@@ -45,7 +45,7 @@ from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
-from plumtree_quic.security.credentials import TOO_LARGE, Credentials, QuicConfig
+from plumtree_quic.security.credentials import CHAIN_TOO_LARGE_TEXT, Credentials, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
@@ -88,7 +88,7 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     """
     check_addresses(settings)
     for warning in settings.warnings:
-        yield _warning_from("settings", warning)
+        yield _warning_from_text("settings", warning)
     credentials = yield from _check_credentials(settings)
     if credentials is not None:
         yield from _check_node_settings(settings)
@@ -115,7 +115,7 @@ def _passed(check: str, message: str) -> Finding:
     return Finding(check, Severity.PASSED, message)
 
 
-def _failure_from(check: str, error: Exception) -> Finding:
+def _failure_from_error(check: str, error: Exception) -> Finding:
     """Convert an error to a finding. Our error messages have the form "problem; fix"."""
     message, _, fix = str(error).partition("; ")
     return Finding(check, Severity.FAILURE, message, fix or "correct this and run the check again")
@@ -124,12 +124,12 @@ def _failure_from(check: str, error: Exception) -> Finding:
 def _bind_failure(check: str, error: LinkError, *, is_running: bool) -> Finding:
     """Report a bind error. A port in use is only a warning if this node is already running."""
     if not (is_running and is_address_in_use(error)):
-        return _failure_from(check, error)
+        return _failure_from_error(check, error)
     message, fix = str(error).partition("; ")[0], "none needed if the running node owns this port"
     return Finding(check, Severity.WARNING, message, fix)
 
 
-def _warning_from(check: str, warning: str) -> Finding:
+def _warning_from_text(check: str, warning: str) -> Finding:
     message, _, fix = warning.partition("; ")
     return Finding(check, Severity.WARNING, message, fix or "correct this unless it is intentional")
 
@@ -141,7 +141,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     try:
         quic = QuicConfig.from_settings(settings)
     except ConfigError as error:
-        yield _failure_from("certificate", error)
+        yield _failure_from_error("certificate", error)
         return None
     credentials, now = quic.credentials, datetime.datetime.now(datetime.UTC)
     yield _check_expiry(
@@ -169,7 +169,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     key_warnings = [warning for warning in quic.warnings if warning.startswith(key_prefix)]
     for warning in quic.warnings:
         message, _, fix = warning.partition("; ")
-        if message.endswith(TOO_LARGE):
+        if message.endswith(CHAIN_TOO_LARGE_TEXT):
             severity = Severity.FAILURE if settings.config.sign == "all" else Severity.WARNING
             yield Finding("certificate", severity, message, fix)
         else:
@@ -213,7 +213,7 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     try:
         Node.from_settings(attrs.evolve(settings, node=node_settings))
     except PlumtreeError as error:
-        yield _failure_from("settings", error)
+        yield _failure_from_error("settings", error)
     else:
         yield _passed("settings", "the configuration is valid")
     if settings.node.security_log is not None:
@@ -227,7 +227,7 @@ def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
         policy = Policy.from_toml(text, file, credentials.node_id)
     except ConfigError:
         return
-    yield from (_warning_from("policy", warning) for warning in policy.warnings)
+    yield from (_warning_from_text("policy", warning) for warning in policy.warnings)
     if policy.denies(credentials.path, credentials.node_id):
         message = f"{file} denies our own certificate"
         yield Finding("policy", Severity.FAILURE, message, "issue a new certificate")
@@ -280,7 +280,9 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
         )
         return
     directory = Path(settings.node.state_dir)
-    yield from (_warning_from("state_dir", warning) for warning in writable_by_others(directory))
+    yield from (
+        _warning_from_text("state_dir", warning) for warning in writable_by_others(directory)
+    )
     if is_running:
         message = f"this node is already running in {directory}"
         fix = "restart it to apply changed settings"
@@ -291,7 +293,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     except LinkError:
         pass  # no node is using it, as expected
     except PlumtreeError as error:
-        yield _failure_from("state_dir", error)
+        yield _failure_from_error("state_dir", error)
         return
     else:
         # Named instances can share a state directory.
@@ -300,7 +302,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
             fix = "give each node its own directory, or stop that node first"
             yield Finding("state_dir", Severity.FAILURE, message, fix)
             return
-    existing_dir = _nearest_existing(directory)
+    existing_dir = _nearest_existing_directory(directory)
     try:
         # A test file detects permission, read-only, quota and disk space problems.
         with tempfile.TemporaryFile(dir=existing_dir) as file:
@@ -314,7 +316,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     try:
         read_epoch(directory)
     except ConfigError as error:
-        yield _failure_from("state_dir", error)
+        yield _failure_from_error("state_dir", error)
         return
     free_bytes, storage = shutil.disk_usage(existing_dir).free, settings.config.storage
     needed_bytes = MIN_STATE_DIR_BYTES + (storage.max_bytes if storage.enabled else 0)
@@ -337,12 +339,12 @@ def _check_store(settings: Settings) -> Iterator[Finding]:
     try:
         verify_file(path, settings.config.storage.max_bytes)
     except StoreError as error:
-        yield _failure_from("store", error)
+        yield _failure_from_error("store", error)
     else:
         yield _passed("store", f"{path} is intact")
 
 
-def _nearest_existing(directory: Path) -> Path:
+def _nearest_existing_directory(directory: Path) -> Path:
     return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 
 
@@ -356,10 +358,12 @@ def _check_socket_groups(settings: Settings) -> Finding:
                 raise ConfigError(
                     "the sockets are created in the state directory; set state_dir too"
                 )
-            with tempfile.NamedTemporaryFile(dir=_nearest_existing(Path(node.state_dir))) as file:
+            with tempfile.NamedTemporaryFile(
+                dir=_nearest_existing_directory(Path(node.state_dir))
+            ) as file:
                 access.set_socket_group(Path(file.name))
     except (ConfigError, OSError) as error:
-        return _failure_from("socket_group", error)
+        return _failure_from_error("socket_group", error)
     return _passed("socket_group", f"{', '.join(node.socket_group)} can use the node's sockets")
 
 
@@ -381,7 +385,7 @@ def _check_optional_packages(settings: Settings) -> Iterator[Finding]:
     try:
         choose_engine(settings.config.engine)
     except ConfigError as error:
-        yield _failure_from("packages", error)
+        yield _failure_from_error("packages", error)
 
 
 def _check_tracing(settings: Settings) -> Iterator[Finding]:
@@ -394,7 +398,7 @@ def _check_tracing(settings: Settings) -> Iterator[Finding]:
         with settings.naming("tracing"):
             find_exporter(exporter)
     except ConfigError as error:
-        yield _failure_from("tracing", error)
+        yield _failure_from_error("tracing", error)
     else:
         yield _passed("tracing", f"the exporter {exporter} is installed")
 
@@ -456,7 +460,7 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
             except LinkError as error:
                 findings.append(_bind_failure(key, error, is_running=is_running))
             except PlumtreeError as error:
-                findings.append(_failure_from(key, error))
+                findings.append(_failure_from_error(key, error))
             else:
                 bound = _effective_address(listen, address, server.sockets[0].getsockname()[1])
                 findings.append(_passed(key, f"TCP {bound} is free"))
@@ -477,7 +481,7 @@ def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Findin
                 yield _passed(name, f"{granted:,} bytes")
                 continue
             message = f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss"
-            fix = system.RAISE_BUFFER.format(
+            fix = system.RAISE_BUFFER_LIMIT.format(
                 which=sysctl_letter, size=requested_bytes, twice=2 * requested_bytes
             )
             yield Finding(name, Severity.WARNING, message, fix)

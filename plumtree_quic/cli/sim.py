@@ -134,7 +134,7 @@ def sim(
         except OSError as error:
             raise ConfigError(f"--trace {trace} cannot be written: {error.strerror}")
         with trace_file:
-            run.on_cluster = _trace_to(trace_file)
+            run.on_cluster = _make_trace_hook(trace_file)
             outcome = run_scenario(definition, run)
     elapsed_s = time.monotonic() - started_at
     rss_mb = system.peak_rss_mb()
@@ -152,7 +152,7 @@ def sim(
     return 0 if outcome.passed else 1
 
 
-def _trace_to(file: IO[str]) -> Callable[[Cluster], None]:
+def _make_trace_hook(file: IO[str]) -> Callable[[Cluster], None]:
     def on_cluster(cluster: Cluster) -> None:
         cluster.journal.log = lambda line: print(line, file=file)
 
@@ -244,7 +244,9 @@ def seeds(
 
     Runs are deterministic for a given seed.
     """
-    seed_range = range(seed, seed + count) if minutes is None else _seeds_for_minutes(minutes, seed)
+    seed_range = (
+        range(seed, seed + count) if minutes is None else _seeds_until_time_is_up(minutes, seed)
+    )
     is_single_run = minutes is None and count == 1
     runs = failures = deliveries = 0
     for outcome in _run_all(run_chaos if chaos else randomized.run_randomized, seed_range, jobs):
@@ -262,7 +264,7 @@ def seeds(
     context.exit(1 if failures else 0)
 
 
-def _seeds_for_minutes(minutes: float, seed: int) -> Iterator[int]:
+def _seeds_until_time_is_up(minutes: float, seed: int) -> Iterator[int]:
     deadline = time.monotonic() + 60 * minutes
     while time.monotonic() < deadline:
         yield seed

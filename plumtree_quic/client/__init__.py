@@ -2,7 +2,7 @@
 
 import os
 
-from plumtree_quic.errors import ConfigError, is_document, quote, redact
+from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
 
 # Default subscription buffer limits, the same as for `Node.subscribe`.
 DEFAULT_BUFFER = 262_144
@@ -16,6 +16,6 @@ def resolve_state_dir(state_dir: str | os.PathLike[str] | None) -> str:
         raise ConfigError("no node specified: pass its state directory or set PLUMTREE_STATE_DIR")
     path = os.fspath(directory)
     # Catch a secret that was passed by mistake, before it can appear in an error about a path.
-    if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
+    if (looks_like_file_contents(path) or redact(path) != path) and not os.path.lexists(path):
         raise ConfigError(f"state_dir={quote(path)}: must be a directory, not a key or a password")
     return path

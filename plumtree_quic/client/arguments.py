@@ -6,18 +6,18 @@ from typing import Any
 from plumtree_quic.errors import ConfigError, quote
 
 Payload = bytes | bytearray | memoryview
-_FOREVER_S = 1e9  # stands in for an infinite timeout
+_MAX_TIMEOUT_S = 1e9  # stands in for an infinite timeout
 
 
 def parse_timeout(timeout: object) -> float:
     """Return a timeout in seconds. Raises ConfigError if it is invalid."""
-    if isinstance(timeout, int | float) and 0 <= timeout < _FOREVER_S and timeout is not True:
+    if isinstance(timeout, int | float) and 0 <= timeout < _MAX_TIMEOUT_S and timeout is not True:
         return timeout
     # Imported lazily: it is slow to load, and most clients never need it.
     from plumtree_quic.config.arguments import check_timeout
 
     checked = check_timeout(timeout)
-    return _FOREVER_S if checked is None else min(checked, _FOREVER_S)
+    return _MAX_TIMEOUT_S if checked is None else min(checked, _MAX_TIMEOUT_S)
 
 
 def parse_payload(payload: object) -> bytes:

@@ -50,7 +50,7 @@ class SubscriberTask(SubscriberRunner):
             self.task.cancel()
 
     @property
-    def is_current(self) -> bool:
+    def is_caller(self) -> bool:
         """Whether the calling code is running inside this subscriber."""
         return _current_subscriber.get() is self
 

@@ -28,7 +28,7 @@ from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.subscription_queue import OnGap, SubscriptionQueue
 from plumtree_quic.client.subscriptions import AsyncSubscription
 from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.user_code import check_decorated
+from plumtree_quic.concurrency.user_code import check_subscriber_decorator
 
 if TYPE_CHECKING:
     from plumtree_quic.api.members import Member
@@ -98,14 +98,14 @@ class AsyncClient:
         if not self._is_connection_current():
             # The connection's event loop has stopped, or is running in another thread.
             self._connection = None
-            if reconnect_task.get_loop().is_running() or connection.driver.is_inherited:
+            if reconnect_task.get_loop().is_running() or connection.driver.is_forked_copy:
                 connection.driver.call_soon(connection.abort)
             else:
                 connection.abort()
             return
         for runner in runners.values():
             runner.stop()
-        stopping = {runner.task: runner for runner in runners.values() if not runner.is_current}
+        stopping = {runner.task: runner for runner in runners.values() if not runner.is_caller}
         try:
             if stopping:
                 for task in (await asyncio.wait(stopping, timeout=workers.JOIN_TIMEOUT_S))[1]:
@@ -133,7 +133,7 @@ class AsyncClient:
     def _is_connection_current(self) -> bool:
         """Return whether the latest connection belongs to this process and event loop."""
         connection = self._connection
-        is_ours = connection is not None and not connection.driver.is_inherited
+        is_ours = connection is not None and not connection.driver.is_forked_copy
         return is_ours and self._loop is running_loop()
 
     def _get_connection(self) -> Connection:
@@ -147,7 +147,7 @@ class AsyncClient:
             is_abandoned = loop.is_closed() or (other is connection and not loop.is_running())
             if not is_abandoned or _reconnect_tasks.pop(task, None) is None:
                 continue
-            if not other.driver.is_inherited:
+            if not other.driver.is_forked_copy:
                 other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)
@@ -303,7 +303,7 @@ class AsyncClient:
         `on_gap` is also called once at the start. If the node rejects the subscription, the client
         logs the reason and retries.
         """
-        check_decorated("client", topic)
+        check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
         def add(function: _S) -> _S:

@@ -50,7 +50,7 @@ class AsyncioDriver(ClientDriver):
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Schedule `function` on the event loop."""
-        if not self.is_inherited:
+        if not self.is_forked_copy:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(function)
 
@@ -60,7 +60,7 @@ class AsyncioDriver(ClientDriver):
 
     def flush_soon(self, session: Session) -> None:
         """Flush `session` on the next event loop iteration."""
-        if not self.is_inherited and not self.loop.is_closed():
+        if not self.is_forked_copy and not self.loop.is_closed():
             self.loop.call_soon(self._flush, session)
 
     def _flush(self, session: Session, has_writer: bool = False) -> None:

@@ -123,7 +123,7 @@ class Client:
         A subscriber call in progress gets 5 s to finish, during which it can still publish and
         acknowledge. No new calls start. This is safe to call from a subscriber or a signal handler.
         """
-        workers.child_hooks.discard(self._start_subscribers)
+        workers.after_fork_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
             stopping, connection.subscriber_workers = (
@@ -299,9 +299,9 @@ class Client:
         logs the reason and retries.
         """
         from plumtree_quic.client.subscribers import Subscriber
-        from plumtree_quic.concurrency.user_code import check_decorated
+        from plumtree_quic.concurrency.user_code import check_subscriber_decorator
 
-        check_decorated("client", topic)
+        check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
         def add(function: _S) -> _S:
@@ -311,18 +311,18 @@ class Client:
             # open, so the workers would be locked out, and under gevent the master would never
             # process the messages either.
             if ack != "manual" or not workers.is_gunicorn_preloading():
-                self._start(subscriber, can_raise=True)
+                self._start_subscriber(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
-            workers.child_hooks.add(self._start_subscribers)
+            workers.after_fork_hooks.add(self._start_subscribers)
             return function
 
         return add if function is None else add(function)
 
     def _start_subscribers(self) -> None:
         for subscriber in tuple(self._subscribers):
-            self._start(subscriber, can_raise=False)
+            self._start_subscriber(subscriber, can_raise=False)
 
-    def _start(self, subscriber: "Subscriber", *, can_raise: bool) -> None:
+    def _start_subscriber(self, subscriber: "Subscriber", *, can_raise: bool) -> None:
         from plumtree_quic.client.thread_subscribers import SubscriberThread
 
         connection = self._get_connection()

@@ -35,7 +35,7 @@ _HELLO_TIMEOUT_S = 5.0
 _PERMISSION_RETRY_S = 0.25
 # The node enforces each call's timeout and reports a more specific error, so the client waits this
 # much longer.
-_GRACE_S = 0.5
+_TIMEOUT_GRACE_S = 0.5
 # How long the store may take to write an acknowledgment.
 _ACK_TIMEOUT_S = 30.0
 # How long `close` waits for in-flight acknowledgments.
@@ -75,7 +75,7 @@ class Connection:
         self._backoff_s = _MIN_BACKOFF_S
         self._last_error = "no response"
         # Set while every socket denies permission: when that began, and one of those sockets.
-        self._denied: tuple[float, Path] | None = None
+        self._permission_denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
         """Wait for in-flight acknowledgments, then `abort`."""
@@ -114,14 +114,21 @@ class Connection:
         if (session := self._usable_session()) is not None:
             return session
         if not self._waiting_callers and not self._queues:
-            self._next_attempt_at, self._backoff_s, self._denied = -math.inf, _MIN_BACKOFF_S, None
+            self._next_attempt_at, self._backoff_s, self._permission_denied = (
+                -math.inf,
+                _MIN_BACKOFF_S,
+                None,
+            )
         self._waiting_callers += 1
         try:
             while self.is_open:
                 due_at, now = self.try_connect(), self.driver.now()
                 if (session := self._usable_session()) is not None:
                     return session
-                is_denied = self._denied and now >= self._denied[0] + _PERMISSION_RETRY_S
+                is_denied = (
+                    self._permission_denied
+                    and now >= self._permission_denied[0] + _PERMISSION_RETRY_S
+                )
                 is_retrying = self._has_connected or deadline == math.inf
                 if now >= deadline or (is_denied and not is_retrying):
                     break
@@ -141,8 +148,8 @@ class Connection:
             return LinkError("this client was closed; nothing was sent")
         if leaving := [session.path for session in self.driver.sockets if session.is_leaving]:
             return LinkError(f"the node at {leaving[0]} is leaving; nothing was sent")
-        if self._denied is not None:
-            return LinkError(explain_permission_error(self._denied[1]))
+        if self._permission_denied is not None:
+            return LinkError(explain_permission_error(self._permission_denied[1]))
         return LinkError(
             f"cannot reach a node at {control_socket_path(self._directory)} ({self._last_error}), "
             "and nothing was sent: start one with `plumtree-quic node --state-dir "
@@ -169,7 +176,10 @@ class Connection:
             ]
             # A random choice spreads clients across the nodes.
             random.shuffle(self._untried_paths)
-        denied_at, self._denied = self._denied[0] if self._denied else now, None
+        denied_at, self._permission_denied = (
+            self._permission_denied[0] if self._permission_denied else now,
+            None,
+        )
         all_denied = True
         while self._untried_paths:
             session = Session(
@@ -180,9 +190,9 @@ class Connection:
             except OSError as error:
                 self._last_error = error.strerror or str(error)
                 all_denied = all_denied and isinstance(error, PermissionError)
-                self._denied = (denied_at, session.path) if all_denied else None
+                self._permission_denied = (denied_at, session.path) if all_denied else None
             else:
-                self._session, self._denied = session, None
+                self._session, self._permission_denied = session, None
                 self._hello_deadline = now + _HELLO_TIMEOUT_S
                 return self._hello_deadline
         return self._next_attempt_at
@@ -251,7 +261,7 @@ class Connection:
             PlumtreeError: the call timed out or failed on the node.
         """
         driver, session = self.driver, call.session
-        deadline = max(deadline, driver.now()) + _GRACE_S
+        deadline = max(deadline, driver.now()) + _TIMEOUT_GRACE_S
         try:
             while not (call.is_done or call.items):
                 if driver.now() < deadline:

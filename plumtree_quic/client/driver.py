@@ -14,7 +14,7 @@ from typing import Any
 
 from plumtree_quic.client.frames import RECV_BYTES
 from plumtree_quic.client.session import Session, WaiterSet
-from plumtree_quic.concurrency.fork import watch
+from plumtree_quic.concurrency.fork import register_fork_hook
 
 # The host application may have restored the default SIGPIPE action.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
@@ -29,9 +29,9 @@ class ClientDriver(ABC):
 
     def __init__(self) -> None:
         self.sockets: dict[Session, _socket.socket] = {}
-        self.is_inherited = False
+        self.is_forked_copy = False
         self._pid = os.getpid()
-        watch(self, self._after_fork)
+        register_fork_hook(self, self._after_fork)
 
     def _after_fork(self) -> None:
         if self._pid != os.getpid():  # not if an earlier fork hook created it in the child
@@ -110,7 +110,7 @@ class ClientDriver(ABC):
 
     def disown(self) -> None:
         """Close a forked child's copies of the sockets. The parent's stay open."""
-        self.is_inherited = True
+        self.is_forked_copy = True
         for sock in self._all_sockets():
             try:  # not `suppress`: module globals are gone when the interpreter exits
                 sock.close()

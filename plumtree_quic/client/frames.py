@@ -49,7 +49,7 @@ ClientFrame = tuple[dict[str, Any], bytes]
 def control_socket_path(state_dir: str | os.PathLike[str]) -> Path:
     """Return the socket path in `state_dir`. Raises ConfigError if it is too long."""
     path = Path(state_dir) / SOCKET_NAME
-    if not _fits(path):
+    if not _fits_socket_path_limit(path):
         raise ConfigError(
             f"{str(path)!r} is longer than {MAX_SOCKET_PATH_BYTES} bytes, the limit for a Unix "
             "socket; choose a shorter state directory"
@@ -61,12 +61,16 @@ def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
     """Return the sockets of all nodes that share `state_dir`, including stale ones."""
     shared: list[Path] = []
     with contextlib.suppress(OSError):  # the directory may be removed concurrently
-        shared += [path for path in Path(state_dir).glob(f"*/{SOCKET_NAME}") if _fits(path)]
+        shared += [
+            path
+            for path in Path(state_dir).glob(f"*/{SOCKET_NAME}")
+            if _fits_socket_path_limit(path)
+        ]
     default = control_socket_path(state_dir)
     return [default, *shared] if os.path.exists(default) or not shared else shared
 
 
-def _fits(path: Path) -> bool:
+def _fits_socket_path_limit(path: Path) -> bool:
     return len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES
 
 

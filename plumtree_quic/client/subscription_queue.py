@@ -82,7 +82,7 @@ class SubscriptionQueue:
             fields |= {"ack": "manual", "name": options.name}
         if self._since_ms is not None:
             fields["since"] = self._since_ms / 1000
-        if options.is_stored:
+        if options.reads_from_store:
             fields["window"] = WINDOW_BYTES
         return fields
 
@@ -133,7 +133,7 @@ class SubscriptionQueue:
         options = self._options
         return (
             not self._items
-            or options.is_stored
+            or options.reads_from_store
             or (len(self._items) < options.buffer and self._bytes + size <= options.buffer_bytes)
         )
 
@@ -212,7 +212,7 @@ class SubscriptionQueue:
             return None
         size = len(message.payload)
         self._bytes -= size
-        if self._options.is_stored:
+        if self._options.reads_from_store:
             self._pending_credit += size + MESSAGE_OVERHEAD_BYTES
             if self._pending_credit * 2 >= WINDOW_BYTES:
                 self.grant_credit(self._pending_credit)

@@ -26,7 +26,7 @@ class ThreadConnection(Connection):
         """Start the background thread that fills the subscription queues."""
         self.driver.call_soon(self._make_reader)
         if self._reader is not None:
-            self._reader.start_or_retry()
+            self._reader.start_or_defer()
 
     def _make_reader(self) -> None:
         if self._reader is None and self.is_open:

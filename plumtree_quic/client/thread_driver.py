@@ -23,9 +23,9 @@ from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 _T = TypeVar("_T")
 
 # A signal handler can suspend the leader indefinitely, so followers poll too, at these intervals.
-_SIGNAL_POLL_S = 0.001  # a follower in the leader's thread, such as that signal handler
-_FOLLOWER_POLL_S = 0.05  # callers with a deadline; multiplied by the number of followers
-_IDLE_POLL_S = 1.0  # callers without a deadline
+_SIGNAL_POLL_INTERVAL_S = 0.001  # a follower in the leader's thread, such as that signal handler
+_FOLLOWER_POLL_INTERVAL_S = 0.05  # callers with a deadline; multiplied by the number of followers
+_IDLE_POLL_INTERVAL_S = 1.0  # callers without a deadline
 
 
 class Interrupted(Exception):
@@ -80,7 +80,7 @@ class ThreadDriver(ClientDriver):
         self._logs: deque[Callable[[], object]] = deque()
         # Sockets to close once the leader wakes, so that no descriptor is reused while it is being
         # polled.
-        self._closing: list[_socket.socket] = []
+        self._sockets_to_close: list[_socket.socket] = []
         # A socket pair used to wake the leader.
         self._wakeup_pair: tuple[_socket.socket, ...] = ()
         self._poll_set_changed = False
@@ -94,7 +94,7 @@ class ThreadDriver(ClientDriver):
         self, coroutine: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
     ) -> _T:
         """Run `coroutine` in this thread. It is canceled if a wait raises, as it does on Ctrl-C."""
-        if self.is_inherited or self._lock._is_owned():
+        if self.is_forked_copy or self._lock._is_owned():
             coroutine.close()
             raise self._unusable_error()
         sleeper = None
@@ -124,10 +124,10 @@ class ThreadDriver(ClientDriver):
                 if is_interrupted is not None and is_interrupted():
                     raise Interrupted
                 sleeper.sleep(timeout_s)
-                if self.is_inherited:  # greenlets survive a fork
+                if self.is_forked_copy:  # greenlets survive a fork
                     raise self._unusable_error()
         except BaseException:
-            if not self.is_inherited:
+            if not self.is_forked_copy:
                 with self._lock:
                     if sleeper is not None:
                         self._resume(sleeper)
@@ -140,7 +140,7 @@ class ThreadDriver(ClientDriver):
             self._write_logs()
 
     def _unusable_error(self) -> LocalProtocolError:
-        if self.is_inherited:
+        if self.is_forked_copy:
             return LocalProtocolError("cannot use the parent's connection after fork()")
         return LocalProtocolError("cannot block in a signal handler that interrupted the client")
 
@@ -159,7 +159,7 @@ class ThreadDriver(ClientDriver):
             self._followers[sleeper] = None
         sleeper.waiters.add(sleeper)
         self._finish_step(will_lead=leader is None)
-        interval_s = _IDLE_POLL_S
+        interval_s = _IDLE_POLL_INTERVAL_S
         if sleeper.poll is not None:
             self._leader = sleeper
             sleeper.poll.register(self._wakeup_pair[0].fileno(), select.POLLIN)
@@ -167,9 +167,11 @@ class ThreadDriver(ClientDriver):
                 events = select.POLLIN | select.POLLOUT if session.outgoing else select.POLLIN
                 sleeper.poll.register(sock.fileno(), events)
         elif leader is not None and leader.thread == sleeper.thread:
-            interval_s = _SIGNAL_POLL_S
+            interval_s = _SIGNAL_POLL_INTERVAL_S
         elif deadline < math.inf:
-            interval_s = min(_IDLE_POLL_S, _FOLLOWER_POLL_S * len(self._followers))
+            interval_s = min(
+                _IDLE_POLL_INTERVAL_S, _FOLLOWER_POLL_INTERVAL_S * len(self._followers)
+            )
         # Logs are written between waits, because a logging handler may need to become the leader.
         return 0.0 if self._logs else max(0.0, min(interval_s, deadline - time.monotonic()))
 
@@ -203,10 +205,10 @@ class ThreadDriver(ClientDriver):
             raise
         if self._leader is None:
             if not self.sockets and not will_lead:
-                self._closing += self._wakeup_pair
+                self._sockets_to_close += self._wakeup_pair
                 self._wakeup_pair = ()
-            while self._closing:
-                self._closing.pop().close()
+            while self._sockets_to_close:
+                self._sockets_to_close.pop().close()
             if self._followers and not will_lead:
                 next(iter(self._followers))()  # wakes a follower to take over as the leader
         elif self._poll_set_changed:
@@ -257,7 +259,7 @@ class ThreadDriver(ClientDriver):
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` now, or after the current step if this call interrupted one."""
-        if self.is_inherited:
+        if self.is_forked_copy:
             return
         self._callbacks.append(function)
         if not self.is_reentrant_call:
@@ -281,7 +283,7 @@ class ThreadDriver(ClientDriver):
         self._poll_set_changed = True
         with contextlib.suppress(OSError):
             self.sockets[session].shutdown(_socket.SHUT_RDWR)
-        self._closing.append(self.sockets.pop(session))
+        self._sockets_to_close.append(self.sockets.pop(session))
 
     def _all_sockets(self) -> list[_socket.socket]:
-        return [*self.sockets.values(), *self._wakeup_pair, *self._closing]
+        return [*self.sockets.values(), *self._wakeup_pair, *self._sockets_to_close]

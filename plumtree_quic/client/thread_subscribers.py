@@ -46,7 +46,7 @@ class SubscriberThread:
             if can_raise:
                 worker.start()
             else:
-                worker.start_or_retry()
+                worker.start_or_defer()
         except RuntimeError:
             worker.stop()
             connection.close_subscription_soon(self._queue)

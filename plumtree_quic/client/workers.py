@@ -32,7 +32,7 @@ JOIN_TIMEOUT_S = 5.0
 RETRY_DELAY_S = 1.0
 """The delay before retrying a failed subscription or thread."""
 
-child_hooks: set[Callable[[], object]] = set()
+after_fork_hooks: set[Callable[[], object]] = set()
 """Callbacks that start each client's subscribers in a forked child."""
 unstarted_workers: set["Worker"] = set()
 """Workers whose thread failed to start. Every client call retries them."""
@@ -96,7 +96,7 @@ class Worker:
             self._idle_token.append(True)
             raise
 
-    def start_or_retry(self) -> None:
+    def start_or_defer(self) -> None:
         """Start the thread. On failure, log the error and retry on the next client call."""
         try:
             self.start()
@@ -126,13 +126,13 @@ class Worker:
                         time.sleep(RETRY_DELAY_S)
         finally:
             self._idle_token.append(True)
-        self.start_or_retry()  # a fork may have finished since the last check
+        self.start_or_defer()  # a fork may have finished since the last check
 
 
 def retry_unstarted() -> None:
     """Retry starting the workers whose thread failed to start."""
     for worker in tuple(unstarted_workers):
-        worker.start_or_retry()
+        worker.start_or_defer()
 
 
 def join(workers: Collection[Worker]) -> None:
@@ -170,7 +170,7 @@ def _pause() -> None:
     join(tuple(_workers))
 
 
-def _after_fork(function: Callable[[], object]) -> None:
+def _call_after_fork(function: Callable[[], object]) -> None:
     if has_greenlets():
         # Starting a thread switches greenlets, which is unsafe until gevent's fork has completed.
         _thread.start_new_thread(function, ())
@@ -181,7 +181,7 @@ def _after_fork(function: Callable[[], object]) -> None:
 def _resume() -> None:
     _pausing.discard(current_worker.get() or _thread.get_ident())
     for worker in tuple(_workers):
-        _after_fork(worker.start_or_retry)
+        _call_after_fork(worker.start_or_defer)
 
 
 def reset_after_fork() -> None:
@@ -196,8 +196,8 @@ def reset_after_fork() -> None:
 
 
 def _start_subscribers() -> None:
-    for callback in tuple(child_hooks):
-        _after_fork(callback)
+    for callback in tuple(after_fork_hooks):
+        _call_after_fork(callback)
 
 
 def is_gunicorn_preloading() -> bool:

@@ -46,7 +46,7 @@ _watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenReso
 _inherited: set[tuple[int, int]] = set()
 
 
-def watch(owner: object, after_fork: _ForkHook) -> None:
+def register_fork_hook(owner: object, after_fork: _ForkHook) -> None:
     """Register `owner` to be disowned, and its files closed, in future child processes.
 
     `after_fork` is a bound method of `owner` that runs in the child. It returns the files and
@@ -57,7 +57,7 @@ def watch(owner: object, after_fork: _ForkHook) -> None:
     _watched[key] = (weakref.ref(owner, lambda _: unregister(key, None)), function)
 
 
-def was_open(path: Path) -> bool:
+def was_open_in_parent(path: Path) -> bool:
     """Return whether the parent had this file open when it forked this process."""
     try:
         status = path.stat()

@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.concurrency.user_code import CallOutcome, call, current_call
 
-BLOCKED_S = 0.5
+BLOCKING_THRESHOLD_S = 0.5
 """A longer step counts as blocking the loop. Shorter delays may just be CPU contention."""
 
 
@@ -47,7 +47,7 @@ class Stepper:
                 return None, raised
             finally:
                 elapsed_s = time.monotonic() - started_at
-                if elapsed_s > BLOCKED_S:
+                if elapsed_s > BLOCKING_THRESHOLD_S:
                     self._on_blocked(elapsed_s)
             error = None
             try:

@@ -97,7 +97,7 @@ def log_subscriber_error(label: str, topic: str | None, error: BaseException) ->
     )
 
 
-def check_decorated(owner: str, topic: object) -> None:
+def check_subscriber_decorator(owner: str, topic: object) -> None:
     """Raise ConfigError if `@node.subscriber` lacks parentheses. `owner` is "node" or "client"."""
     if callable(topic):
         raise ConfigError(
@@ -106,7 +106,7 @@ def check_decorated(owner: str, topic: object) -> None:
         )
 
 
-def check_handler_decorated(name: object) -> None:
+def check_handler_decorator(name: object) -> None:
     """Raise ConfigError if `@node.handler` lacks parentheses."""
     if callable(name):
         raise ConfigError(

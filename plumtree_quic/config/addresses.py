@@ -7,7 +7,7 @@ from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import check_strings
 from plumtree_quic.config.node import MAX_SEEDS, check_seed_count
 from plumtree_quic.config.normalize import looks_like_pem, placeholder_problem
-from plumtree_quic.errors import ConfigError, is_document, quote, redact
+from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
 
 Address = tuple[str, int]
 
@@ -87,7 +87,7 @@ def _address_problem(text: str, example_port: int) -> str:
 
 def _syntax_problem(text: str) -> str:
     """Describe the problem if `text` is not an address at all (such as a URL), or return ""."""
-    if is_document(text):
+    if looks_like_file_contents(text):
         return "it has several lines or fields; specify one address"
     if reason := placeholder_problem(text):
         return reason

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from plumtree_quic.config.normalize import expand_path, looks_like_pem
-from plumtree_quic.errors import ConfigError, TimedOut, is_document, quote, redact
+from plumtree_quic.errors import ConfigError, TimedOut, looks_like_file_contents, quote, redact
 from plumtree_quic.ids import NodeId, check_text
 
 MAX_TOPIC_BYTES = 255
@@ -190,12 +190,12 @@ def check_path(name: str, value: object) -> str:
     # Later errors quote the path, so reject a secret that was passed in place of a path.
     if looks_like_pem(path):
         raise ConfigError(f"{name} contains PEM data, not a file path; see QuicConfig.from_pem")
-    if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
+    if (looks_like_file_contents(path) or redact(path) != path) and not os.path.lexists(path):
         raise invalid_argument(name, path, "a file path, not file contents or a password")
     return path
 
 
-def check_instance(name: str, value: Any, kind: type[_T], requirement: str) -> _T:
+def check_isinstance(name: str, value: Any, kind: type[_T], requirement: str) -> _T:
     """Require an instance of `kind`. The error has a hint if `value` is the class itself."""
     if isinstance(value, kind):
         return value

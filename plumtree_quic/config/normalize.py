@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from plumtree_quic.errors import ConfigError, is_document, quote, redact
+from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
 
 # Characters that str.strip() keeps: zero-width characters, direction marks, the BOM and NUL.
 _INVISIBLE = "\u200b\u200c\u200d\u200e\u200f\u2060\ufeff\0"
@@ -81,13 +81,13 @@ def split_list(text: str) -> tuple[str, ...]:
             entries = None
         if isinstance(entries, list) and all(isinstance(entry, str) for entry in entries):
             text = " ".join(entries)
-        elif _is_list(text):
+        elif _is_bracketed_list(text):
             text = text[1:-1]
     cleaned = (clean(entry) for entry in _SEPARATORS.split(text))
     return tuple(dict.fromkeys(entry for entry in cleaned if entry))
 
 
-def _is_list(text: str) -> bool:
+def _is_bracketed_list(text: str) -> bool:
     """Whether the brackets around `text` enclose a list rather than an IPv6 address."""
     depth = 0
     for index, char in enumerate(text):
@@ -186,7 +186,7 @@ def _check_path_text(path: str) -> None:
         # In TOML, "C:\temp" contains a tab.
         hint = "in TOML, put paths with backslashes in single quotes"
         raise ConfigError(f"is {quote(path)}, which contains a tab or newline; {hint}")
-    if is_document(path):
+    if looks_like_file_contents(path):
         raise ConfigError("looks like file contents; save them to a file and pass the path")
     if "://" in path:
         raise ConfigError(f"is the URL {quote(path)}; use the path of a local file")

@@ -34,9 +34,9 @@ def lint_subscription(topics: Iterable[str]) -> list[str]:
 def lint_pattern(pattern: str) -> str:
     """Return "problem; suggestion" if `pattern` looks like a mistake, or ""."""
     if "{" not in pattern and "(" not in pattern and _LIST_SEPARATOR.search(pattern):
-        parts = [_translate(part) for part in _LIST_SEPARATOR.split(pattern) if part]
+        parts = [_to_native_syntax(part) for part in _LIST_SEPARATOR.split(pattern) if part]
         return f"looks like a list in one string; write {', '.join(map(repr, parts))}"
-    suggestion = _translate(pattern)
+    suggestion = _to_native_syntax(pattern)
     if _UNSUPPORTED_SYNTAX.search(suggestion) or _REGEX_SYNTAX.search(suggestion):
         return (
             "looks like a regular expression or a glob, but is taken literally; list each "
@@ -48,7 +48,7 @@ def lint_pattern(pattern: str) -> str:
     return f"looks like {kind}, which does not work here; write {suggestion!r}"
 
 
-def _translate(pattern: str) -> str:
+def _to_native_syntax(pattern: str) -> str:
     if _REGEX_SYNTAX.search(pattern):
         text = pattern.removeprefix("^").removesuffix("$")
         prefix, has_wildcard_suffix = re.subn(r"(\\?\.)?\.[*+]$", "", text)

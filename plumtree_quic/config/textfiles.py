@@ -38,7 +38,7 @@ _BOMS = (
 )
 
 # Strings and comments, which may be unterminated, and the punctuation outside them.
-_TOKEN = re.compile(
+_TOML_TOKEN = re.compile(
     r'"""(?:[^"\\]+|\\.|"(?!""))*"{0,5}|"(?:[^"\\\n]+|\\.)*"?'
     r"|'{3}(?:[^']+|'(?!''))*'{0,5}|'[^'\n]*'?"
     r"|#[^\n]*|[\[\]{}.,\n]",
@@ -50,7 +50,7 @@ _REVEALING_MESSAGE = re.compile(
 )
 _POSITION = re.compile(r" \(at line (\d+), column (\d+)\)$")
 _TABLE_HEADER = re.compile(r"\s*(\[\[?[^\]]*\]\]?)")
-_ENTRY = re.compile(r"""\s*((?>[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*\S|)""", re.ASCII)
+_KEY_VALUE_LINE = re.compile(r"""\s*((?>[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*\S|)""", re.ASCII)
 _ENV_FILE_LINE = re.compile(r"\s*(?:export\s+)?PLUMTREE_\w+\s*=")
 _LOOKALIKE_QUOTES = (
     "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u203a\u0060\u00b4"
@@ -154,13 +154,13 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
         # Numbers with thousands of digits raise ValueError.
         message = str(error)
     # Raise outside the handler: a chained TOMLDecodeError would quote the file.
-    raise ConfigError(f"{name} is not valid TOML: {_explain(text, message)}")
+    raise ConfigError(f"{name} is not valid TOML: {_explain_toml_error(text, message)}")
 
 
 def _check_limits(text: str, name: str) -> None:
     """Raise ConfigError for a text that exceeds MAX_TOML_DEPTH or MAX_TOML_DOTS."""
     depth, dots, stack = 0, 0, [0]
-    for token in _TOKEN.finditer(text):
+    for token in _TOML_TOKEN.finditer(text):
         match token[0]:
             case ".":
                 depth += 1
@@ -182,7 +182,7 @@ def _check_limits(text: str, name: str) -> None:
             raise ConfigError(f"{name} is not valid TOML: line {line}: {problem}")
 
 
-def _explain(text: str, message: str) -> str:
+def _explain_toml_error(text: str, message: str) -> str:
     """Return the parser's message without any file content, plus a hint if one applies."""
     lines = text.split("\n")
     position = _POSITION.search(message)
@@ -199,7 +199,7 @@ def _explain(text: str, message: str) -> str:
 def _eof_hint(lines: list[str]) -> str:
     """Look for a missing or unterminated value after the parser failed at the end of the file."""
     for number, line in enumerate(lines, 1):
-        entry = _ENTRY.match(line)
+        entry = _KEY_VALUE_LINE.match(line)
         if entry is not None and (not entry[3] or _is_unterminated(entry[3])):
             return f"; line {number}: {_line_hint(line, 1).removeprefix('; ')}"
     return ""
@@ -215,7 +215,7 @@ def _duplicate_key_hint(lines: list[str]) -> str:
     for number, line in enumerate(lines, 1):
         if header := _TABLE_HEADER.match(line):
             table = str(number) if header[1].startswith("[[") else header[1]
-        elif (entry := _ENTRY.match(line)) and (first := seen.get((table, entry[1]))):
+        elif (entry := _KEY_VALUE_LINE.match(line)) and (first := seen.get((table, entry[1]))):
             return f"; the same key is on lines {first} and {number}: remove one"
         elif entry is not None:
             seen[table, entry[1]] = number
@@ -238,7 +238,7 @@ def _line_hint(line: str, column: int) -> str:
         if confusable in _LOOKALIKE_QUOTES:
             return f"""{hint}: use straight quotes, " or '"""
         return f"{hint}, which is invisible or looks like a space: delete it or use a plain space"
-    entry = _ENTRY.match(line)
+    entry = _KEY_VALUE_LINE.match(line)
     if entry is None:
         if line.startswith("-----BEGIN "):
             return "; this is a certificate, a key or a CRL"

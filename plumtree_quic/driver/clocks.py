@@ -19,9 +19,9 @@ from plumtree_quic import system
 # is trusted if it took at most MAX_READ_DURATION_S, or was the fastest of MAX_READS attempts.
 MAX_READ_DURATION_S = 0.01
 MAX_READS = 5
-MIN_SLEPT_S = 0.5
+MIN_SUSPEND_S = 0.5
 # Ignore smaller wall clock steps, such as a leap second, or NTP's steps (from 0.128 s upward).
-MIN_STEPPED_S = 1.5
+MIN_STEP_S = 1.5
 
 
 class Timer(Protocol):
@@ -112,8 +112,8 @@ class Clocks:
         now = self._monotonic()
         boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
         stepped_s = self._wall() - now - self._wall_offset
-        has_slept = boot_offset - self._boot_offset >= MIN_SLEPT_S
-        if not has_slept and -MIN_STEPPED_S < stepped_s < MIN_STEPPED_S:
+        has_slept = boot_offset - self._boot_offset >= MIN_SUSPEND_S
+        if not has_slept and -MIN_STEP_S < stepped_s < MIN_STEP_S:
             self._boot_offset = min(self._boot_offset, boot_offset)
             return None
         # Read again, in case the process was preempted between the reads above.
@@ -133,10 +133,10 @@ class Clocks:
         slept_s = 0.0
         if self._boottime is not None:
             slept_s = reading.boot - reading.before - self._boot_offset
-            if slept_s < MIN_SLEPT_S:
+            if slept_s < MIN_SUSPEND_S:
                 slept_s = 0.0
         stepped_s = reading.wall - reading.before - self._wall_offset - slept_s
-        return slept_s, stepped_s if abs(stepped_s) >= MIN_STEPPED_S else 0.0
+        return slept_s, stepped_s if abs(stepped_s) >= MIN_STEP_S else 0.0
 
     def _read(self) -> _Reading:
         before = self._monotonic()

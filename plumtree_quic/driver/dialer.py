@@ -62,18 +62,18 @@ class Dialer:
     dials: dict[LinkProtocol, str] = attrs.field(factory=dict)
     _dials_by_seed: dict[str, set[LinkProtocol]] = attrs.field(factory=dict)
     # Seeds waiting for the next burst, with their addresses.
-    _queue: dict[str, list[Address]] = attrs.field(factory=dict)
+    _seed_queue: dict[str, list[Address]] = attrs.field(factory=dict)
     _queue_timer: Timer | None = None
     _dials_in_burst: int = 0
     _paused_until: float = float("-inf")
-    _remembered: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
+    _remembered_members: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
     # Whether the last peer that presented this node's ID was this very process.
     _was_self: bool = False
     # The last failure for each address, oldest first. Cleared when a link comes up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
     # Scheduled DNS retries, by member.
-    _retries: dict[NodeId, Timer] = attrs.field(factory=dict)
+    _lookup_retries: dict[NodeId, Timer] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._resolver = self._make_resolver(self._on_slow_lookup)
@@ -96,14 +96,14 @@ class Dialer:
 
     def drop_seed(self, seed: str) -> None:
         """Stop dialing a seed."""
-        for table in (self._seeds, self._queue, self.seed_addresses, self.seed_errors):
+        for table in (self._seeds, self._seed_queue, self.seed_addresses, self.seed_errors):
             table.pop(seed, None)
         self._clear_dials(seed)
         self._driver.core.seeds.remove(seed)
 
     def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Dial the members that this node knew before it restarted, until it reaches them."""
-        self._remembered += peers
+        self._remembered_members += peers
         now = self._remembered_at = self._driver.loop.time()
         self._driver.perform(self._driver.core.dial_known_peers(peers, now), now)
         self._driver.schedule_turn()
@@ -112,7 +112,7 @@ class Dialer:
         """Redial seeds and remembered members without backoff."""
         core = self._driver.core
         self._driver.perform(core.dial_seeds(self.seeds, now), now)
-        self._driver.perform(core.dial_known_peers(self._remembered, now), now)
+        self._driver.perform(core.dial_known_peers(self._remembered_members, now), now)
 
     def is_dialing(self, seed: str) -> bool:
         """Whether a handshake with this seed is in progress."""
@@ -126,12 +126,16 @@ class Dialer:
         has_expired = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
         if self._driver.counters.links_up or has_expired:
             return []
-        return [node_id for node_id, _ in self._remembered if node_id != self._driver.core.local_id]
+        return [
+            node_id
+            for node_id, _ in self._remembered_members
+            if node_id != self._driver.core.local_id
+        ]
 
     @property
     def has_rejoined(self) -> bool:
         """Whether the node knew members before it restarted, and is back in a cluster."""
-        return bool(self._remembered) and self._driver.core.table.alive_count() > 1
+        return bool(self._remembered_members) and self._driver.core.table.alive_count() > 1
 
     # --- dialing ----------------------------------------------------------------------------------
 
@@ -154,12 +158,14 @@ class Dialer:
 
     def _on_lookup_failed(self, address: str, peer: NodeId, error: LinkError) -> None:
         self._record_failure(address, DialFailed((address, 0), peer, error))
-        if peer not in self._retries:
+        if peer not in self._lookup_retries:
             retry_at = self._driver.loop.time() + LOOKUP_RETRY_S
-            self._retries[peer] = self._driver.loop.call_at(retry_at, self._retry_lookup, peer)
+            self._lookup_retries[peer] = self._driver.loop.call_at(
+                retry_at, self._retry_lookup, peer
+            )
 
     def _retry_lookup(self, peer: NodeId) -> None:
-        del self._retries[peer]
+        del self._lookup_retries[peer]
         record = self._driver.core.record_of(peer)
         if record is not None and self._driver.core.overlay.wants(peer):
             self.connect(peer, record.addresses, self._driver.loop.time())
@@ -179,7 +185,7 @@ class Dialer:
         self._driver.schedule_turn()
         return True
 
-    def dial_seed(self, address: str) -> None:
+    def dial_address(self, address: str) -> None:
         """Dial `address` without expecting a particular peer.
 
         Used for seeds, dead members, and members that this node has only heard of from other nodes.
@@ -195,7 +201,7 @@ class Dialer:
         self._resolve(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
 
     def _enqueue(self, address: str, resolved: list[Address]) -> None:
-        self._queue[address] = resolved
+        self._seed_queue[address] = resolved
         if self._queue_timer is None:
             self._dial_queued()
 
@@ -203,16 +209,16 @@ class Dialer:
         """Dial queued seeds until the burst is used up, and schedule the next burst."""
         if self._driver.loop.time() >= self._paused_until:
             self._dials_in_burst = 0
-        while self._queue and self._dials_in_burst < DIAL_BURST:
-            address = next(iter(self._queue))
-            resolved = self._queue.pop(address)
+        while self._seed_queue and self._dials_in_burst < DIAL_BURST:
+            address = next(iter(self._seed_queue))
+            resolved = self._seed_queue.pop(address)
             self._dials_in_burst += len(resolved)
             try:
                 self._dial_resolved(address, resolved)
             except Exception:
                 self._driver.report_error("failed to dial an address; continuing")
             self._paused_until = self._driver.loop.time() + DIAL_PAUSE_S
-        if self._queue:
+        if self._seed_queue:
             self._queue_timer = self._driver.loop.call_at(self._paused_until, self._next_burst)
 
     def _next_burst(self) -> None:
@@ -406,6 +412,6 @@ class Dialer:
         """Cancel pending lookups and dials."""
         if self._queue_timer is not None:
             self._queue_timer.cancel()
-        for timer in self._retries.values():
+        for timer in self._lookup_retries.values():
             timer.cancel()
         self._resolver.close()

@@ -87,7 +87,7 @@ from plumtree_quic.net.interface import (
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.rejections import TOO_MANY_INSTANCES
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.net.udp import UdpSocket, loopback_bytes
+from plumtree_quic.net.udp import UdpSocket, loopback_packet_bytes
 from plumtree_quic.observe.measures import Measures
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (
@@ -206,7 +206,7 @@ class Driver:
         # The peer that sent the bundle currently being processed.
         self._bundle_sender: NodeId | None = None
         # Whether this turn has received a repair (a retransmitted bundle).
-        self._has_repaired = False
+        self._has_received_repair = False
         # Whether this turn is handling datagrams, and whether they held RPC and non-RPC frames.
         self._is_reading = self._has_rpc_frames = self._has_other_frames = False
 
@@ -246,7 +246,7 @@ class Driver:
         settings = NetSettings(
             lane_window=self._config.lane_window,
             loopback=is_loopback,
-            max_datagram_bytes=loopback_bytes(self._socket.address) if is_loopback else None,
+            max_datagram_bytes=loopback_packet_bytes(self._socket.address) if is_loopback else None,
             engine="aioquic" if self.engine.name == "aioquic" else self._config.engine,
         )
         features = Feature.PIECES | Feature.AUTHORIZATION | Feature.GOAWAY
@@ -334,13 +334,13 @@ class Driver:
         has_new_key = self.keys.reload_credentials()
         self.admission.revalidate()
         if has_new_key:
-            self.core.swim.renew(now)
+            self.core.swim.renew_record(now)
         self.endpoint.on_credentials_changed(now)
         self.schedule_turn()
 
     def renew_record(self) -> None:
         """Sign a new record for this node and gossip it."""
-        self.core.swim.renew(self.loop.time())
+        self.core.swim.renew_record(self.loop.time())
         self.schedule_turn()
 
     def leave(self) -> None:
@@ -406,11 +406,11 @@ class Driver:
             return
         now = self.loop.time()
         self.endpoint.receive_all(datagrams, now)
-        self._has_repaired = self._has_rpc_frames = self._has_other_frames = False
+        self._has_received_repair = self._has_rpc_frames = self._has_other_frames = False
         self._is_reading = True
         self._turn()
         self._is_reading = False
-        if self._has_repaired:
+        if self._has_received_repair:
             # The pacer's cost includes packet processing and time when other processes had the CPU.
             self.core.broadcasts.puller.pacer.record_work(self.loop.time() - now)
 
@@ -502,12 +502,12 @@ class Driver:
             for peer, lane in self._backpressure.advance(now):
                 core.broadcasts.links.mark_congested(peer, lane)
         self.publisher.advance(now)
-        if self.piece_sender.active_queues or self.piece_sender.in_flight:
+        if self.piece_sender.active_queues or self.piece_sender.in_flight_queues:
             self.piece_sender.advance(now)
         if self.piece_receiver.due <= now:
             self.piece_receiver.advance(now)
-        if self.persistence.is_full != self._backpressure.is_disk_full:
-            self._backpressure.set_disk_full(self.persistence.is_full)
+        if self.persistence.is_backlogged != self._backpressure.is_store_backlogged:
+            self._backpressure.set_store_backlogged(self.persistence.is_backlogged)
         self.persistence.advance(now)
 
     def _sync_members(self, now: float) -> None:
@@ -630,7 +630,7 @@ class Driver:
         self.admission.register_origin(bundle)
         self._bundle_sender = peer
         if isinstance(message, Repair):
-            self._has_repaired = True
+            self._has_received_repair = True
             self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
         duplicates_before = counts.tree_duplicates + counts.tree_repairs_late
         try:
@@ -642,7 +642,7 @@ class Driver:
 
     def _on_peer_active(self, link: LinkProtocol, peer: NodeId, now: float) -> None:
         stats = link.context
-        if type(stats) is LinkStats and now >= stats.report_at:
+        if type(stats) is LinkStats and now >= stats.next_report_at:
             silent_s, self._last_received_at = now - self._last_received_at, now
             if silent_s > 3 * self._config.probe_interval:
                 self.listener.on_pause(silent_s)
@@ -651,7 +651,7 @@ class Driver:
     def _on_link_up(self, event: LinkUp, now: float) -> None:
         link, peer, hello = event.link, event.peer, event.hello
         if peer == self.keys.node_id:
-            self._on_own_identity(link, hello.record, event.dialed_address is not None, now)
+            self._on_link_with_own_id(link, hello.record, event.dialed_address is not None, now)
             return
         if not self._check_epoch(hello, now):
             return
@@ -671,7 +671,7 @@ class Driver:
             self.reachability.on_accepted(peer, address, hello.record, now)
         self.listener.on_join_progress()
 
-    def _on_own_identity(
+    def _on_link_with_own_id(
         self, link: LinkProtocol, record: Record, is_dialer: bool, now: float
     ) -> None:
         """Handle a link to a process with this node's ID: either this node or a duplicate.
@@ -730,7 +730,7 @@ class Driver:
         if previous is None or previous.epoch > max_epoch or not signer.is_superseded_by(previous):
             # Drop messages from future epochs. Drop those of other origins only if this node has
             # had to abandon a future epoch itself, which shows that its clock was wrong.
-            local_only = self._epoch_corrector.abandoned is None
+            local_only = self._epoch_corrector.abandoned_epoch is None
             streams = self.core.broadcasts.streams
             self.perform(streams.drop_future_epochs(max_epoch, local_only=local_only), now)
             return True
@@ -796,7 +796,7 @@ class Driver:
                     reason = TOO_MANY_INSTANCES if effect.too_many_instances else "too many links"
                     link.close(CloseCode.OVERLOADED, reason, now)
             case DialSeed(address):
-                self.dialer.dial_seed(address)
+                self.dialer.dial_address(address)
             case Strike(peer):
                 self.penalties.strike(effect, self.endpoint.link(peer), now)
             case Equivocated():

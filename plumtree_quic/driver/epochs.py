@@ -28,7 +28,7 @@ class EpochCorrector:
 
     _wall_ms: Callable[[], int]
     stepped_s: float = 0.0
-    abandoned: int | None = None
+    abandoned_epoch: int | None = None
 
     def max_valid_epoch(self, hello: Hello) -> int:
         """Return the highest epoch that is valid by either this node's clock or the peer's."""
@@ -49,10 +49,10 @@ class EpochCorrector:
             if any(other <= max_epoch for other in member_epochs):
                 # A member with a correct clock knows this epoch, and would ignore a lower one.
                 return None
-            self.abandoned = epoch
-        elif record is not None and record.epoch == self.abandoned and record.epoch < wall_ms:
+            self.abandoned_epoch = epoch
+        elif record is not None and record.epoch == self.abandoned_epoch and record.epoch < wall_ms:
             # The abandoned epoch was right after all: this clock and the peer's were both behind.
-            self.abandoned = None
+            self.abandoned_epoch = None
         elif self.stepped_s <= MIN_CLOCK_STEP_S or any(member_epochs):
             # Keep the epoch unless the clock stepped forward and no other member is known. A step
             # alone is no proof of a wrong epoch, since resuming a paused VM also steps the clock.

@@ -19,14 +19,14 @@ REPORT_INTERVAL_S = 0.1
 _EXIT_REASONS = ("shutdown", "peer restarted")
 # A peer that was silent this long is presumed dead, even if this node closed the link for another
 # reason, such as replacing it.
-SILENT_S = 3.0
+PRESUMED_DEAD_AFTER_S = 3.0
 
 
 @attrs.define
 class LinkStats:
     """Statistics for one link. The driver stores them in `link.context`."""
 
-    report_at: float = 0.0
+    next_report_at: float = 0.0
     """When the next `report` to the core is due."""
     _loss: LossMeter = attrs.field(factory=LossMeter)
     _received_at: float = 0.0
@@ -44,7 +44,7 @@ class LinkStats:
 
     def report(self, link: LinkProtocol, now: float) -> tuple[float, float, float]:
         """Return the path statistics that the core needs: RTT, 3 x PTO, and loss rate."""
-        self.report_at = now + REPORT_INTERVAL_S
+        self.next_report_at = now + REPORT_INTERVAL_S
         path = link.path()
         self._rtt_s = path.rtt_s
         return path.rtt_s, 3 * path.pto_s, self._loss.update(path.sent, path.lost)
@@ -67,7 +67,9 @@ class LinkStats:
         """
         has_unacked, path = _has_unacked(link), link.path()
         self._rtt_s = path.rtt_s
-        is_silent = not by_peer and now - max(path.last_ack_at, self._received_at) >= SILENT_S
+        is_silent = (
+            not by_peer and now - max(path.last_ack_at, self._received_at) >= PRESUMED_DEAD_AFTER_S
+        )
         if code != 0 and reason not in _EXIT_REASONS and not is_silent:
             return has_unacked, None
         if not has_unacked:

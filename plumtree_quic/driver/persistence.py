@@ -52,7 +52,7 @@ PAGE_BYTES = 64 << 10
 MAX_REPAIR_RANGES = 256
 MAX_HOP = 255
 # Check for expired bundles this many times per retention period, but at most once a second.
-EXPIRIES_PER_RETENTION = 20
+EXPIRY_CHECKS_PER_RETENTION = 20
 MIN_EXPIRE_INTERVAL_S = 1.0
 
 
@@ -230,7 +230,7 @@ class Persistence:
         return bool(self._callbacks) and self._callbacks[0][0] <= self._committed_through
 
     @property
-    def is_full(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether the write backlog is too large to accept more bundles."""
         return self._store is not None and self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES
 
@@ -262,13 +262,13 @@ class Persistence:
         for seqs in effect.ranges:
             if len(queue.ranges) >= MAX_REPAIR_RANGES:
                 self.counters.ranges_unserved += 1
-                self._reject(effect.peer, key, seqs, GraftRefusedReason.BUSY)
+                self._refuse_graft(effect.peer, key, seqs, GraftRefusedReason.BUSY)
             elif (key, seqs) not in queue.ranges:
                 # Skip duplicates: a peer may repeat a request before the first reply is sent.
                 queue.ranges.append((key, seqs))
         self._send_repairs(effect.peer, queue)
 
-    def _reject(
+    def _refuse_graft(
         self, peer: NodeId, key: StreamKey, seqs: Range, reason: GraftRefusedReason
     ) -> None:
         self._reply(peer, GraftRefused(*key, (seqs,), reason))
@@ -293,7 +293,7 @@ class Persistence:
             self._send_repairs(peer, queue)
         if now >= self._expire_at:
             store.expire(self._wall_ms())
-            interval_s = max(MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRIES_PER_RETENTION)
+            interval_s = max(MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRY_CHECKS_PER_RETENTION)
             self._expire_at = now + interval_s
 
     def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
@@ -322,12 +322,12 @@ class Persistence:
         if has_more and not bundles:
             # The read failed. The store reports the error itself.
             queue.ranges.popleft()
-            self._reject(peer, key, (first, last), GraftRefusedReason.BUSY)
+            self._refuse_graft(peer, key, (first, last), GraftRefusedReason.BUSY)
         for stored in bundles:
             bundle = stored.bundle
             if bundle.first > first:
                 # These messages were evicted after they were announced.
-                self._reject(peer, key, (first, bundle.first - 1), GraftRefusedReason.GONE)
+                self._refuse_graft(peer, key, (first, bundle.first - 1), GraftRefusedReason.GONE)
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
             self._reply(peer, Repair(min(stored.hop + 1, MAX_HOP), bundle))
@@ -336,7 +336,7 @@ class Persistence:
         elif not has_more:
             queue.ranges.popleft()
             if first <= last:
-                self._reject(peer, key, (first, last), GraftRefusedReason.GONE)
+                self._refuse_graft(peer, key, (first, last), GraftRefusedReason.GONE)
         if self._is_durable:
             # A durable store reads asynchronously, so the loop in `_send_repairs` must be resumed.
             self._send_repairs(peer, queue)

@@ -36,7 +36,7 @@ class Reachability:
     undialable: dict[NodeId, str] = attrs.field(factory=dict)
     completed_dials: int = 0
     dials: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
-    _reported_by: set[NodeId] = attrs.field(factory=set)
+    _peers_unable_to_dial: set[NodeId] = attrs.field(factory=set)
 
     def on_accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
         """Dial back `peer` if it does not advertise `source`, the address it connected from."""
@@ -70,7 +70,7 @@ class Reachability:
         """Record that `peer` could not dial this node."""
         if message.address != self._address:
             return
-        self._reported_by.add(peer)
+        self._peers_unable_to_dial.add(peer)
         logger.warning(
             "%s cannot dial this node at its advertised address %s",
             peer,
@@ -81,11 +81,11 @@ class Reachability:
     def link_down(self, peer: NodeId) -> None:
         """Discard the results for `peer`."""
         self.undialable.pop(peer, None)
-        self._reported_by.discard(peer)
+        self._peers_unable_to_dial.discard(peer)
 
     @property
     def is_undialable(self) -> bool:
         """Whether every connected peer that supports dial-back failed to dial this node."""
         links, min_version = self._driver.endpoint.links(), MIN_VERSION[Undialable]
         peers = [link.peer for link in links if link.version >= min_version]
-        return bool(peers) and self._reported_by.issuperset(peers)
+        return bool(peers) and self._peers_unable_to_dial.issuperset(peers)

@@ -44,7 +44,9 @@ class Resolver:
     _family: int
     _on_slow: Callable[[str, LinkError], None]
     # The callbacks of each pending name, by caller.
-    _callers: dict[str, dict[Hashable, Callable[[LookupResult], None]]] = attrs.field(factory=dict)
+    _callbacks: dict[str, dict[Hashable, Callable[[LookupResult], None]]] = attrs.field(
+        factory=dict
+    )
     _queue: deque[str] = attrs.field(factory=deque)
     _thread_count: int = 0
     _logged_at: float = float("-inf")
@@ -63,11 +65,11 @@ class Resolver:
         Repeated requests by the same `caller` for a pending name result in a single callback. An
         `urgent` name goes to the front of the queue.
         """
-        callbacks = self._callers.get(name)
+        callbacks = self._callbacks.get(name)
         if callbacks is not None:
             callbacks[caller] = callback
             return
-        self._callers[name] = {caller: callback}
+        self._callbacks[name] = {caller: callback}
         if urgent:
             self._queue.appendleft(name)
         else:
@@ -77,7 +79,7 @@ class Resolver:
     def close(self) -> None:
         """Drop all pending callbacks. Threads blocked on a nameserver exit on their own."""
         self._closed = True
-        self._callers.clear()
+        self._callbacks.clear()
         self._queue.clear()
 
     def _start_next(self) -> None:
@@ -109,11 +111,11 @@ class Resolver:
             self._start_next()
 
     def _notify(self, name: str, result: LookupResult) -> None:
-        for callback in self._callers.pop(name, {}).values():
+        for callback in self._callbacks.pop(name, {}).values():
             callback(result)
 
     def _check_slow(self, name: str, thread: threading.Thread) -> None:
-        if self._closed or name not in self._callers or not thread.is_alive():
+        if self._closed or name not in self._callbacks or not thread.is_alive():
             return
         error = LinkError(
             f"DNS lookup of {name} is still pending after {SLOW_S:g} s: a nameserver is not "

@@ -46,7 +46,7 @@ class DriverTimer:
 
     _driver: TimerOwner
     _clocks: Clocks
-    _idle_s: float
+    _idle_timeout_s: float
     fires_at: float = inf
     _handle: Timer | None = None
     # The heartbeat deadlines set by the last turn and by the one before it.
@@ -124,7 +124,7 @@ class DriverTimer:
         self._driver.core.swim.on_suspend(slept_s, now)
         self._driver.listener.on_pause(jump.slept_s)
         self._driver.on_clock_step(jump.stepped_s)
-        if jump.slept_s >= self._idle_s:
+        if jump.slept_s >= self._idle_timeout_s:
             # The peers have timed out these links, but the local idle timers were frozen.
             for link in self._driver.endpoint.links():
                 self._driver.endpoint.replace(link.peer, now)

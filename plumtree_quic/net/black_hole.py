@@ -40,7 +40,7 @@ class BlackHoleDetector:
             link = dial(stuck.address, stuck.peer, now, small_packets=True)
             self._stuck_by_replacement[link] = stuck
 
-    def may_proceed(
+    def may_continue_setup(
         self, link: Link, close_link: Callable[[Link, int, str, float], None], now: float
     ) -> bool:
         """Return whether a new link may continue its setup. Only replacements are held back.

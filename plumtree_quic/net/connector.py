@@ -47,8 +47,8 @@ class Connector:
         Set `small_packets` if the path is known to drop large packets.
         """
         policy = self._make_policy(peer)
-        select_engine = self._chooser(now, peer, small_packets=small_packets)
-        engine = engines.dial(policy, settings=self._engine_settings, choose=select_engine)
+        select_engine = self._make_engine_callback(now, peer, small_packets=small_packets)
+        engine = engines.dial(policy, settings=self._engine_settings, select_engine=select_engine)
         engine.connect(address, now)
         return Link(engine, self._settings, policy, address, now, dialed=True)
 
@@ -75,11 +75,11 @@ class Connector:
             settings=self._engine_settings,
             original_destination_cid=original_cid,
             retry_source_cid=retry_cid,
-            choose=self._chooser(now, rtt_s=rtt_s, packet_bytes=packet_bytes),
+            select_engine=self._make_engine_callback(now, rtt_s=rtt_s, packet_bytes=packet_bytes),
         )
         return Link(engine, self._settings, policy, address, now, dialed=False)
 
-    def _chooser(
+    def _make_engine_callback(
         self,
         now: float,
         dialed_peer: NodeId | None = None,
@@ -104,7 +104,7 @@ class Connector:
             peer = dialed_peer or peer
             record = self._delegate.peer_record(peer)
             confirmed_bytes = min(max(confirmed_bytes, packet_bytes), self._settings.packet_bytes)
-            return selector.choose(
+            return selector.select_for_link(
                 peer,
                 rtt_s=max(handshake_rtt_s, rtt_s),
                 confirmed_bytes=confirmed_bytes,

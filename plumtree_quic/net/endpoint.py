@@ -99,12 +99,12 @@ class Endpoint:
         self._revalidator = Revalidator(
             local_id, credentials, rng, wall_clock, delegate, allow_own_identity
         )
-        self._connector = Connector(settings, self._revalidator.policy, delegate)
+        self._connector = Connector(settings, self._revalidator.make_handshake_policy, delegate)
         emit = self._events.append
         self._rejections = Rejections(
             local_id, credentials, settings.handshake_s, self.counters, emit
         )
-        self._acceptor = Acceptor(settings, self.counters, self._rejections.log_limit)
+        self._acceptor = Acceptor(settings, self.counters, self._rejections.log_limit_hit)
         self._reconnector = Reconnector(local_id, settings, rng, delegate.is_wanted)
         wants_link, on_link_up = self._reconnector.wants_link, self._revalidator.on_link_up
         self._peer_links = PeerLinks(
@@ -116,7 +116,7 @@ class Endpoint:
         self._black_holes = BlackHoleDetector(self._dirty, self._connector.avoid_large_packets)
         self._hello = HelloExchange(credentials, settings, features, delegate, wants_link)
         # The bytes (sent, received) on each lane of the links that no longer exist.
-        self._traffic = dict.fromkeys(Lane, (0, 0))
+        self._closed_link_traffic = dict.fromkeys(Lane, (0, 0))
 
     # --- links ----------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Endpoint:
         stats = {**attrs.asdict(self.counters), "links": len(self._links)}
         stats |= {f"refused_{reason}": count for reason, count in self._rejections.counts.items()}
         live = [link.traffic() for link in self._links]
-        for lane, (sent, received) in self._traffic.items():
+        for lane, (sent, received) in self._closed_link_traffic.items():
             name = f"lane_{lane.name.lower()}"
             stats[f"{name}_sent"] = sent + sum(traffic[lane][0] for traffic in live)
             stats[f"{name}_received"] = received + sum(traffic[lane][1] for traffic in live)
@@ -241,7 +241,7 @@ class Endpoint:
             link.close_if_expired(now)
             self._dirty[link] = None
             if link.state is LinkState.CLOSING:
-                self._on_ended(link, now)
+                self._on_link_ended(link, now)
         self.revalidate_links(now)
 
     def _replace_outdated(self, now: float) -> None:
@@ -327,7 +327,7 @@ class Endpoint:
             try:
                 self._on_initial(header, data, address, now)
             except Exception:
-                self._log_error()
+                self._record_internal_error()
         else:
             self.counters.filtered += 1
 
@@ -408,7 +408,7 @@ class Endpoint:
                 except Exception:
                     self._abort(link, now)
                     continue
-                group = self._by_peer.get(link.peer) if link.is_steady else None
+                group = self._by_peer.get(link.peer) if link.is_up_and_unblocked else None
                 if group is None or group.candidates:
                     self._process_events(link, now)
         self.counters.datagrams_out += len(out)
@@ -451,7 +451,7 @@ class Endpoint:
             self._process_events(link, now)
         dial_at = self._reconnector.next_dial_at
         if dial_at is not None and dial_at <= now:
-            self._reconnector.dial_due(self.dial, self._by_peer, now)
+            self._reconnector.start_due_dials(self.dial, self._by_peer, now)
         revalidate_at = self._revalidator.next_deadline()
         if revalidate_at is not None and revalidate_at <= now and not self._closing:
             self._replace_outdated(now)
@@ -491,14 +491,14 @@ class Endpoint:
                 link.held_events += events
             if link.wanted_by_peer_changed:
                 link.wanted_by_peer_changed = False
-                self._on_peer_interest_changed(link, now)
+                self._on_wanted_by_peer_changed(link, now)
         if group is not None:
             if group.active is link:
                 self._events += link.writable_events()
             if group.candidates:
-                self._peer_links.choose(group, now)
+                self._peer_links.resolve_duplicates(group, now)
         if link.state in (LinkState.CLOSING, LinkState.CLOSED):
-            self._on_ended(link, now)
+            self._on_link_ended(link, now)
 
     def _on_handshake_completed(self, link: Link, now: float) -> None:
         """Start the Hello exchange.
@@ -512,7 +512,7 @@ class Endpoint:
                 link.close(CloseCode.VERSION, "instance names need wire 1.2", now)
                 return
             link.legacy_filter = self._delegate.filter_for_legacy
-        elif not self._black_holes.may_proceed(link, self._close_link, now):
+        elif not self._black_holes.may_continue_setup(link, self._close_link, now):
             return
         if link.dialed == link.engine.dialer_hello_first:
             link.send_hello(self._hello.build(link))
@@ -533,7 +533,7 @@ class Endpoint:
     def _on_hello(self, link: Link, now: float) -> None:
         if not self._hello.accept(link, now):
             return
-        if not self._black_holes.may_proceed(link, self._close_link, now):
+        if not self._black_holes.may_continue_setup(link, self._close_link, now):
             return
         if link.dialed != link.engine.dialer_hello_first:
             link.send_hello(self._hello.build(link))
@@ -543,7 +543,7 @@ class Endpoint:
         self._reconnector.on_link_up(link)
         self._peer_links.add(link, now)
 
-    def _on_peer_interest_changed(self, link: Link, now: float) -> None:
+    def _on_wanted_by_peer_changed(self, link: Link, now: float) -> None:
         peer = link.peer
         if not link.wanted_by_peer and peer not in self._reconnector:
             group = self._by_peer.get(peer)
@@ -556,7 +556,7 @@ class Endpoint:
     def _close_link(self, link: Link, code: int, reason: str, now: float) -> None:
         link.close(code, reason, now)
         self._dirty[link] = None
-        self._on_ended(link, now)
+        self._on_link_ended(link, now)
 
     def _close_group(self, group: LinkGroup, code: int, reason: str, now: float) -> None:
         links = group.links()
@@ -564,9 +564,9 @@ class Endpoint:
             link.close(code, reason, now)
             self._dirty[link] = None
         for link in links:
-            self._on_ended(link, now)
+            self._on_link_ended(link, now)
 
-    def _on_ended(self, link: Link, now: float) -> None:
+    def _on_link_ended(self, link: Link, now: float) -> None:
         """Report the end of a link once, and remove the link when it is fully closed."""
         if link.state is LinkState.CLOSED:
             self._remove_link(link)
@@ -583,11 +583,11 @@ class Endpoint:
             self._reconnector.on_link_down(link, now)
 
     def _on_setup_failed(self, link: Link, now: float) -> None:
-        self._rejections.record(link, now)
+        self._rejections.record_failed_handshake(link, now)
         if not link.dialed or self._black_holes.is_replacement(link):
             return
         if link.policy.expected_peer not in self._by_peer:
-            self._events.append(self._rejections.dial_failed(link))
+            self._events.append(self._rejections.make_dial_failed_event(link))
         self._reconnector.on_dial_failed(link, now)
 
     def _remove_link(self, link: Link) -> None:
@@ -596,8 +596,8 @@ class Endpoint:
         del self._links[link]
         link.timer_at = None
         for lane, (sent, received, _) in link.traffic().items():
-            before = self._traffic[lane]
-            self._traffic[lane] = (before[0] + sent, before[1] + received)
+            before = self._closed_link_traffic[lane]
+            self._closed_link_traffic[lane] = (before[0] + sent, before[1] + received)
         if not link.dialed:
             self._acceptor.remove(link)
         for cid in link.connection_ids:
@@ -608,16 +608,16 @@ class Endpoint:
             link.release()
         except Exception:
             # An engine that has already failed may raise again here.
-            self._log_error()
+            self._record_internal_error()
 
     def _abort(self, link: Link, now: float) -> None:
         """Drop a link that raised an exception, without attempting to close it cleanly."""
-        self._log_error()
+        self._record_internal_error()
         link.state = LinkState.CLOSED
         link.close_reason = link.close_reason or "internal error"
-        self._on_ended(link, now)
+        self._on_link_ended(link, now)
 
-    def _log_error(self) -> None:
+    def _record_internal_error(self) -> None:
         self.counters.hard_dropped += 1
         if self.counters.hard_dropped <= MAX_TRACEBACKS:
             message = "a connection was dropped after an internal error"

@@ -73,7 +73,7 @@ class FrameReader:
         """
         if self._buffer:
             self._buffer += data
-            if not self._can_parse(self._buffer):
+            if not self._has_full_or_oversized_frame(self._buffer):
                 return []
             data = bytes(self._buffer)
             self._buffer.clear()
@@ -95,7 +95,7 @@ class FrameReader:
             self._buffer += data[offset:]
         return bodies
 
-    def _can_parse(self, buffer: bytearray) -> bool:
+    def _has_full_or_oversized_frame(self, buffer: bytearray) -> bool:
         prefix_bytes = 1 << (buffer[0] >> 6)
         if len(buffer) < prefix_bytes:
             return False

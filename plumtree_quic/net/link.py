@@ -161,9 +161,9 @@ class Link:
     _datagrams: deque[tuple[float, bytes]] = attrs.field(factory=deque)
     _datagram_expires_at: float = 0.0
     _next_ping_at: float = 0.0
-    _active_reported_at: float = 0.0
+    _peer_active_emitted_at: float = 0.0
     _reported_ack_at: float = 0.0
-    _expires_at: float = float("inf")
+    _cert_expires_at: float = float("inf")
     _liveness_deadline: float | None = None
     _liveness_sent_at: float = 0.0
     _close_recorded: bool = False
@@ -175,7 +175,7 @@ class Link:
         engine, settings, dialed = self.engine, self._settings, self.dialed
         self.state = LinkState.DIALING if dialed else LinkState.AWAITING_HELLO
         self.initial_host = self.address[0]
-        self._deadline = self._last_seen_at + settings.handshake_s
+        self._state_deadline = self._last_seen_at + settings.handshake_s
         self._mtu = MtuDiscovery(engine)
         self._receiving = ReceivingLanes(dialed=dialed)
         self._sending = sending = SendingLanes(engine, settings.lane_window, dialed=dialed)
@@ -276,8 +276,8 @@ class Link:
         """Enter the UP state after the peer's Hello has been accepted."""
         self._set_state(LinkState.UP)
         self.was_established = True
-        self._deadline = float("inf")
-        self._update_expiry(now)
+        self._state_deadline = float("inf")
+        self._update_cert_expiry(now)
         self._last_seen_at = now
         assert self.hello is not None
         max_size = min(self._settings.packet_bytes, self.hello.max_datagram_bytes)
@@ -292,14 +292,14 @@ class Link:
         """Close gracefully: once all queued data is acknowledged, or after `drain_s`."""
         if self.state is LinkState.UP:
             self._set_state(LinkState.DRAINING)
-            self._deadline = now + self._settings.drain_s
+            self._state_deadline = now + self._settings.drain_s
 
     def close_if_expired(self, now: float) -> None:
         """Close the link if either side's certificate has expired."""
         if self.state not in (LinkState.UP, LinkState.DRAINING):
             return
-        self._update_expiry(now)
-        if self._expires_at <= now:
+        self._update_cert_expiry(now)
+        if self._cert_expires_at <= now:
             self.close(CloseCode.CERT_EXPIRED, "certificate expired", now)
 
     def check_liveness(self, now: float) -> None:
@@ -379,7 +379,7 @@ class Link:
                 engine = event.engine
                 self.engine = self._sending.engine = self._mtu.engine = engine
                 self._peer = engine.peer_id
-                self._deadline = now + self._settings.hello_timeout_s
+                self._state_deadline = now + self._settings.hello_timeout_s
                 if self.state is LinkState.DIALING:
                     self._set_state(LinkState.AWAITING_HELLO)
             elif isinstance(event, StreamReset):
@@ -404,9 +404,9 @@ class Link:
         if (
             self.state is LinkState.UP
             and acked_at > self._reported_ack_at
-            and now - self._active_reported_at >= PEER_ACTIVE_INTERVAL_S
+            and now - self._peer_active_emitted_at >= PEER_ACTIVE_INTERVAL_S
         ):
-            self._reported_ack_at, self._active_reported_at = acked_at, now
+            self._reported_ack_at, self._peer_active_emitted_at = acked_at, now
             events.append(PeerActive(self, self.peer))
 
     def flush(self, now: float) -> None:
@@ -456,7 +456,7 @@ class Link:
         return [Writable(self, self.peer, lane) for lane in self._sending.pop_writable()]
 
     @property
-    def is_steady(self) -> bool:
+    def is_up_and_unblocked(self) -> bool:
         """Whether the link is up and unblocked, so that sending cannot have produced events."""
         return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_blocked
 
@@ -465,14 +465,14 @@ class Link:
     def next_deadline(self) -> float:
         """Return the time at which `advance` must next be called."""
         deadline = self.engine.get_timer()
-        due = min(self._deadline, self.resume_hello_at)
+        due = min(self._state_deadline, self.resume_hello_at)
         if deadline is not None:
             due = min(due, deadline)
         if self.state in (LinkState.UP, LinkState.DRAINING):
             last_seen_at, settings = self._last_seen_at, self._settings
             ping_at = max(last_seen_at + settings.ping_s, self._next_ping_at)
             due = min(due, ping_at, last_seen_at + settings.idle_s, self._mtu.probe_at)
-            due = min(due, self._expires_at)
+            due = min(due, self._cert_expires_at)
         if self._liveness_deadline is not None:
             due = min(due, self._liveness_deadline)
         return due
@@ -489,8 +489,8 @@ class Link:
             else:
                 # This process stalled, and the peer may have too. Repeat the check.
                 self.check_liveness(now)
-        if self._deadline <= now:
-            self._on_deadline(now)
+        if self._state_deadline <= now:
+            self._on_state_timeout(now)
         if self.state in (LinkState.UP, LinkState.DRAINING):
             if self._last_seen_at + self._settings.idle_s <= now:
                 self.close_code, self.close_reason = 0, "idle"
@@ -503,7 +503,7 @@ class Link:
                 self._mtu.probe(self.address[0], now)
             self.close_if_expired(now)
 
-    def _on_deadline(self, now: float) -> None:
+    def _on_state_timeout(self, now: float) -> None:
         match self.state:
             case LinkState.CLOSING:
                 self._set_state(LinkState.CLOSED)
@@ -518,12 +518,12 @@ class Link:
                 self.engine.close(error_code=CloseCode.GOING_AWAY, reason_phrase="Hello timeout")
                 self._start_closing(now)
 
-    def _update_expiry(self, now: float) -> None:
+    def _update_cert_expiry(self, now: float) -> None:
         peer_expiry = self.engine.peer_not_after
         our_expiry = self.policy.credentials.leaf.not_valid_after_utc
         assert peer_expiry is not None
         remaining = (min(peer_expiry, our_expiry) - self.policy.wall_clock()).total_seconds()
-        self._expires_at = now + max(0.0, remaining)
+        self._cert_expires_at = now + max(0.0, remaining)
 
     # --- incoming frames --------------------------------------------------------------------------
 
@@ -591,7 +591,7 @@ class Link:
 
     def _start_closing(self, now: float) -> None:
         self._set_state(LinkState.CLOSING)
-        self._deadline = now + self._settings.close_s
+        self._state_deadline = now + self._settings.close_s
 
     def _record_close(self, event: ConnectionTerminated) -> None:
         if self._close_recorded:

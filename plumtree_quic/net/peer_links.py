@@ -14,7 +14,7 @@ from plumtree_quic.net.link import CloseCode, Link, LinkState
 
 # Limit on a peer's links besides the active one; replacement links are exempt. It is generous
 # because a node may dial up to 16 addresses of a DNS name at once, all of which can be one peer.
-MAX_PEER_LINKS = 32
+MAX_LINKS_PER_PEER = 32
 
 
 @attrs.define
@@ -86,7 +86,7 @@ class PeerLinks:
             self._dirty[link] = None
         elif replaces and replaces in (older.link_id, older.hello.link_id):
             self._replace(group, link, now)
-        elif len(group.links()) > MAX_PEER_LINKS:
+        elif len(group.links()) > MAX_LINKS_PER_PEER:
             # Keep one identity from exhausting the endpoint's link limit.
             self._counters.links_over_pair += 1
             link.close(CloseCode.OVERLOADED, "too many links", now)
@@ -95,7 +95,7 @@ class PeerLinks:
             older.check_liveness(now)
             self._dirty[older] = None
 
-    def choose(self, group: LinkGroup, now: float) -> None:
+    def resolve_duplicates(self, group: LinkGroup, now: float) -> None:
         """Keep the active link or promote a candidate, once the liveness check has a result."""
         if group.active.state is not LinkState.UP or group.active.liveness_timed_out:
             self._fail_over(group, now)
@@ -110,7 +110,7 @@ class PeerLinks:
                 self._replace(group, link, now)
             else:
                 link.drain(now)
-                self._release_events(link)
+                self._emit_held_events(link)
                 group.draining.append(link)
                 self._dirty[link] = None
 
@@ -162,7 +162,7 @@ class PeerLinks:
         self._dirty[older] = self._dirty[link] = None
         assert link.hello is not None
         self._emit(LinkReplaced(link, link.peer, link.hello))
-        self._release_events(link)
+        self._emit_held_events(link)
         self._on_link_up(link, now)
         is_wanted = self._is_wanted(link.peer)
         if is_wanted != link.advertised_wanted:
@@ -193,10 +193,10 @@ class PeerLinks:
     def _emit_link_up(self, link: Link, now: float) -> None:
         assert link.hello is not None
         self._emit(LinkUp(link, link.peer, link.hello, link.address if link.dialed else None))
-        self._release_events(link)
+        self._emit_held_events(link)
         self._on_link_up(link, now)
 
-    def _release_events(self, link: Link) -> None:
+    def _emit_held_events(self, link: Link) -> None:
         link.announced = True
         for event in link.pop_held_events():
             self._emit(event)

@@ -3,7 +3,7 @@
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PROBES_PER_SIZE = 2
-MAX_LARGE_LOSSES = 3
+MAX_LARGE_PACKET_LOSSES = 3
 # Delays between probe attempts; the last one repeats. After a fallback to the base packet size,
 # probing resumes at the second-to-last delay (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
@@ -12,7 +12,7 @@ PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
 COMMON_MTUS = (1_500, 1_450, 1_400)
 IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 8
 # A probe's PING ID encodes its size. IDs below this one are reserved for other PINGs.
-_FIRST_UID = 1_000
+_FIRST_PROBE_UID = 1_000
 
 
 class MtuDiscovery:
@@ -64,7 +64,7 @@ class MtuDiscovery:
         if uid not in self._pending_uids:
             return
         self._pending_uids.discard(uid)
-        size = (uid - _FIRST_UID) // PROBES_PER_SIZE
+        size = (uid - _FIRST_PROBE_UID) // PROBES_PER_SIZE
         if size > self.current_size and self._pending_uids.isdisjoint(_probe_uids(size)):
             self.current_size = size
             self._baseline_losses = self.engine.large_losses
@@ -77,7 +77,7 @@ class MtuDiscovery:
         """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
         self._baseline_losses = min(self._baseline_losses, losses)
-        if losses - self._baseline_losses >= MAX_LARGE_LOSSES:
+        if losses - self._baseline_losses >= MAX_LARGE_PACKET_LOSSES:
             self.current_size = HANDSHAKE_PACKET_BYTES
             self.engine.set_packet_size(HANDSHAKE_PACKET_BYTES)
             self._attempts = len(PROBE_INTERVALS_S) - 1
@@ -85,5 +85,5 @@ class MtuDiscovery:
 
 
 def _probe_uids(size: int) -> range:
-    first = _FIRST_UID + size * PROBES_PER_SIZE
+    first = _FIRST_PROBE_UID + size * PROBES_PER_SIZE
     return range(first, first + PROBES_PER_SIZE)

@@ -8,14 +8,14 @@ import attrs
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.link import Link
-from plumtree_quic.net.rejections import is_cert_rejected, is_rejection
+from plumtree_quic.net.rejections import peer_rejected_our_cert, should_back_off
 from plumtree_quic.net.settings import NetSettings
 
-FIRST_REDIAL_S = (0.05, 0.5)  # range of the random delay after losing a link
+FIRST_REDIAL_DELAY_S = (0.05, 0.5)  # range of the random delay after losing a link
 # Both sides redial a lost link. To avoid simultaneous dials, the node with the larger ID waits an
 # extra random time: from the first range before a redial, from the second before the initial dial.
 LARGER_ID_DELAY_S = (0.5, 1.0)
-LARGER_ID_FIRST_DELAY_S = (0.05, 0.15)
+LARGER_ID_INITIAL_DIAL_DELAY_S = (0.05, 0.15)
 
 
 @attrs.define
@@ -63,7 +63,9 @@ class Reconnector:
         desired = self._desired[peer] = DesiredLink(tuple(addresses))
         if not is_connected:
             # Both sides usually discover each other at the same time.
-            delay_s = self._rng.uniform(*LARGER_ID_FIRST_DELAY_S) if self._local_id > peer else 0.0
+            delay_s = (
+                self._rng.uniform(*LARGER_ID_INITIAL_DIAL_DELAY_S) if self._local_id > peer else 0.0
+            )
             self._schedule_dial(desired, now + delay_s)
         return True
 
@@ -77,7 +79,7 @@ class Reconnector:
         self._desired.clear()
         self.next_dial_at = None
 
-    def dial_due(
+    def start_due_dials(
         self,
         dial: Callable[[Address, NodeId, float], Link],
         connected: Container[NodeId],
@@ -108,12 +110,12 @@ class Reconnector:
         desired = self._desired.get(link.peer)
         if desired is None:
             return
-        if is_rejection(link.close_code):
+        if should_back_off(link.close_code):
             # Count this as a failed dial: the link came up on our side, but was then rejected.
             delay_s = self._back_off(desired)
         else:
             desired.failures = 0
-            delay_s = self._rng.uniform(*FIRST_REDIAL_S)
+            delay_s = self._rng.uniform(*FIRST_REDIAL_DELAY_S)
         self._schedule_redial(link.peer, desired, delay_s, now)
 
     def on_dial_failed(self, link: Link, now: float) -> None:
@@ -124,7 +126,7 @@ class Reconnector:
             return
         desired.pending_dial = None
         delay_s = self._back_off(desired)
-        if is_cert_rejected(link):
+        if peer_rejected_our_cert(link):
             delay_s = max(delay_s, self._settings.rejected_backoff_s)
         self._schedule_redial(peer, desired, delay_s, now)
 
@@ -133,7 +135,7 @@ class Reconnector:
         initial_s, max_s = self._settings.redial_backoff_s
         delay_s = self._rng.uniform(0.0, min(max_s, initial_s * 2 ** min(desired.failures, 16)))
         desired.failures += 1
-        return max(delay_s, FIRST_REDIAL_S[0])
+        return max(delay_s, FIRST_REDIAL_DELAY_S[0])
 
     def _schedule_redial(
         self, peer: NodeId, desired: DesiredLink, delay_s: float, now: float

@@ -19,7 +19,7 @@ from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNSUPPORTED_KEY, Alert
 
-LINES_PER_MINUTE = 10
+MAX_LOG_LINES_PER_MINUTE = 10
 # Close reasons that peers compare verbatim, so they must not be reworded. The first means that only
 # one of the two nodes has message signing enabled; the second, that too many processes (instances)
 # share one certificate identity.
@@ -72,14 +72,14 @@ class Rejections:
 
     _local_id: NodeId
     _credentials: Callable[[], Credentials]
-    _handshake_s: float
+    _handshake_timeout_s: float
     _counters: Counters
     _emit: Callable[[Event], None]
     # Times of recent log lines, by event kind.
     _logged_at: dict[str, list[float]] = attrs.field(factory=dict)
     counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REJECTION_REASONS, 0))
 
-    def record(self, link: Link, now: float) -> None:
+    def record_failed_handshake(self, link: Link, now: float) -> None:
         """Count and log a link that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
@@ -88,7 +88,7 @@ class Rejections:
             if failure.reason == OWN_IDENTITY:
                 # The peer presented our own identity, so our key may have been copied. This event
                 # has its own rate limit, so a flood of other rejections cannot suppress it.
-                self._log_conflict(link, now)
+                self._log_identity_conflict(link, now)
             if self._may_log("handshake.rejected", now):
                 fields = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
                 self._log_rejection(link, fields | {"detail": _escape(failure.detail)})
@@ -100,15 +100,15 @@ class Rejections:
             self.counts["by_peer"] += 1
             if link.alert is not None and link.engine.peer_id == self._local_id:
                 # The peer runs an older release, which rejects any node that shares its identity.
-                self._log_conflict(link, now)
+                self._log_identity_conflict(link, now)
 
-    def log_limit(self, address: Address, limit: str, now: float) -> None:
+    def log_limit_hit(self, address: Address, limit: str, now: float) -> None:
         """Log that a connection from `address` was refused. `limit` names the limit it exceeded."""
         if self._may_log("limit.hit", now):
             fields: dict[str, object] = {"address": join_address(*address), "what": limit}
             self._emit(SecurityEvent("limit.hit", fields))
 
-    def _log_conflict(self, link: Link, now: float) -> None:
+    def _log_identity_conflict(self, link: Link, now: float) -> None:
         if self._may_log("identity.conflict", now):
             address = join_address(*link.address)
             self._emit(SecurityEvent("identity.conflict", {"address": address}))
@@ -123,17 +123,19 @@ class Rejections:
         """Return whether the rate limit allows another line of this kind, and count it if so."""
         recent = [time for time in self._logged_at.get(kind, ()) if time > now - 60.0]
         self._logged_at[kind] = recent
-        if len(recent) >= LINES_PER_MINUTE:
+        if len(recent) >= MAX_LOG_LINES_PER_MINUTE:
             return False
         recent.append(now)
         return True
 
-    def dial_failed(self, link: Link) -> DialFailed:
+    def make_dial_failed_event(self, link: Link) -> DialFailed:
         """Return the DialFailed event for `link`."""
-        peer, error = link.policy.expected_peer, self._explain(link)
-        return DialFailed(link.address, peer, error, is_cert_rejected(link), _is_incompatible(link))
+        peer, error = link.policy.expected_peer, self._make_dial_error(link)
+        return DialFailed(
+            link.address, peer, error, peer_rejected_our_cert(link), _is_incompatible(link)
+        )
 
-    def _explain(self, link: Link) -> PlumtreeError:
+    def _make_dial_error(self, link: Link) -> PlumtreeError:
         address = join_address(*link.address)
         failure = link.engine.failure
         if failure is not None:
@@ -192,7 +194,7 @@ class Rejections:
                 )
             case 0:  # no close code: the handshake timed out
                 return LinkError(
-                    f"no answer from {address} within {self._handshake_s:g} s: nothing is "
+                    f"no answer from {address} within {self._handshake_timeout_s:g} s: nothing is "
                     "listening there, or UDP is blocked"
                 )
         return LinkError(
@@ -200,12 +202,12 @@ class Rejections:
         )
 
 
-def is_cert_rejected(link: Link) -> bool:
+def peer_rejected_our_cert(link: Link) -> bool:
     """Whether the peer rejected our certificate with a TLS alert."""
     return link.alert in _CERTIFICATE_ALERTS
 
 
-def is_rejection(code: int) -> bool:
+def should_back_off(code: int) -> bool:
     """Whether to back off after this close code, since an immediate redial would fail too."""
     return code in _INCOMPATIBLE_CODES or code in _BACKOFF_CODES
 

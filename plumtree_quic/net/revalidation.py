@@ -23,7 +23,7 @@ from plumtree_quic.security.identity import CheckFailed, check_chain
 # An estimate of the time needed to replace the link.
 UNTRUSTED_GRACE_S = 10.0
 # The fraction of links that may be replaced concurrently (at least one).
-CONCURRENT_FRACTION = 0.05
+MAX_REPLACING_FRACTION = 0.05
 # The node with the larger ID delays its dial by a random time in this range, so that only one side
 # dials when both renew their certificates at once.
 LARGER_ID_DELAY_S = (0.5, 1.0)
@@ -56,9 +56,9 @@ class Revalidator:
     _allow_own_identity: bool
     _outdated: dict[NodeId, _Replacement] = attrs.field(factory=dict)
     # The monotonic and wall clock readings at the last check.
-    _clocks: tuple[float, datetime.datetime] | None = None
+    _last_clock_readings: tuple[float, datetime.datetime] | None = None
 
-    def policy(self, peer: NodeId | None) -> HandshakePolicy:
+    def make_handshake_policy(self, peer: NodeId | None) -> HandshakePolicy:
         """Return the policy for a new handshake with `peer`, or with any peer if None."""
         return HandshakePolicy(
             self._credentials(),
@@ -71,11 +71,11 @@ class Revalidator:
 
     def check_clock(self, now: float) -> SecurityEvent | None:
         """Return an event if the wall clock has jumped. Checks at most once per second."""
-        previous = self._clocks
+        previous = self._last_clock_readings
         if previous is not None and now < previous[0] + CLOCK_CHECK_INTERVAL_S:
             return None
         wall = self._wall_clock()
-        self._clocks = now, wall
+        self._last_clock_readings = now, wall
         if previous is None:
             return None
         jumped_s = (wall - previous[1]).total_seconds() - (now - previous[0])
@@ -117,14 +117,14 @@ class Revalidator:
         """Schedule replacements for the outdated links among `links`."""
         for link in links:
             if self.is_outdated(link):
-                self._schedule(link, now)
+                self._schedule_replacement(link, now)
 
     def on_link_up(self, link: Link, now: float) -> None:
         """Schedule a replacement if our credentials changed while `link` was being established."""
         if self._has_old_credentials(link):
-            self._schedule(link, now)
+            self._schedule_replacement(link, now)
 
-    def _schedule(self, link: Link, now: float) -> None:
+    def _schedule_replacement(self, link: Link, now: float) -> None:
         peer = link.peer
         delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._local_id > peer else 0.0
         close_at = now + UNTRUSTED_GRACE_S if self._trusted_path(link) is None else None
@@ -152,7 +152,7 @@ class Revalidator:
         """
         to_replace: list[Link] = []
         to_close: list[Link] = []
-        limit = max(1, int(len(links) * CONCURRENT_FRACTION))
+        limit = max(1, int(len(links) * MAX_REPLACING_FRACTION))
         by_peer = {link.peer: link for link in links}
         for peer, plan in tuple(self._outdated.items()):
             is_expired = plan.close_at is not None and plan.close_at <= now

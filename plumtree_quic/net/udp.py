@@ -31,9 +31,9 @@ DATAGRAMS_PER_WAKEUP = 64
 BUFFER_BYTES = 4 << 20
 MAX_UNSENT_DATAGRAMS = 1_024
 IPV4_MAPPED_PREFIX = "::ffff:"
-_DATAGRAM_BYTES = 65_535
+_READ_BUFFER_BYTES = 65_535
 _ANCILLARY_BYTES = 128
-_RETURN_ADDRESSES_CACHED = 1_024
+_RETURN_ADDRESS_CACHE_SIZE = 1_024
 # Linux's limits for UDP_SEGMENT.
 MAX_SEGMENTS = 64
 MAX_SEGMENTED_BYTES = 65_000
@@ -90,7 +90,7 @@ class UdpSocket:
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
         # per datagram would fragment the heap: a node whose broadcast message cache is full would
         # use 10% more memory.
-        self._read_buffer = memoryview(bytearray(_DATAGRAM_BYTES))
+        self._read_buffer = memoryview(bytearray(_READ_BUFFER_BYTES))
         self.dropped = 0
         self.delivers_batches = False
         # With GSO and GRO, Linux transfers many datagrams per system call (udp(7)). Other systems,
@@ -114,7 +114,7 @@ class UdpSocket:
     @property
     def address(self) -> Address:
         """The address to which the socket is bound."""
-        return _canonical(self._socket.getsockname())
+        return _normalize_address(self._socket.getsockname())
 
     @property
     def is_loopback(self) -> bool:
@@ -228,7 +228,7 @@ class UdpSocket:
             if destination is not None:
                 address = _return_address(address, destination)
             elif len(address) != 2:
-                address = _canonical(address)
+                address = _normalize_address(address)
             if segment_size >= total_bytes:
                 received.append((bytes(buffer[:total_bytes]), address))
                 continue
@@ -293,7 +293,7 @@ def reaches_socket(address: Address, bound: Address) -> bool:
         return False
 
 
-def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
+def _normalize_address(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
     """Normalize an address: unmap IPv4-mapped ones, and add the scope ID to link-local ones."""
     host, port = name[0], name[1]
     if host.startswith(IPV4_MAPPED_PREFIX) and "." in host:
@@ -303,10 +303,10 @@ def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
     return (host, port)
 
 
-@lru_cache(_RETURN_ADDRESSES_CACHED)
+@lru_cache(_RETURN_ADDRESS_CACHE_SIZE)
 def _return_address(sender: Any, destination: Ancillary) -> ReturnAddress:
-    address = ReturnAddress(_canonical(sender))
-    address.source = system.reply_from(destination)
+    address = ReturnAddress(_normalize_address(sender))
+    address.source = system.source_address_ancillary(destination)
     return address
 
 
@@ -330,7 +330,7 @@ def _describe_bind_error(error: OSError, host: str, port: int) -> str:
     return f"cannot bind {address}: {error.strerror or error}; give an IP address to listen on"
 
 
-def loopback_bytes(address: Address) -> int:
+def loopback_packet_bytes(address: Address) -> int:
     """Return the largest UDP payload to send from this loopback address.
 
     Some hosts configure the loopback interface with an Ethernet-sized MTU.

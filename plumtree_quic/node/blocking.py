@@ -155,7 +155,7 @@ def _wrap_subscribe(
     return _wrap(method, subscribe)
 
 
-def _signature_of(
+def _with_signature_of(
     constructor: Callable[Concatenate[Any, _P], None],
 ) -> Callable[[Callable[..., None]], "Callable[Concatenate[BlockingNode, _P], None]"]:
     return functools.wraps(constructor)
@@ -169,7 +169,7 @@ async def _next(items: AsyncIterator[_T]) -> _T:
     return await anext(items, _END)
 
 
-class _Wait(Protocol):
+class _BlockingRunner(Protocol):
     """Runs a coroutine on the node's event loop and blocks until it completes."""
 
     def __call__(self, coro: Coroutine[Any, Any, _T], /) -> _T: ...
@@ -199,7 +199,7 @@ class BlockingReceipt(NotPicklable):
     """
 
     _receipt: Receipt
-    _wait: _Wait = attrs.field(eq=False)
+    _wait: _BlockingRunner = attrs.field(eq=False)
 
     @property
     def id(self) -> MessageId:
@@ -231,7 +231,7 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
     def __init__(
         self,
         subscription: _SubscriptionProtocol[_T],
-        wait: _Wait,
+        wait: _BlockingRunner,
         *,
         manual_ack: bool,
         on_gap: Callable[[], object] | None = None,
@@ -345,7 +345,7 @@ class BlockingNode(NotPicklable):
     # The loop on which `start` starts a node that has no background thread.
     _loop: asyncio.AbstractEventLoop | None = None
 
-    @_signature_of(Node.__init__)
+    @_with_signature_of(Node.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._node = Node(*args, **kwargs)
 

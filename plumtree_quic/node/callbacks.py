@@ -13,7 +13,7 @@ from contextvars import Context
 from types import CodeType, FunctionType
 
 from plumtree_quic.api.delegate import Delegate
-from plumtree_quic.api.message import Message, open_messages
+from plumtree_quic.api.message import Message, decode_messages
 from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError, quote
 from plumtree_quic.ids import NodeId
@@ -79,7 +79,7 @@ class Callbacks:
     def accepts_all(self, bundle: Bundle, origin: NodeId) -> bool:
         """Return whether `Delegate.validate` accepts every message in the bundle."""
         try:
-            messages = open_messages(bundle, origin, 0, time.monotonic())
+            messages = decode_messages(bundle, origin, 0, time.monotonic())
         except WireError:
             return False
         return all(self.accepts(message) for message in messages)

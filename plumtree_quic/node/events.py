@@ -39,7 +39,7 @@ logger = logging.getLogger("plumtree_quic")
 members_logger = logging.getLogger("plumtree_quic.members")
 
 # The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
-MAX_EVENTS = 1_024
+MAX_BUFFERED_EVENTS = 1_024
 
 # The membership and flow control events that are also logged: (log event name, level, message).
 _LOGGED_EVENTS = {
@@ -95,7 +95,7 @@ class Events:
         self._callbacks.call(kind, node_id)
         if self._queues:
             detail = {} if record is None else {"data": wire.read_data(record.meta)}
-            self._publish(kind, node_id, detail)
+            self._enqueue(kind, node_id, detail)
 
     def emit_effect(self, effect: Effect, node_id_of: Callable[[MemberKey], NodeId | None]) -> None:
         """Emit a membership or tree event from the protocol core."""
@@ -135,7 +135,7 @@ class Events:
         extra = {"event": "loss", "reason": loss.reason, "count": loss.count}
         logger.log(level, "%s (%d)", loss.what, loss.count, extra=extra)
         self._callbacks.call("on_loss", loss)
-        self._publish("on_loss", None, attrs.asdict(loss))
+        self._enqueue("on_loss", None, attrs.asdict(loss))
 
     def emit_security(self, kind: str, fields: dict[str, object]) -> None:
         """Emit a security event, rate-limited per source and kind."""
@@ -151,7 +151,7 @@ class Events:
         level = logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING
         logger.log(level, "security event: %s (%s)", kind, details, extra={"event": kind, **extra})
         self._callbacks.call("on_security_event", kind, fields)
-        self._publish("on_security_event", None, dict(fields, kind=kind))
+        self._enqueue("on_security_event", None, dict(fields, kind=kind))
 
     def reset(self) -> None:
         """Reset the state for a restart of the node."""
@@ -166,7 +166,7 @@ class Events:
 
     async def read(self) -> AsyncGenerator[ClusterEvent, None]:
         """Yield the events that occur from now on. See `Node.events`."""
-        queue: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
+        queue: deque[ClusterEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
         self._queues.append(queue)
         try:
             while queue or not self._is_closed:
@@ -195,7 +195,7 @@ class Events:
             "fell_behind": counts["on_fell_behind"],
         }
 
-    def _publish(self, kind: str, node_id: NodeId | None, detail: Mapping[str, object]) -> None:
+    def _enqueue(self, kind: str, node_id: NodeId | None, detail: Mapping[str, object]) -> None:
         event = ClusterEvent(kind, node_id, time.monotonic(), detail)
         for queue in self._queues:
             queue.append(event)

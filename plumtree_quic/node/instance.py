@@ -75,7 +75,7 @@ class InstanceSlot:
         return resources
 
 
-def next_ports(port: int) -> range:
+def candidate_ports(port: int) -> range:
     """Return the ports to try: `port` and the next 15, or just 0 for an ephemeral port."""
     return range(port, min(port + MAX_PORTS, 65_536)) if port else range(1)
 
@@ -94,7 +94,7 @@ def bind_first_free(listen: Address, advertise: str | None) -> tuple[socket.sock
     so only the `listen` port is tried. Raises LinkError.
     """
     host, port = listen
-    ports = next_ports(port)
+    ports = candidate_ports(port)
     if advertise is not None:
         advertised_host, advertised_port = parse_address(advertised_address(advertise, port))
         if advertised_port == port:

@@ -21,7 +21,7 @@ logger = logging.getLogger("plumtree_quic")
 # After the first seed responds, wait this long for the others.
 OTHER_SEEDS_WAIT_S = 0.05
 # If a seed is a live member whose last handshake was rejected, `join` waits this long for a retry.
-RETRY_S = 1.0
+HANDSHAKE_RETRY_WAIT_S = 1.0
 # If no seed responds for this long, the node assumes it is the first of its cluster. Nodes started
 # together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
 # a second for a response to the last one.
@@ -34,8 +34,8 @@ POLL_INTERVAL_S = 0.25
 # How long a request waits for the member list while the node is joining.
 MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
-SILENT_WARNING_S = 10.0
-MAX_SILENT_LOGGED = 10
+UNRESPONSIVE_SEEDS_WARNING_S = 10.0
+MAX_LOGGED_SEEDS = 10
 
 
 @attrs.define(eq=False)
@@ -59,12 +59,12 @@ class Joiner:
         other_seeds = self._dial(seeds)
         if not other_seeds:
             return 0
-        self._status.is_joining = True
+        self._status.has_join_started = True
         started_at = time.monotonic()
         give_up_at = started_at + FIRST_NODE_WAIT_S
         try:
             async with asyncio.timeout(timeout_s):
-                while not self._has_response(other_seeds):
+                while not self._has_seed_response(other_seeds):
                     # Dialing may reveal that a seed's name resolves to this node.
                     may_be_first = not self._state.driver().dialer.self_seeds.isdisjoint(seeds)
                     if may_be_first and time.monotonic() >= give_up_at:
@@ -80,9 +80,9 @@ class Joiner:
                 f"({len(other_seeds)} seeds tried){hint}; retrying in the background"
             )
         finally:
-            self._status.has_joined = True
+            self._status.has_join_finished = True
         await asyncio.sleep(OTHER_SEEDS_WAIT_S)
-        retry_until = time.monotonic() + RETRY_S
+        retry_until = time.monotonic() + HANDSHAKE_RETRY_WAIT_S
         deadline = inf if timeout_s is None else started_at + timeout_s
         # The node must be ready when this returns, so also wait for the member list.
         while (now := time.monotonic()) < deadline and (
@@ -113,7 +113,7 @@ class Joiner:
             driver.dialer.drop_seed(seed)
         return other_seeds
 
-    def _has_response(self, other_seeds: Sequence[str]) -> bool:
+    def _has_seed_response(self, other_seeds: Sequence[str]) -> bool:
         """Return whether a seed or a former neighbor responded, or this node is the only seed."""
         driver = self._state.driver()
         dialer = driver.dialer
@@ -127,7 +127,7 @@ class Joiner:
         """Start the automatic join, if any. If this returns True, await `wait_for_seeds`."""
         if not self.is_automatic or not self._dial(self._seeds):
             return False
-        self._status.is_joining = True
+        self._status.has_join_started = True
         return True
 
     async def wait_for_seeds(self) -> None:
@@ -135,10 +135,10 @@ class Joiner:
 
         The timeout starts once all seed names are resolved. Dialing continues afterward.
         """
-        other_seeds = self._without_own(self._seeds)
+        other_seeds = self._without_own_addresses(self._seeds)
         deadline = time.monotonic() + SEED_TIMEOUT_S
         try:
-            while not (self._has_response(other_seeds) and self._can_send(other_seeds)):
+            while not (self._has_seed_response(other_seeds) and self._can_send(other_seeds)):
                 dialer, now = self._state.driver().dialer, time.monotonic()
                 if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(other_seeds):
                     deadline = now + SEED_TIMEOUT_S
@@ -147,7 +147,7 @@ class Joiner:
                 await self._state.peer_waiters.wait(min(deadline - now, POLL_INTERVAL_S))
             await asyncio.sleep(OTHER_SEEDS_WAIT_S)
         finally:
-            self._status.has_joined = True
+            self._status.has_join_finished = True
             self._state.peer_waiters.wake()
 
     async def wait_for_members(self, condition: Callable[[], bool]) -> None:
@@ -156,7 +156,7 @@ class Joiner:
         auto_join = self.is_automatic and bool(self._seeds)
         while time.monotonic() < deadline:
             core, status = self._state.driver().core, self._status
-            is_joining = auto_join and status.is_joining and not status.has_joined
+            is_joining = auto_join and status.has_join_started and not status.has_join_finished
             if condition() or not (is_joining or (core.peers() and not core.is_synced)):
                 return
             await self._state.peer_waiters.wait(POLL_INTERVAL_S)
@@ -165,9 +165,11 @@ class Joiner:
     def never_connected(self) -> bool:
         """Whether this node has dialed other seeds but has never had a link."""
         driver = self._state.driver()
-        return not driver.counters.links_up and bool(self._without_own(driver.dialer.seeds))
+        return not driver.counters.links_up and bool(
+            self._without_own_addresses(driver.dialer.seeds)
+        )
 
-    def _without_own(self, seeds: Iterable[str]) -> list[str]:
+    def _without_own_addresses(self, seeds: Iterable[str]) -> list[str]:
         driver = self._state.driver()
         own_addresses = {driver.signer.address, *driver.dialer.self_seeds}
         return [seed for seed in dict.fromkeys(seeds) if seed not in own_addresses]
@@ -183,7 +185,7 @@ class Joiner:
 
     def tick(self) -> None:
         """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S. Called once a second."""
-        if time.monotonic() - self._started_at >= SILENT_WARNING_S:
+        if time.monotonic() - self._started_at >= UNRESPONSIVE_SEEDS_WARNING_S:
             self.log_silent_seeds()
 
     def log_silent_seeds(self) -> None:
@@ -192,11 +194,11 @@ class Joiner:
             return
         self._has_warned = True
         driver = self._state.driver()
-        other_seeds = self._without_own(self._seeds)
+        other_seeds = self._without_own_addresses(self._seeds)
         if self.is_automatic:
             silent = [seed for seed in other_seeds if not driver.core.seeds.count_reached([seed])]
             if silent:
-                shown, errors = silent[:MAX_SILENT_LOGGED], driver.dialer.seed_errors
+                shown, errors = silent[:MAX_LOGGED_SEEDS], driver.dialer.seed_errors
                 details = [_with_reason(seed, errors.get(seed)) for seed in shown]
                 logger.warning(
                     "no response from %d of %d seeds: %s",

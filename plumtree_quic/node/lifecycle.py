@@ -18,7 +18,7 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction, check_store
-from plumtree_quic.concurrency.fork import OpenResource, disown, watch
+from plumtree_quic.concurrency.fork import OpenResource, disown, register_fork_hook
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.config import PlumtreeConfig
@@ -136,10 +136,10 @@ class Lifecycle:
         self.before_request: Callable[[], Awaitable[None]] | None = None
         self.can_restart = False
         self.context = Context()
-        self._reading_crls: asyncio.Future[None] | None = None
+        self._crl_read: asyncio.Future[None] | None = None
         # Registrations made before startup, and after shutdown. `successor` replays both lists.
-        self._registered: list[Registration] = []
-        self._registered_next: list[Registration] = []
+        self._registered_before_start: list[Registration] = []
+        self._registered_after_close: list[Registration] = []
         slot = InstanceSlot(self._advertise, self._state_dir)
         state = self.state = NodeState(self._quic.node_id, slot, self._store)
         max_bytes = self._config.max_message_size
@@ -152,11 +152,11 @@ class Lifecycle:
             self._reloader,
             self.metadata,
             self.on_security_event,
-            self._wait_for_join,
+            self._wait_while_joining,
         )
         absence = AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2))
         self.subscribers = Subscribers(self.subscribe, self._callbacks, self._signal_gap, absence)
-        watch(self, self._after_fork)
+        register_fork_hook(self, self._after_fork)
 
     def set_instance(self, instance: str | None) -> None:
         """Set the instance name. Must be called before `start`."""
@@ -171,9 +171,9 @@ class Lifecycle:
         lifecycle.set_instance(self.instance)
         # An application may register the same functions again before each start, so the newer
         # registration replaces the older one.
-        replaced = [key for key, _ in self._registered_next]
-        retained = [entry for entry in self._registered if entry[0] not in replaced]
-        for key, add in (*retained, *self._registered_next):
+        replaced = [key for key, _ in self._registered_after_close]
+        retained = [entry for entry in self._registered_before_start if entry[0] not in replaced]
+        for key, add in (*retained, *self._registered_after_close):
             lifecycle.register(key, add)
         return lifecycle
 
@@ -185,15 +185,15 @@ class Lifecycle:
         state = self.state
         state.check_loop()
         if self.can_restart and state.closed.is_set():
-            self._registered_next.append((key, add))
+            self._registered_after_close.append((key, add))
             return
         if state.phase == "closed" or state.conflict is not None:
             self.running()  # raises NodeClosed or IdentityConflict
         add(self)
         if state.phase == "new":
-            self._registered.append((key, add))
+            self._registered_before_start.append((key, add))
 
-    def _wait_for_join(self, condition: Callable[[], bool]) -> Awaitable[None]:
+    def _wait_while_joining(self, condition: Callable[[], bool]) -> Awaitable[None]:
         if self.before_request is not None:
             return self.before_request()
         return self.running().joiner.wait_for_members(condition)
@@ -378,10 +378,10 @@ class Lifecycle:
                 # Use a timeout: even if the disk hangs, the checks below must detect stale CRLs.
                 await asyncio.wait([self.read_crls()], timeout=CHECK_INTERVAL_S)
             for check in (
-                delivery.pull,
+                delivery.retry_store_reads,
                 delivery.expire_chunks,
                 lambda: self.subscribers.on_losses(status.report_losses()),
-                status.log_lost_members,
+                status.log_partition_changes,
                 status.sample,
                 parts.joiner.tick,
                 lambda: parts.driver.leases.expire(time.monotonic()),
@@ -396,9 +396,9 @@ class Lifecycle:
 
     def read_crls(self) -> asyncio.Future[None]:
         """Read and verify the CRLs in a thread, or return the read already in progress."""
-        if self._reading_crls is None or self._reading_crls.done():
-            self._reading_crls = in_thread(self._quic.read_crls, "crl-reader")
-        return self._reading_crls
+        if self._crl_read is None or self._crl_read.done():
+            self._crl_read = in_thread(self._quic.read_crls, "crl-reader")
+        return self._crl_read
 
     def _reload_files(self) -> None:
         self._emit_security_events(self._reloader.poll(self.state.driver()))

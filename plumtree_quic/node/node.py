@@ -35,8 +35,17 @@ from plumtree_quic.api.subscribe import (
     Topics,
     WhenFull,
 )
-from plumtree_quic.concurrency.fork import NotPicklable, OpenResource, is_disowned, watch
-from plumtree_quic.concurrency.user_code import check_decorated, check_handler_decorated, name_of
+from plumtree_quic.concurrency.fork import (
+    NotPicklable,
+    OpenResource,
+    is_disowned,
+    register_fork_hook,
+)
+from plumtree_quic.concurrency.user_code import (
+    check_handler_decorator,
+    check_subscriber_decorator,
+    name_of,
+)
 from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.config.addresses import (
     advertised_address,
@@ -48,7 +57,7 @@ from plumtree_quic.config.arguments import (
     Payload,
     check_bytes,
     check_count,
-    check_instance,
+    check_isinstance,
     check_methods,
     check_node_id,
     check_path,
@@ -166,10 +175,10 @@ class Node(NotPicklable):
         from plumtree_quic.security.credentials import QuicConfig
         from plumtree_quic.security.policy import Policy
 
-        self._quic = check_instance("quic", quic, QuicConfig, "a QuicConfig")
+        self._quic = check_isinstance("quic", quic, QuicConfig, "a QuicConfig")
         if config is None:
             config = PlumtreeConfig()
-        self.config = check_instance("config", config, PlumtreeConfig, "a PlumtreeConfig")
+        self.config = check_isinstance("config", config, PlumtreeConfig, "a PlumtreeConfig")
         if store is not None:
             check_methods("store", store, MessageStore, "a SqliteStore or a MemoryStore")
         spans = None
@@ -206,7 +215,7 @@ class Node(NotPicklable):
         self._lifecycle.set_instance(instance)
         self._lifecycle.seeds, self._lifecycle.auto_join = seeds, True
         self._service = AdminService()
-        watch(self, self._after_fork)
+        register_fork_hook(self, self._after_fork)
 
     @classmethod
     def from_env(
@@ -248,7 +257,9 @@ class Node(NotPicklable):
         Raises:
             ConfigError: see `from_env`.
         """
-        local = check_instance("settings", settings, Settings, "the result of Settings.read()").node
+        local = check_isinstance(
+            "settings", settings, Settings, "the result of Settings.read()"
+        ).node
         from plumtree_quic.security.credentials import QuicConfig
 
         quic = QuicConfig.from_settings(settings)
@@ -720,7 +731,7 @@ class Node(NotPicklable):
             LocalProtocolError, StoreError: see `subscribe`. Raised only if the node is running.
             NodeClosed: the node has been shut down.
         """
-        check_decorated("node", topic)
+        check_subscriber_decorator("node", topic)
         options = SubscribeOptions.parse(
             topic=topic, own=own, order=order, since=since, ack=ack, name=name
         )
@@ -948,7 +959,7 @@ class Node(NotPicklable):
             ConfigError: the name is already registered, or an argument is invalid.
             NodeClosed: the node has been shut down.
         """
-        check_handler_decorated(name)
+        check_handler_decorator(name)
 
         def add(function: _F) -> _F:
             self._lifecycle.register(
@@ -1110,14 +1121,14 @@ def driver_of(node: Node) -> "Driver | None":
     return node._lifecycle.state.started_driver
 
 
-def service_of(node: Node) -> AdminService:
+def admin_service_of(node: Node) -> AdminService:
     """Return the state of the node's admin servers."""
     return node._service
 
 
-def wait_for_clients(node: Node, is_busy: Callable[[], bool]) -> None:
+def wait_for_clients_on_shutdown(node: Node, is_busy: Callable[[], bool]) -> None:
     """Make a graceful shutdown wait for local clients while `is_busy` returns True."""
-    node._lifecycle.state.drain_clients = is_busy
+    node._lifecycle.state.are_clients_busy = is_busy
 
 
 def abort(node: Node) -> None:
@@ -1130,7 +1141,7 @@ def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:
     return node._lifecycle.state.loop
 
 
-def unsettled_except(node: Node, crashed: Collection[str]) -> list[str]:
+def unsettled_reasons(node: Node, crashed: Collection[str]) -> list[str]:
     """Like `Node.unsettled`, but expect the nodes named in `crashed` to have failed."""
     return node._lifecycle.running().status.unsettled(crashed)
 
@@ -1168,7 +1179,9 @@ def state_dir_of(node: Node) -> Path | None:
     return None if state_dir is None else state_dir.path
 
 
-def subscribe_to(node: Node, options: SubscribeOptions) -> Subscription | OrderedSubscription:
+def subscribe_with_options(
+    node: Node, options: SubscribeOptions
+) -> Subscription | OrderedSubscription:
     """Like `Node.subscribe`, but on behalf of the local user `options.uid`."""
     return node._checked_lifecycle().subscribe(options)
 

@@ -64,19 +64,19 @@ class Reloader:
             self.policy = Policy.from_toml(self._policy_text, str(self._policy_path), quic.node_id)
         self.generation = 0
         self.revocation_reason = ""
-        self._expiry_reported: set[int] = set()
+        self._reported_expiry_warnings: set[int] = set()
         self._stale_crls: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
         # The file state seen at the last poll, and the state that was last rejected.
         self._file_state: object = None
         self._rejected_file_state: object = None
         self._last_policy_read = ("", "")
-        self._files_error = self._policy_error = ""
+        self._credentials_error = self._policy_error = ""
 
     @property
     def disk_error(self) -> str:
         """Why a file currently on disk is unusable, or "". Its previous version stays in use."""
-        return "; ".join(filter(None, (self._files_error, self._policy_error)))
+        return "; ".join(filter(None, (self._credentials_error, self._policy_error)))
 
     @property
     def digest(self) -> bytes:
@@ -120,11 +120,11 @@ class Reloader:
         self._file_state, problem = self._quic.poll(before, partial(_check_record_size, driver))
         yield from self._apply_credentials(driver)
         if not problem:
-            self._files_error, self._rejected_file_state = "", None
+            self._credentials_error, self._rejected_file_state = "", None
         elif self._file_state == before:
             # Report only if the files are unchanged since the last poll. A renewal writes the
             # certificate and the key separately, so a single poll may see a mismatched pair.
-            self._files_error = problem
+            self._credentials_error = problem
             is_reported = problem in self._quic.credentials.revocation.problems
             if self._rejected_file_state != self._file_state and not is_reported:
                 yield "credentials.refused", {"reason": problem}
@@ -141,7 +141,7 @@ class Reloader:
         if credentials.generation == self.generation:
             return
         self.generation = credentials.generation
-        self._expiry_reported.clear()
+        self._reported_expiry_warnings.clear()
         self._crl_warnings.clear()
         yield (
             "credentials.rotated",
@@ -188,7 +188,7 @@ class Reloader:
         """Revalidate all peers when a CRL becomes stale or fresh. Report each problem once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
-        unknown_reasons = tuple(driver.keys.unknown_reasons)
+        unknown_reasons = tuple(driver.keys.unknown_status_reasons)
         if stale != self._stale_crls:
             self._stale_crls = stale
             driver.revalidate()
@@ -210,8 +210,8 @@ class Reloader:
         remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
         window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
         crossed_s = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
-        if crossed_s and crossed_s[-1] not in self._expiry_reported:
-            self._expiry_reported.update(crossed_s)
+        if crossed_s and crossed_s[-1] not in self._reported_expiry_warnings:
+            self._reported_expiry_warnings.update(crossed_s)
             expiry = {"not_after": not_after.isoformat(), "left_s": int(remaining_s)}
             yield "cert.expiring", {"node_id": self._quic.node_id, **expiry}
 

@@ -51,12 +51,12 @@ MAX_LEAVE_WAIT = 0.25
 MAX_GOAWAY_WAIT = 0.1
 MAX_CALLER_WAIT = 0.1
 
-POLL_S = 0.005
+POLL_INTERVAL_S = 0.005
 # How long `shutdown` waits for the final write of the known peers.
-PEERS_LAST_WRITE_S = 1.0
+PEERS_WRITE_TIMEOUT_S = 1.0
 # How long a message in flight is assumed to queue at the publisher and relays. Step 2 waits for
 # this plus one round trip.
-IN_FLIGHT_S = 0.05
+QUEUING_DELAY_S = 0.05
 
 
 @attrs.define(eq=False)
@@ -81,8 +81,8 @@ class Shutdown:
     has_cancelled_main: bool = False
     _started_at: float = inf
     _left_at: float | None = None
-    _leaving: asyncio.Task[None] | None = None
-    _closing: asyncio.Task[None] | None = None
+    _leave_task: asyncio.Task[None] | None = None
+    _close_task: asyncio.Task[None] | None = None
     # The first store offset that was not delivered to subscribers.
     _resume_offset: int | None = None
     _is_flushed: bool = False
@@ -97,14 +97,14 @@ class Shutdown:
     async def drain(self) -> bool:
         """See `Node.drain`."""
         with self._exempt_caller():
-            if (stopping := self._leaving or self._closing) is not None:
+            if (stopping := self._leave_task or self._close_task) is not None:
                 await asyncio.wait([stopping])
                 return self._is_flushed
             started_at = time.monotonic()
             self._stop_accepting_work()
             try:
                 deadline = started_at + MAX_HANDLERS_WAIT * self._timeout_s
-                await self._wait(self._has_busy_handlers, deadline)
+                await self._wait_while(self._has_busy_handlers, deadline)
                 self._rpc.handlers.log_unanswered(self._should_wait_for)
             finally:
                 self._state.accepts_broadcasts = False
@@ -114,29 +114,29 @@ class Shutdown:
         """See `Node.leave`."""
         self._cancel_main(current_call.get())
         with self._exempt_caller():
-            if self._leaving is None and self._closing is None:
+            if self._leave_task is None and self._close_task is None:
                 self._stop_accepting_work()
                 self._started_at = time.monotonic()
-                self._leaving = asyncio.create_task(self._leave(), name="leave")
-                self._leaving.add_done_callback(self._on_left)
-            await _await_shielded(self._leaving or self._closing)
+                self._leave_task = asyncio.create_task(self._leave(), name="leave")
+                self._leave_task.add_done_callback(self._on_left)
+            await _await_shielded(self._leave_task or self._close_task)
 
     async def close(self) -> None:
         """See `Node.shutdown`."""
         self._cancel_main(current_call.get())
         with self._exempt_caller():
-            if self._closing is None:
+            if self._close_task is None:
                 self._stop_accepting_work()
                 self._started_at = min(self._started_at, time.monotonic())
                 if self._left_at is not None:
                     # The time between `leave` and this call does not count.
                     self._started_at += time.monotonic() - self._left_at
-                self._closing = asyncio.create_task(self._close(), name="shutdown")
+                self._close_task = asyncio.create_task(self._close(), name="shutdown")
             try:
-                await _await_shielded(self._closing)
+                await _await_shielded(self._close_task)
             finally:
                 # A closing event loop may have cancelled the task before it ever ran.
-                if self._closing.done() and self._state.phase != "closed":
+                if self._close_task.done() and self._state.phase != "closed":
                     self._is_interrupted = True
                     await self._release()
 
@@ -146,10 +146,10 @@ class Shutdown:
         self._started_at = min(self._started_at, time.monotonic())
         self._subscribers.stop()
         self._cancel_main(None)
-        if self._leaving is not None:
-            self._leaving.cancel()
-        if self._closing is None:
-            self._closing = asyncio.create_task(self._close(), name="shutdown")
+        if self._leave_task is not None:
+            self._leave_task.cancel()
+        if self._close_task is None:
+            self._close_task = asyncio.create_task(self._close(), name="shutdown")
 
     async def wait_closed(self) -> None:
         """See `Node.wait_closed`."""
@@ -162,12 +162,12 @@ class Shutdown:
         await asyncio.sleep(0)  # Yield, so that an eager task factory cannot run this inline.
         await self._finish_handlers()
         await self._finish_subscribers()
-        self._is_flushed = await self._flush(self._wait_limit(MAX_FLUSH_WAIT, FLUSH_DEADLINE))
+        self._is_flushed = await self._flush(self._wait_deadline(MAX_FLUSH_WAIT, FLUSH_DEADLINE))
         driver = self._driver
         if self._joiner.is_automatic and not driver.counters.links_up:
             self._joiner.log_silent_seeds()
         driver.leave()
-        await self._wait_for_peers(self._wait_limit(MAX_LEAVE_WAIT, CLOSE_DEADLINE))
+        await self._wait_for_acks(self._wait_deadline(MAX_LEAVE_WAIT, CLOSE_DEADLINE))
 
     def _on_left(self, task: asyncio.Task[None]) -> None:
         self._left_at = time.monotonic()
@@ -182,15 +182,15 @@ class Shutdown:
 
         try:
             await asyncio.sleep(0)  # as in `_leave`
-            if self._leaving is None:
+            if self._leave_task is None:
                 self._rpc.handlers.close([call for call, _ in self._callers])
                 await self._finish_subscribers()
             else:
-                await asyncio.wait([self._leaving])
-            await self._wait(self._has_running_work, self._deadline(CLOSE_DEADLINE))
+                await asyncio.wait([self._leave_task])
+            await self._wait_while(self._has_running_work, self._deadline(CLOSE_DEADLINE))
             if self._rpc.handlers.names:
-                await self._wait(
-                    has_calls_in_flight, self._wait_limit(MAX_GOAWAY_WAIT, CLOSE_DEADLINE)
+                await self._wait_while(
+                    has_calls_in_flight, self._wait_deadline(MAX_GOAWAY_WAIT, CLOSE_DEADLINE)
                 )
         except asyncio.CancelledError:
             self._is_interrupted = True
@@ -215,12 +215,14 @@ class Shutdown:
     async def _finish_handlers(self) -> None:
         """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
         deadline = self._deadline(BACKLOG_DEADLINE)
-        await self._wait(lambda: self._has_busy_handlers() or self._is_main_busy(), deadline)
+        await self._wait_while(lambda: self._has_busy_handlers() or self._is_main_busy(), deadline)
         if self._subscribers:
             # Also deliver messages that are in flight, or accepted but not yet delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
-            await self._wait(lambda: rtt_s, min(self._started_at + rtt_s + IN_FLIGHT_S, deadline))
-            await self._wait(self._queued_before_join, deadline)
+            await self._wait_while(
+                lambda: rtt_s, min(self._started_at + rtt_s + QUEUING_DELAY_S, deadline)
+            )
+            await self._wait_while(self._join_buffer_count, deadline)
             await self._driver.drain.wait_until_stored(deadline - time.monotonic())
 
     async def _finish_subscribers(self) -> None:
@@ -231,19 +233,21 @@ class Shutdown:
         )
         self._subscribers.close()
         deadline = self._deadline(BACKLOG_DEADLINE)
-        await self._wait(lambda: self._state.drain_clients() or self._has_running_work(), deadline)
+        await self._wait_while(
+            lambda: self._state.are_clients_busy() or self._has_running_work(), deadline
+        )
         self._subscribers.stop()
         self._rpc.handlers.reject_waiting()
-        await self._wait(self._has_running_work, self._deadline(WORK_DEADLINE))
+        await self._wait_while(self._has_running_work, self._deadline(WORK_DEADLINE))
         self._rpc.handlers.log_unanswered(self._should_wait_for)
         self._state.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
         """Step 3. Return whether every accepted broadcast has reached the peers and the store."""
-        await self._wait(self._queued_before_join, deadline)
+        await self._wait_while(self._join_buffer_count, deadline)
         if not self._state.is_live():
             return False
-        is_flushed = await self._wait_for_peers(deadline)
+        is_flushed = await self._wait_for_acks(deadline)
         return is_flushed and self._state.is_live() and not self._unreplicated_count()
 
     async def _release(self) -> None:
@@ -251,8 +255,8 @@ class Shutdown:
         state, driver = self._state, self._driver
         self._log_unsent()
         state.phase = "closed"
-        if self._leaving is not None:
-            self._leaving.cancel()
+        if self._leave_task is not None:
+            self._leave_task.cancel()
         callers = [call for call, _ in self._callers]
         self._rpc.handlers.close(callers)
         self._subscribers.cancel(callers)
@@ -278,7 +282,7 @@ class Shutdown:
                         await _poll(self._has_running_work, deadline)
                     self._log_unfinished()
                     if state.peers_writer is not None:
-                        remaining_s = min(PEERS_LAST_WRITE_S, deadline - time.monotonic())
+                        remaining_s = min(PEERS_WRITE_TIMEOUT_S, deadline - time.monotonic())
                         await wait_shielded(state.peers_writer.task, remaining_s)
                 finally:
                     state.slot.release()
@@ -339,7 +343,7 @@ class Shutdown:
 
     # --- accepted broadcasts --------------------------------------------------------------------
 
-    def _queued_before_join(self) -> int:
+    def _join_buffer_count(self) -> int:
         join_buffer = self._broadcaster.join_buffer
         return 0 if join_buffer is None else join_buffer.pending
 
@@ -347,9 +351,9 @@ class Shutdown:
         """Return the number of broadcasts that no peer has because the node never joined."""
         is_alone = self._state.conflict is None and self._joiner.never_connected
         accepted = self._driver.counters.messages_accepted if is_alone else 0
-        return self._queued_before_join() + accepted
+        return self._join_buffer_count() + accepted
 
-    async def _wait_for_peers(self, deadline: float) -> bool:
+    async def _wait_for_acks(self, deadline: float) -> bool:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
         if await driver.drain.wait(timeout_s):
             return True
@@ -386,11 +390,11 @@ class Shutdown:
     def _from_now(self, fraction: float) -> float:
         return time.monotonic() + fraction * self._timeout_s
 
-    def _wait_limit(self, max_wait_fraction: float, deadline_fraction: float) -> float:
+    def _wait_deadline(self, max_wait_fraction: float, deadline_fraction: float) -> float:
         """Return when a wait must end. Both arguments are fractions of `shutdown_timeout`."""
         return min(self._from_now(max_wait_fraction), self._deadline(deadline_fraction))
 
-    async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
+    async def _wait_while(self, is_busy: Callable[[], object], deadline: float) -> None:
         await _poll(lambda: not self._is_aborted and self._state.is_live() and is_busy(), deadline)
 
 
@@ -399,7 +403,7 @@ async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
     while is_busy():
         if (remaining_s := deadline - time.monotonic()) <= 0:
             return
-        await asyncio.sleep(min(POLL_S, remaining_s))
+        await asyncio.sleep(min(POLL_INTERVAL_S, remaining_s))
 
 
 async def _await_shielded(task: asyncio.Task[None] | None) -> None:

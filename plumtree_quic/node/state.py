@@ -48,7 +48,7 @@ class NodeState:
     peer_waiters: Waiters = attrs.field(factory=Waiters)
     tasks: "list[SupervisedTask]" = attrs.field(factory=list)
     peers_writer: "SupervisedTask | None" = None
-    drain_clients: Callable[[], bool] = lambda: False
+    are_clients_busy: Callable[[], bool] = lambda: False
     accepts_broadcasts: bool = True
     links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)

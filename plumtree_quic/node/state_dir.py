@@ -41,7 +41,7 @@ MAX_ADDRESS_BYTES = 262
 # The read limit, which is large enough for MAX_PEERS members.
 MAX_FILE_BYTES = 4 << 20
 # The minimum interval between writes of the peers file. The value is an estimate.
-PEERS_INTERVAL_S = 30.0
+PEERS_SAVE_INTERVAL_S = 30.0
 _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
 _MAX_EPOCH_DIGITS = 15
@@ -70,7 +70,7 @@ class StateDir:
         self.path = path
         self.lock = path / "lock"
         self._epoch_path = path / "epoch"
-        self._peers = path / "peers"
+        self._peers_path = path / "peers"
         self._trust_domain = trust_domain
         self._cluster = cluster
         # The peers that this process last read from or wrote to the file.
@@ -165,7 +165,7 @@ class StateDir:
         """Save the known peers, if changed, every PEERS_SAVE_INTERVAL_S and again at shutdown."""
         while not closed.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(closed.wait(), PEERS_INTERVAL_S)
+                await asyncio.wait_for(closed.wait(), PEERS_SAVE_INTERVAL_S)
             peers = _known_peers(members(), local_id)
             # An isolated node keeps its previous list.
             if not peers or peers == self._saved_peers:
@@ -183,7 +183,7 @@ class StateDir:
     def read_peers(self) -> list[KnownPeer]:
         """Return the known peers, or log a warning and return [] if the file is unusable."""
         try:
-            self._saved_peers = self._parse(_read(self._peers, MAX_FILE_BYTES))
+            self._saved_peers = self._parse(_read(self._peers_path, MAX_FILE_BYTES))
             return self._saved_peers
         except FileNotFoundError:
             return []
@@ -194,7 +194,7 @@ class StateDir:
         except (ValueError, RecursionError):
             reason = "it is corrupt: invalid JSON"
         extra = {"event": "peers.ignored", "reason": reason}
-        logger.warning("ignoring %s: %s", self._peers, reason, extra=extra)
+        logger.warning("ignoring %s: %s", self._peers_path, reason, extra=extra)
         return []
 
     def write_peers(self, peers: Iterable[KnownPeer]) -> None:
@@ -207,7 +207,7 @@ class StateDir:
         value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
         checksum = hashlib.sha256(body).hexdigest().encode()
-        _write_atomically(self._peers, _FORMAT + b" " + checksum + b"\n" + body)
+        _write_atomically(self._peers_path, _FORMAT + b" " + checksum + b"\n" + body)
 
     def _parse(self, content: bytes) -> list[KnownPeer]:
         header, _, body = content.partition(b"\n")

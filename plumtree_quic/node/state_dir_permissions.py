@@ -28,7 +28,7 @@ def writable_by_others(directory: Path) -> Iterator[str]:
     Each warning includes a suggested fix. The directory does not have to exist yet.
     """
     real_path, uid = Path(os.path.realpath(directory)), os.geteuid()
-    for path in _traversed(directory.absolute()):
+    for path in _traversed_paths(directory.absolute()):
         try:
             info = path.lstat()
         except OSError:
@@ -36,7 +36,9 @@ def writable_by_others(directory: Path) -> Iterator[str]:
         quoted = shlex.quote(str(path))
         if info.st_uid not in (uid, 0):
             reason, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted}"
-        elif _is_writable(info) and (path == real_path or not _is_safe_parent(path, info)):
+        elif _is_group_or_world_writable(info) and (
+            path == real_path or not _is_safe_parent(path, info)
+        ):
             writers = "all users" if info.st_mode & stat.S_IWOTH else f"group {info.st_gid}"
             reason, fix = f"is writable by {writers}", f"chmod go-w {quoted}"
         else:
@@ -48,7 +50,7 @@ def writable_by_others(directory: Path) -> Iterator[str]:
         )
 
 
-def _traversed(path: Path) -> list[Path]:
+def _traversed_paths(path: Path) -> list[Path]:
     """Return every directory and symbolic link that the kernel traverses to resolve `path`."""
     seen: dict[Path, None] = {}
     pending = [path]
@@ -63,7 +65,7 @@ def _traversed(path: Path) -> list[Path]:
     return list(seen)
 
 
-def _is_writable(info: os.stat_result) -> bool:
+def _is_group_or_world_writable(info: os.stat_result) -> bool:
     return stat.S_ISDIR(info.st_mode) and bool(info.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
 
 

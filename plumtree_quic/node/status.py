@@ -57,8 +57,8 @@ class NodeStatus:
     _reloader: Reloader
     _store: MessageStore | None
     _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
-    is_joining: bool = False
-    has_joined: bool = False
+    has_join_started: bool = False
+    has_join_finished: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
     # Publishers that no longer wait for this node.
@@ -81,7 +81,7 @@ class NodeStatus:
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew."""
-        timestamps = self._delivery.timestamps
+        timestamps = self._delivery.clock_skew
         if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
             timestamps.on_future_timestamp(signer, time.monotonic())
@@ -101,16 +101,18 @@ class NodeStatus:
             self._events.emit_loss(loss)
         return losses
 
-    def log_lost_members(self) -> None:
+    def log_partition_changes(self) -> None:
         """Log when half of the cluster has failed (a likely partition), and when it recovers."""
         table, now = self._driver.core.table, time.monotonic()
         gone = (MemberState.LEFT, None)
         self._partitions.prune(lambda node_id: table.state_of(member_key(node_id)) in gone, now)
         utc_now = datetime.datetime.now(datetime.UTC)
-        change = self._partitions.transition(self._current_partition(), utc_now)
+        change = self._partitions.poll_transition(self._current_partition(), utc_now)
         if change is not None:
             event, text = change
-            logger.warning("%s", text, extra={"event": event, "members": self._partitions.count})
+            logger.warning(
+                "%s", text, extra={"event": event, "members": self._partitions.lost_count}
+            )
 
     # --- members and links ----------------------------------------------------------------------
 
@@ -195,7 +197,7 @@ class NodeStatus:
         reasons: list[str] = []
         if partition is not None and any(node.name not in crashed for node in partition.members):
             reasons.append(partition.describe(datetime.datetime.now(datetime.UTC)))
-        suspected = self._in_state(MemberState.SUSPECT)
+        suspected = self._members_in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
         missing = driver.core.overlay.missing_neighbors()
@@ -222,7 +224,9 @@ class NodeStatus:
             reasons.append(
                 f"no peer from before the restart has been found yet: {', '.join(former_peers[:5])}"
             )
-        failed = [node for node in self._in_state(MemberState.DEAD) if node.name not in crashed]
+        failed = [
+            node for node in self._members_in_state(MemberState.DEAD) if node.name not in crashed
+        ]
         if failed:
             utc_now = datetime.datetime.now(datetime.UTC)
             since = f" {partition.format_since(utc_now)}" if partition is not None else ""
@@ -232,7 +236,7 @@ class NodeStatus:
             )
         return reasons
 
-    def _in_state(self, target_state: MemberState) -> list[NodeId]:
+    def _members_in_state(self, target_state: MemberState) -> list[NodeId]:
         members = self._driver.core.table.members()
         return [record.node_id for record, state in members if state is target_state]
 
@@ -268,7 +272,7 @@ class NodeStatus:
         driver, now = self._driver, time.monotonic()
         utc_now = datetime.datetime.now(datetime.UTC)
         broadcasts, table = driver.core.broadcasts, driver.core.table
-        partition, timestamps = self._current_partition(), self._delivery.timestamps
+        partition, timestamps = self._current_partition(), self._delivery.clock_skew
         deltas, window_s = self._window.growth(self._recent_counters(), now)
         cached, new_messages = broadcasts.cached_message_count(), deltas["messages"]
         cached_s = cached * window_s / new_messages if new_messages else float("inf")
@@ -293,8 +297,8 @@ class NodeStatus:
             seeds=len(set(driver.dialer.seeds) - driver.dialer.self_seeds),
             is_seed=bool(driver.dialer.self_seeds),
             seed_rejection=str(driver.dialer.seed_rejection() or ""),
-            is_joining=self.is_joining and not self.has_joined,
-            has_joined=self.has_joined,
+            is_joining=self.has_join_started and not self.has_join_finished,
+            has_joined=self.has_join_finished,
             is_syncing=driver.member_sync.is_pending,
             isolated_s=self._isolation.update(links, now),
             was_linked=self._isolation.was_linked,
@@ -370,7 +374,7 @@ class NodeStatus:
             "certificate_not_before": int(leaf.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(leaf.not_valid_after_utc.timestamp()),
             "members_alive": driver.core.table.alive_count(),
-            "members_missing": self._partitions.count,  # lost in a suspected partition
+            "members_missing": self._partitions.lost_count,  # lost in a suspected partition
             "members_behind": len(self._members_behind()),  # too slow for broadcast() to wait for
             "local_health": driver.core.swim.health.score,  # Lifeguard's score; 0 is healthy
             "parked_expired": 0,  # always 0, like the next key; both are kept for compatibility

@@ -47,7 +47,7 @@ logger = logging.getLogger("plumtree_quic")
 # `plumtree.spans_left_out`.
 MAX_SPANS_PER_SECOND = 500
 # How long to wait for the collector at process exit.
-FLUSH_S = 2.0
+FLUSH_TIMEOUT_S = 2.0
 
 
 @attrs.frozen
@@ -69,8 +69,8 @@ class Spans:
     _tracer: Tracer
     node_id: NodeId
     _clock: Callable[[], float] = time.monotonic
-    _current: Span = trace.INVALID_SPAN
-    _current_packed: bytes = b""
+    _cached_span: Span = trace.INVALID_SPAN
+    _cached_context: bytes = b""
     _current_second: int = 0
     _span_count: int = 0
     _skipped: int = 0
@@ -81,9 +81,9 @@ class Spans:
         if span is trace.INVALID_SPAN:
             return b""
         # Cache it, because many messages may be broadcast within one span.
-        if span is not self._current:
-            self._current, self._current_packed = span, _pack(span.get_span_context())
-        return self._current_packed
+        if span is not self._cached_span:
+            self._cached_span, self._cached_context = span, _pack(span.get_span_context())
+        return self._cached_context
 
     @contextlib.contextmanager
     def publish(
@@ -271,7 +271,7 @@ def flush(provider: "TracerProvider") -> None:
     """Export the remaining spans, with a timeout so that a dead collector cannot block exit."""
     thread = threading.Thread(target=provider.shutdown, daemon=True, name="tracing flush")
     thread.start()
-    thread.join(FLUSH_S)
+    thread.join(FLUSH_TIMEOUT_S)
 
 
 Published = PublishSpan  # The name under which release 0.1.0 exported it.

@@ -44,7 +44,7 @@ class CallbackMonitor:
     label: str
     started_at: float | None = None
     _consecutive_errors: int = 0
-    _error: str = ""
+    _error_type: str = ""
     _raised_at: float = 0.0
     _blocked_s: float = 0.0
     _blocked_at: float = float("-inf")
@@ -56,7 +56,7 @@ class CallbackMonitor:
     def record_error(self, error: BaseException, now: float) -> None:
         """Record a call that raised or returned an invalid result."""
         self._consecutive_errors += 1
-        self._error, self._raised_at = type(error).__name__, now
+        self._error_type, self._raised_at = type(error).__name__, now
 
     def record_blocked(self, duration_s: float, now: float) -> None:
         """Record a call that blocked the event loop."""
@@ -80,7 +80,7 @@ class CallbackMonitor:
             return None
         return CallbackIssue(
             self.label,
-            self._error if is_failing else "",
+            self._error_type if is_failing else "",
             self._blocked_s if blocked_recently else 0.0,
             is_slow or is_overdue,
         )

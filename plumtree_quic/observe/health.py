@@ -32,7 +32,7 @@ LIFETIME_DIVISOR_DEGRADED = 4
 LIFETIME_DIVISOR_UNHEALTHY = 20
 # Report a subscription when this fraction of its buffer is full and its oldest message is UNREAD_S
 # old. This warns well before an overflow but ignores short bursts. Both values are estimates.
-UNREAD_DEGRADED = 0.05
+UNREAD_FRACTION_DEGRADED = 0.05
 UNREAD_S = 2.0
 # Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
 # backpressure.
@@ -364,7 +364,7 @@ def _sync(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
 
 def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """Report only the fullest buffer, since an application may have thousands of subscriptions."""
-    behind = [entry for entry in snapshot.unread if entry[1] >= UNREAD_DEGRADED]
+    behind = [entry for entry in snapshot.unread if entry[1] >= UNREAD_FRACTION_DEGRADED]
     if behind:
         description, share = max(behind, key=itemgetter(1))
         others = f" (and {len(behind) - 1} more)" if len(behind) > 1 else ""

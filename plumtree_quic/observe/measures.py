@@ -13,8 +13,8 @@ __all__ = ["GraftTimes", "Measures"]
 
 # Bucket bounds in seconds, covering everything from loopback delivery to catch-up.
 LATENCY_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0)
-GRAFT_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0)
-LAG_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+GRAFT_LATENCY_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0)
+LOOP_LAG_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 # A bundle holds 65,536 bytes. The last bound is the largest allowed `max_message_size`.
 SIZE_BYTES = (64, 256, 1_024, 4_096, 16_384, 65_536, 1 << 20, 8 << 20, 64 << 20)
 HOPS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
@@ -76,6 +76,6 @@ class Measures:
     message_hops: Histogram = attrs.field(factory=partial(Histogram, HOPS))
     message_size: Histogram = attrs.field(factory=partial(Histogram, SIZE_BYTES))
     ihave_batch_size: Histogram = attrs.field(factory=partial(Histogram, ANNOUNCEMENTS))
-    loop_lag: Histogram = attrs.field(factory=partial(Histogram, LAG_S))
+    loop_lag: Histogram = attrs.field(factory=partial(Histogram, LOOP_LAG_S))
     pauses: Peak = attrs.field(factory=partial(Peak, WINDOW_S))
-    grafts: GraftTimes = attrs.field(factory=lambda: GraftTimes(Histogram(GRAFT_S)))
+    grafts: GraftTimes = attrs.field(factory=lambda: GraftTimes(Histogram(GRAFT_LATENCY_S)))

@@ -20,7 +20,7 @@ FAILURE_WINDOW_S = 60.0
 """Failures within this window are counted together."""
 LOST_TTL_S = 1_800.0
 """A member that has not returned after this long is assumed to be permanently removed."""
-MAX_NAMES = 5
+MAX_LISTED_MEMBERS = 5
 
 
 @attrs.frozen
@@ -62,7 +62,7 @@ class PartitionDetector:
     _expired: list[NodeId] = attrs.field(factory=list)
 
     @property
-    def count(self) -> int:
+    def lost_count(self) -> int:
         """The number of lost members."""
         return len(self._lost)
 
@@ -92,7 +92,7 @@ class PartitionDetector:
         first = next(iter(self._lost.values()))
         return Partition(tuple(self._lost), alive_count + len(self._lost), now - first)
 
-    def transition(
+    def poll_transition(
         self, lost: Partition | None, utc_now: datetime.datetime
     ) -> tuple[str, str] | None:
         """Return (event, message) to log when a partition starts or ends, otherwise None."""
@@ -118,6 +118,6 @@ class PartitionDetector:
 
 
 def format_members(members: Sequence[NodeId]) -> str:
-    """List the first MAX_NAMES members, and count the others."""
-    more = len(members) - MAX_NAMES
-    return ", ".join(members[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+    """List the first MAX_LISTED_MEMBERS members, and count the others."""
+    more = len(members) - MAX_LISTED_MEMBERS
+    return ", ".join(members[:MAX_LISTED_MEMBERS]) + (f" and {more} more" if more > 0 else "")

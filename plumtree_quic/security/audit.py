@@ -80,7 +80,7 @@ class SecurityRecord:
 
 @attrs.define
 class _SourceLimiter:
-    recent: deque[float] = attrs.field(factory=deque)
+    recent_times: deque[float] = attrs.field(factory=deque)
     suppressed: int = 0
 
 
@@ -106,7 +106,7 @@ class AuditLog:
         """Write and return the record for an event, or return None if it is rate-limited."""
         assert kind in KINDS, kind
         limiter = self._limiter_for(kind, fields)
-        recent = limiter.recent
+        recent = limiter.recent_times
         while recent and recent[0] <= now - 60.0:
             recent.popleft()
         if len(recent) >= RECORDS_PER_MINUTE:

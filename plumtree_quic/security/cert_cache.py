@@ -173,10 +173,10 @@ class CertificateCache:
         # `_keys` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
         self._keys: OrderedDict[bytes, CachedCertificate] = OrderedDict()
         self._by_member: dict[MemberKey, list[CachedCertificate]] = {}
-        self._pinned: Collection[bytes] = ()
+        self._pinned_key_ids: Collection[bytes] = ()
         self.counters = KeyCounters()
         self._generation = 0
-        self._context: dict[SignatureKind, bytes] = {}
+        self._context_by_kind: dict[SignatureKind, bytes] = {}
         self._local_key_id = b""
         self.set_credentials(credentials)
 
@@ -193,7 +193,7 @@ class CertificateCache:
         self._credentials = credentials
         local = self._parse((credentials.leaf_der, *credentials.chain_der))
         local.used_at = _IN_USE
-        self._context = {
+        self._context_by_kind = {
             kind: signing_context(kind, credentials.trust_domain, credentials.cluster)
             for kind in SignatureKind
         }
@@ -225,7 +225,7 @@ class CertificateCache:
         except CheckFailed:
             return False
         span = self._latest_span(entry)
-        if span is None or (cached is not None and self._revoked(entry, span)):
+        if span is None or (cached is not None and self._is_path_revoked(entry, span)):
             return cached is not None
         entry.chain = (chain[0], *self._prune_intermediates(entry, span.path))
         entry.used_at = now
@@ -254,7 +254,7 @@ class CertificateCache:
         The local certificate and those in `pinned`, which signed the records of live members, are
         never evicted.
         """
-        self._pinned = pinned
+        self._pinned_key_ids = pinned
         for entry in list(self._keys.values()):
             if entry.used_at == _IN_USE:
                 if entry.key_id != self._local_key_id:
@@ -334,7 +334,7 @@ class CertificateCache:
             self._keys.move_to_end(entry.key_id)
 
     def _is_pinned(self, entry: CachedCertificate) -> bool:
-        return entry.key_id == self._local_key_id or entry.key_id in self._pinned
+        return entry.key_id == self._local_key_id or entry.key_id in self._pinned_key_ids
 
     def _evict(self, entry: CachedCertificate) -> None:
         self._remove(entry)
@@ -393,9 +393,9 @@ class CertificateCache:
 
     def _has_usable_path(self, entry: CachedCertificate) -> bool:
         span = self._latest_span(entry)
-        return span is not None and not self._revoked(entry, span)
+        return span is not None and not self._is_path_revoked(entry, span)
 
-    def _revoked(self, entry: CachedCertificate, span: _PathSpan) -> bool:
+    def _is_path_revoked(self, entry: CachedCertificate, span: _PathSpan) -> bool:
         if self._is_revoked is None:
             return False
         if span.revoked is None:
@@ -459,14 +459,14 @@ class CertificateCache:
         at_s = signed.signed_at // 1000
         # A signature can predate its certificate if the signer's clock is slightly behind the CA's.
         span = self._span_at(entry, min(max(at_s, entry.not_before_s), entry.not_after_s))
-        if self._revoked(entry, span):
+        if self._is_path_revoked(entry, span):
             return SignatureVerdict.REVOKED
         if not entry.not_before_s - _CLOCK_SKEW_S <= at_s <= entry.not_after_s:
             return SignatureVerdict.OUT_OF_DATES
         if not span.path:
             return SignatureVerdict.UNTRUSTED
         self.counters.keys_signatures_checked += 1
-        (header, body), context = signed.signed_parts, self._context[kind]
+        (header, body), context = signed.signed_parts, self._context_by_kind[kind]
         if not verify(entry.public_key, signed.algorithm, context, header, body, signed.signature):
             return SignatureVerdict.BAD_SIGNATURE
         self._touch(entry, now)

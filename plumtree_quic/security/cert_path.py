@@ -76,13 +76,13 @@ def _candidate_sets(
     if not anchors:
         return
     yield chain, anchors
-    combinations = _one_per_subject(chain)
+    combinations = _combinations_by_subject(chain)
     if len(anchors) > 1 or len(combinations) > 1:
         for combination, anchor in itertools.product(combinations, anchors):
             yield combination, [anchor]
 
 
-def _one_per_subject(
+def _combinations_by_subject(
     certificates: Sequence[x509.Certificate],
 ) -> list[tuple[x509.Certificate, ...]]:
     by_name: dict[x509.Name, list[x509.Certificate]] = {}

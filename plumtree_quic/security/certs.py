@@ -91,8 +91,8 @@ class DevCa:
         except OSError as error:
             message = f"cannot create directory {directory}: {error.strerror}"
             raise CredentialsError(message) from None
-        _write(key_path, _key_pem(ca._key), mode=0o600, replace=False)
-        _write(cert_path, ca.pem, mode=0o644, replace=False)
+        _write_atomically(key_path, _key_pem(ca._key), mode=0o600, replace=False)
+        _write_atomically(cert_path, ca.pem, mode=0o644, replace=False)
         return ca
 
     @classmethod
@@ -145,7 +145,7 @@ class DevCa:
                 f"{cert_path} expired at {cert.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC; "
                 "remove it and ca.key, then run the command again to create a new CA"
             )
-        return cls(directory, _trust_domain(cert, cert_path), cert, key)
+        return cls(directory, _trust_domain_of(cert, cert_path), cert, key)
 
     @classmethod
     def open_or_create(cls, directory: str | Path, *, trust_domain: str | None = None) -> "DevCa":
@@ -234,8 +234,10 @@ class DevCa:
         _check_days(days)
         cert, key = self._sign(name, node_id, key_type, days)
         cert_path, key_path = self._paths(name)
-        _write(key_path, _key_pem(key), mode=0o600, replace=force)
-        _write(cert_path, cert.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=force)
+        _write_atomically(key_path, _key_pem(key), mode=0o600, replace=force)
+        _write_atomically(
+            cert_path, cert.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=force
+        )
         return Issued(node_id, cert_path, key_path, cert.not_valid_after_utc)
 
     def issue_pem(self, name: str) -> tuple[bytes, bytes]:
@@ -311,7 +313,9 @@ class DevCa:
         for entry in entries.values():
             builder = builder.add_revoked_certificate(entry)
         crl = builder.sign(self._key, hashes.SHA256())
-        _write(path, crl.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=True)
+        _write_atomically(
+            path, crl.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=True
+        )
         return path
 
     def _read_crl(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
@@ -398,7 +402,7 @@ def _key_pem(key: PrivateKey) -> bytes:
     )
 
 
-def _trust_domain(cert: x509.Certificate, path: Path) -> str:
+def _trust_domain_of(cert: x509.Certificate, path: Path) -> str:
     try:
         names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
@@ -410,7 +414,7 @@ def _trust_domain(cert: x509.Certificate, path: Path) -> str:
         ) from None
 
 
-def _write(path: Path, content: bytes, *, mode: int, replace: bool) -> None:
+def _write_atomically(path: Path, content: bytes, *, mode: int, replace: bool) -> None:
     """Write a file atomically with the given mode. Overwrite it only if `replace` is set."""
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     try:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import (
-    check_instance,
+    check_isinstance,
     check_path,
     check_string,
     invalid_argument,
@@ -42,7 +42,7 @@ from plumtree_quic.security.identity import (
     parse_identity,
 )
 from plumtree_quic.security.issuers import complete_path
-from plumtree_quic.security.revocation import ON_STALE, Revocation
+from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
 
 logger = logging.getLogger("plumtree_quic.security")
 
@@ -51,7 +51,7 @@ PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPri
 MAX_CLUSTER_BYTES = 64
 MAX_FILE_BYTES = 1 << 20
 """The maximum size of a certificate, key or CA file."""
-TOO_LARGE = "is too large to sign with"
+CHAIN_TOO_LARGE_TEXT = "is too large to sign with"
 """Part of the warning about an oversized chain. `plumtree-quic config check` searches for it."""
 MAX_CAS = 1_024
 """The maximum number of certificates in `ca_path`. The Web PKI has about 150 roots."""
@@ -138,7 +138,7 @@ class QuicConfig:
     _crl_path: Path | None = None
     _crl_on_stale: str = "open"
     _contents: _FileContents
-    _last_read: _FileContents | None
+    _last_read_contents: _FileContents | None
     _credentials: Credentials
     _file_names: tuple[str, str, str]
     _key_password: str | bytes | None
@@ -164,7 +164,7 @@ class QuicConfig:
         ca_path = check_path("ca_path", ca_path)
         if crl_path is not None:
             crl_path = check_path("crl_path", crl_path)
-        if crl_on_stale not in ON_STALE:
+        if crl_on_stale not in ON_STALE_CHOICES:
             raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
             raise ConfigError("crl_on_stale is 'closed' but there are no CRLs; set crl_path")
@@ -189,7 +189,7 @@ class QuicConfig:
             CredentialsError, ConfigError: As for the constructor, or a required path is not set.
         """
         requirement = "the result of Settings.read()"
-        node = check_instance("settings", settings, Settings, requirement).node
+        node = check_isinstance("settings", settings, Settings, requirement).node
         files = {"cert": node.cert, "key": node.key, "ca": node.ca}
         cert, key, ca = (_require_path(name, path) for name, path in files.items())
         with settings.naming("cluster", "trust_domain", "crl_on_stale"):
@@ -271,7 +271,7 @@ class QuicConfig:
         """
         if self._paths is None:
             return None, ""
-        self._ca_problem = self._check_ca()
+        self._ca_problem = self._find_ca_problem()
         try:
             contents, _ = self._read_files()
         except CredentialsError as error:
@@ -304,7 +304,7 @@ class QuicConfig:
         """Why the certificate no longer chains to a trust anchor, as of the last `poll`, or ""."""
         return self._ca_problem
 
-    def _check_ca(self) -> str:
+    def _find_ca_problem(self) -> str:
         """Revalidate the chain, because CAs expire too. Return the problem, or ""."""
         creds = self._credentials
         now = datetime.datetime.now(datetime.UTC)
@@ -366,8 +366,8 @@ class QuicConfig:
             contents: _FileContents | None = self._read_files()[0]
         except CredentialsError:
             contents = None
-        changed = contents != self._last_read
-        self._last_read = contents
+        changed = contents != self._last_read_contents
+        self._last_read_contents = contents
         return changed
 
     @property
@@ -438,12 +438,12 @@ class QuicConfig:
         file_warnings += skipped
         leaf, chain = _split_chain(certificates, key, cert_name, key_name)
         try:
-            node_id, path = _validate(leaf, chain, anchors, trust_domain)
+            node_id, path = _validate_own_certificate(leaf, chain, anchors, trust_domain)
         except CheckFailed as failed:
             message = explain(failed, leaf, chain, anchors, cert_name, ca_name)
             raise CredentialsError(message) from None
         if previous is None and (problem := chain_size_problem(leaf, chain)):
-            file_warnings += (f"{cert_name} {TOO_LARGE}; {problem}",)
+            file_warnings += (f"{cert_name} {CHAIN_TOO_LARGE_TEXT}; {problem}",)
             # Also use `warnings`: scripts that only validate files often do not configure logging.
             warnings.warn(file_warnings[-1], stacklevel=3)
         revocation = Revocation.load(
@@ -466,7 +466,7 @@ class QuicConfig:
             revocation=revocation,
             path=tuple(complete_path(path, anchors)),
         )
-        self._contents = self._last_read = contents
+        self._contents = self._last_read_contents = contents
         self._file_names = file_names
         self.warnings = file_warnings
         """Non-fatal problems with the files. Each has been logged."""
@@ -689,7 +689,7 @@ def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]
     return ""
 
 
-def _validate(
+def _validate_own_certificate(
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],

@@ -22,11 +22,11 @@ from plumtree_quic.security.identity import (
     CheckFailed,
     is_issued_by,
     is_strong_key,
-    may_issue_nodes,
+    may_issue_node_certs,
 )
 
 REISSUE_HINT = "issue a new one (for development: plumtree-quic certs --force NAME)"
-_REISSUE_WITH = f"{REISSUE_HINT} with"
+_REISSUE_WITH_HINT = f"{REISSUE_HINT} with"
 
 # Step numbers in identity.CHECKS.
 _STEP_KEY, _STEP_DATES, _STEP_IDENTITY = 5, 8, 10
@@ -119,18 +119,18 @@ def _explain_usages(leaf: x509.Certificate) -> str | None:
     if missing:
         return (
             f"lacks the extended key usage {' and '.join(missing)}; a node is both TLS client and "
-            f"server: {_REISSUE_WITH} extendedKeyUsage=serverAuth,clientAuth, or with none"
+            f"server: {_REISSUE_WITH_HINT} extendedKeyUsage=serverAuth,clientAuth, or with none"
         )
     usage = extension_of(leaf, x509.KeyUsage)
     if usage is None or not usage.digital_signature:
         return (
             "lacks the key usage digitalSignature, which X509-SVID (section 4.3) requires; "
-            f"{_REISSUE_WITH} keyUsage=critical,digitalSignature"
+            f"{_REISSUE_WITH_HINT} keyUsage=critical,digitalSignature"
         )
     if usage.key_cert_sign or usage.crl_sign:
         return (
             "has a key usage that is reserved for CAs (keyCertSign or cRLSign); "
-            f"{_REISSUE_WITH} keyUsage=critical,digitalSignature"
+            f"{_REISSUE_WITH_HINT} keyUsage=critical,digitalSignature"
         )
     return None
 
@@ -310,7 +310,7 @@ def _ca_problem(cert: x509.Certificate) -> str | None:
             "has a keyUsage without keyCertSign (RFC 5280, section 4.2.1.3); create the CA with "
             "keyUsage=critical,keyCertSign,cRLSign"
         )
-    if not may_issue_nodes(cert):
+    if not may_issue_node_certs(cert):
         return (
             "has an extendedKeyUsage that excludes TLS clients; use a CA without that "
             "extension, or with clientAuth and serverAuth in it"

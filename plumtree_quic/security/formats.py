@@ -83,7 +83,7 @@ class _Block:
     error: str = ""
 
 
-_TRUNCATED = "it has no END line"
+_TRUNCATED_ERROR = "it has no END line"
 
 
 @attrs.frozen
@@ -111,7 +111,7 @@ def read_certificates(
             continue
         certificate_number += 1
         location = f"certificate {certificate_number} (line {block.line})"
-        if block.error == _TRUNCATED and block is blocks[-1]:
+        if block.error == _TRUNCATED_ERROR and block is blocks[-1]:
             raise CredentialsError(f"{name} is truncated in {location}; copy it again")
         try:
             parsed = _parse_block(block, name, _encode_password(password))
@@ -130,7 +130,7 @@ def read_certificates(
 
 def is_pkcs12(content: bytes) -> bool:
     """Whether this is a PKCS#12 file. Most have a password, even if they contain no key."""
-    content = _unwrap(content)
+    content = _strip_encoding(content)
     return _BEGIN not in content and _detect_label(content) == "PKCS12"
 
 
@@ -159,7 +159,7 @@ def read_private_key(
     block = next((item for item in blocks if item.label.endswith("PRIVATE KEY")), None)
     if block is None:
         raise CredentialsError(f"{name} contains {_describe_mismatch(blocks, 'private key')}")
-    if block.error == _TRUNCATED:
+    if block.error == _TRUNCATED_ERROR:
         raise CredentialsError(f"{name} is truncated in its private key; copy it again")
     is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.pem
     is_encrypted = is_legacy or block.label.startswith("ENCRYPTED")
@@ -194,7 +194,7 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
     Other files, such as a README or a certificate, yield nothing. Unknown binary content counts as
     a damaged CRL, and so does non-PEM text in a file with a CRL extension such as ``.crl``.
     """
-    content = _unwrap(content)
+    content = _strip_encoding(content)
     if _BEGIN in content:
         return [block.content for block in _pem_blocks(content) if block.label == _CRL_LABEL]
     return [content] if _CRL_FILE_NAME.search(name) or not _is_text(content) else []
@@ -230,7 +230,7 @@ def _detect_encoding(content: bytes) -> str:
     return "utf-16-le" if odd > even else "utf-16-be"
 
 
-def _unwrap(content: bytes) -> bytes:
+def _strip_encoding(content: bytes) -> bytes:
     """Strip extra encoding, quoting and escaping from PEM or DER data."""
     if content.startswith(_SEQUENCE_TAG):
         return content
@@ -243,13 +243,13 @@ def _unwrap(content: bytes) -> bytes:
     packed = b"".join(content.split()).strip(b"\"'")
     if _BASE64.fullmatch(packed):
         with contextlib.suppress(binascii.Error):
-            return _unwrap(base64.b64decode(packed, validate=True))
+            return _strip_encoding(base64.b64decode(packed, validate=True))
     return content
 
 
 def _split_blocks(content: bytes, name: str, content_type: str) -> list[_Block]:
     """Return a file's PEM blocks, or a single block if it is not PEM. Rejects an empty file."""
-    content = _unwrap(content)
+    content = _strip_encoding(content)
     if not content.strip():
         raise CredentialsError(f"{name} is empty; it must contain a PEM {content_type}")
     if _BEGIN in content:
@@ -274,7 +274,7 @@ def _pem_block(part: bytes, line: int) -> _Block:
     body, end_marker, _ = rest.partition(end)
     pem = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
     if not end_marker:
-        return _Block(name, b"", pem, line, _TRUNCATED)
+        return _Block(name, b"", pem, line, _TRUNCATED_ERROR)
     try:
         # Strip all whitespace, because some tools join or indent lines.
         return _Block(name, base64.b64decode(b"".join(body.split()), validate=True), pem, line)
@@ -298,7 +298,7 @@ _REJECTED_USES_TAG = 0xA0  # the list of rejected uses in OpenSSL's trust settin
 _PKCS12_VERSION = b"\x02\x01\x03\x30"
 _KUBERNETES_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
 _JAVA_KEYSTORE_MAGIC = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
-_PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
+_DER_PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
     ("CERTIFICATE", x509.load_der_x509_certificate),
     ("CERTIFICATE REQUEST", x509.load_der_x509_csr),
     (_CRL_LABEL, x509.load_der_x509_crl),
@@ -328,7 +328,7 @@ def _detect_label(content: bytes) -> str:
         return "PRIVATE KEY"
     except ValueError:
         pass
-    for label, parse in _PARSERS:
+    for label, parse in _DER_PARSERS:
         with contextlib.suppress(*_PARSE_ERRORS), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             parse(content)

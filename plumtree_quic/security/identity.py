@@ -75,10 +75,10 @@ class ValidationStep:
     fix: str
 
 
-_WRONG_PROTOCOL = "is this a plumtree-quic node?"
+_WRONG_PROTOCOL_HINT = "is this a plumtree-quic node?"
 _STEPS = (
-    (1, "handshake messages are well-formed and in order", _WRONG_PROTOCOL),
-    (2, "application protocol and transport parameters", _WRONG_PROTOCOL),
+    (1, "handshake messages are well-formed and in order", _WRONG_PROTOCOL_HINT),
+    (2, "application protocol and transport parameters", _WRONG_PROTOCOL_HINT),
     (3, "the server requests our certificate", "the peer must require client certificates"),
     (4, "a certificate was sent and parses", "configure a certificate on the peer"),
     (5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"),
@@ -101,7 +101,7 @@ _STEPS = (
         "issue a new certificate; with crl_on_stale 'closed', also check that the CRLs are current",
     ),
     (12, "identity is expected and admitted", "dial the right address, or allow it in the policy"),
-    (13, "handshake finished with an identity", _WRONG_PROTOCOL),
+    (13, "handshake finished with an identity", _WRONG_PROTOCOL_HINT),
 )
 CHECKS = tuple(ValidationStep(*step) for step in _STEPS)
 """The steps in order, as printed by `plumtree-quic connect`."""
@@ -233,7 +233,11 @@ def _path_problem(path: Sequence[x509.Certificate]) -> str:
             return f"signed with {cert.signature_hash_algorithm.name}"
     if not is_strong_key(public_key_of(anchor)):
         return f"the CA's key is {_describe_key(public_key_of(anchor))}"
-    return "" if all(map(may_issue_nodes, path[1:])) else "a CA on the path is not for TLS clients"
+    return (
+        ""
+        if all(map(may_issue_node_certs, path[1:]))
+        else "a CA on the path is not for TLS clients"
+    )
 
 
 def is_strong_key(ca_key: object) -> bool:
@@ -246,7 +250,7 @@ def is_strong_key(ca_key: object) -> bool:
     return isinstance(ca_key, ed25519.Ed25519PublicKey)
 
 
-def may_issue_nodes(ca: x509.Certificate) -> bool:
+def may_issue_node_certs(ca: x509.Certificate) -> bool:
     """Whether a CA's basic constraints and extended key usage allow issuing node certificates."""
     extensions = ca.extensions
     try:

@@ -64,7 +64,7 @@ __all__ = ["ACTIONS", "Policy", "Rule"]
 
 # Decisions are cached so that a batch of messages costs one lookup. Only authenticated members can
 # add entries to the cache.
-MAX_DECISIONS = 65_536
+MAX_CACHED_DECISIONS = 65_536
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -94,8 +94,8 @@ class Policy:
     denied_identities: frozenset[str] = attrs.field(default=frozenset(), converter=_lower)
     denied_serials: frozenset[tuple[str, int]] = frozenset()
     name: str = "the default policy"
-    _answers: dict[tuple[NodeId, str, str | None], bool] = attrs.field(
-        factory=dict, eq=False, repr=False
+    _decisions: dict[tuple[NodeId, str, str | None], bool] = attrs.field(
+        alias="answers", factory=dict, eq=False, repr=False
     )
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False, kw_only=True)
     private_handlers: tuple[str, ...] = attrs.field(default=(), kw_only=True)
@@ -143,23 +143,23 @@ class Policy:
 
     def may_join(self, node_id: NodeId) -> bool:
         """Whether `node_id` may join the cluster and connect to this node."""
-        return self._may(node_id, "join", None)
+        return self._is_allowed(node_id, "join", None)
 
     def may_relay(self, node_id: NodeId) -> bool:
         """Whether `node_id` may forward other members' messages."""
-        return self._may(node_id, "relay", None)
+        return self._is_allowed(node_id, "relay", None)
 
     def may_publish(self, node_id: NodeId, topics: Sequence[str]) -> bool:
         """Whether `node_id` may publish to all of `topics`."""
-        return all(self._may(node_id, "publish", topic) for topic in topics)
+        return all(self._is_allowed(node_id, "publish", topic) for topic in topics)
 
     def may_call(self, node_id: NodeId, handler: str) -> bool:
         """Whether `node_id` may send requests to `handler` ("" for the application's delegate)."""
-        return self._may(node_id, "call", handler)
+        return self._is_allowed(node_id, "call", handler)
 
     def may_serve(self, node_id: NodeId, handler: str) -> bool:
         """Whether `node_id` may receive requests for `handler`."""
-        return self._may(node_id, "serve", handler)
+        return self._is_allowed(node_id, "serve", handler)
 
     def is_private(self, handler: str) -> bool:
         """Whether `private_handlers` matches this name."""
@@ -230,14 +230,14 @@ class Policy:
     def _private_patterns(self) -> PatternTree[bool]:
         return compile_patterns(self.private_handlers)
 
-    def _may(self, node_id: NodeId, action: str, name: str | None) -> bool:
+    def _is_allowed(self, node_id: NodeId, action: str, name: str | None) -> bool:
         query = (node_id, action, name)
-        allowed = self._answers.get(query)
+        allowed = self._decisions.get(query)
         if allowed is None:
             allowed, _ = self.explain(*query)
-            if len(self._answers) >= MAX_DECISIONS:
-                self._answers.clear()
-            self._answers[query] = allowed
+            if len(self._decisions) >= MAX_CACHED_DECISIONS:
+                self._decisions.clear()
+            self._decisions[query] = allowed
         return allowed
 
 

@@ -22,7 +22,7 @@ MAX_RULES = 256
 """The limit on allow rules and, separately, on deny rules."""
 MAX_PATTERNS = 1_024
 """The limit on patterns per list."""
-MAX_DENIED = 10_000
+MAX_DENY_ENTRIES = 10_000
 """The limit on entries per list in `deny_certificates`."""
 MAX_ENTRY_LENGTH = 4_096
 
@@ -206,7 +206,7 @@ def _unmatchable_reason(pattern: str) -> str:
 
 def _parse_digests(value: object, label: str) -> frozenset[bytes]:
     digests = []
-    for number, text in enumerate(_parse_strings(value, label, MAX_DENIED)):
+    for number, text in enumerate(_parse_strings(value, label, MAX_DENY_ENTRIES)):
         try:
             digests.append(parse_digest(text))
         except ValueError:
@@ -237,7 +237,7 @@ def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[
         if isinstance(serials, list) and any(type(item) is int for item in serials):
             hint = 'write each serial number in quotes, like "0x1f042b"'
             raise ConfigError(f"{prefix}.serials: {hint}")
-        for text in _parse_strings(serials, f"{prefix}.serials", MAX_DENIED):
+        for text in _parse_strings(serials, f"{prefix}.serials", MAX_DENY_ENTRIES):
             try:
                 candidates = parse_serial(text)
             except ValueError:
@@ -259,7 +259,7 @@ def _parse_identities(
     value: object, name: str, trust_domain: str | None, warnings: list[str]
 ) -> frozenset[str]:
     label = f"{name}: deny_certificates.identities"
-    texts = _parse_strings(value, label, MAX_DENIED)
+    texts = _parse_strings(value, label, MAX_DENY_ENTRIES)
     try:
         node_ids = [NodeId.parse(text.lower()) for text in texts]
     except ConfigError as error:

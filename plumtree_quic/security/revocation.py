@@ -15,7 +15,7 @@ from cryptography import x509
 from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, format_name
 from plumtree_quic.security.issuers import complete_path, normalize_name
 
-ON_STALE = ("open", "closed")
+ON_STALE_CHOICES = ("open", "closed")
 """The values of `crl_on_stale`: "open" accepts a chain of unknown status, "closed" rejects it."""
 
 
@@ -73,7 +73,9 @@ class Revocation:
         topmost = certs[-1]
         for certificate, ca in zip_longest(certs, certs[1:]):
             for crl in self.crls:
-                if certificate.serial_number in crl.serials and self._is_from(crl, certificate, ca):
+                if certificate.serial_number in crl.serials and self._is_from_issuer(
+                    crl, certificate, ca
+                ):
                     description = "the certificate"
                     if certificate is not certs[0]:
                         description = f"the CA {format_name(certificate.subject)}"
@@ -87,7 +89,7 @@ class Revocation:
             return RevocationResult(RevocationStatus.UNKNOWN, reason, is_rejected=fail_closed)
         return RevocationResult(RevocationStatus.GOOD)
 
-    def _is_from(
+    def _is_from_issuer(
         self, crl: Crl, certificate: x509.Certificate, ca: x509.Certificate | None
     ) -> bool:
         """Whether `crl` is from the issuer of `certificate`. `ca` is that issuer, if known."""
@@ -162,7 +164,7 @@ class Revocation:
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
         warnings = [warning for file in intact for warning in _file_warnings(file)]
-        for old, is_rolled_back in _not_superseded(previous.crls, crls):
+        for old, is_rolled_back in _unsuperseded_crls(previous.crls, crls):
             is_trusted = old.signer in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
@@ -235,7 +237,7 @@ def _file_warnings(file: CrlFile) -> Iterator[str]:
             yield f"{file.name}: {reason}"
 
 
-def _not_superseded(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
+def _unsuperseded_crls(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
     """Return each previous CRL that is not superseded, and whether it was rolled back."""
     by_issuer: dict[object, list[Crl]] = {}
     by_series: dict[object, list[Crl]] = {}

@@ -80,14 +80,14 @@ class Signer:
         self.key_id = key_id_of(credentials.leaf_der)
         self.chain = (credentials.leaf_der, *credentials.chain_der)
         self._key = credentials.key
-        self._context = {
+        self._context_by_kind = {
             kind: signing_context(kind, credentials.trust_domain, credentials.cluster)
             for kind in SignatureKind
         }
 
     def signing_function(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return a function that signs a header and a body, for the `wire.build_*` functions."""
-        prefix = self._context[kind]
+        prefix = self._context_by_kind[kind]
         key = self._key
 
         def sign_parts(header: bytes, body: bytes) -> bytes:

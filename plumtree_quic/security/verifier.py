@@ -28,7 +28,7 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.signatures import key_id_of
 
 # Per-link limits on frames that are waiting for a certificate.
-MAX_PENDING = 64
+MAX_PENDING_FRAMES = 64
 MAX_PENDING_BYTES = 1 << 20
 PENDING_TIMEOUT_S = 2.0
 # The maximum number of certificates per request, and of bytes per reply (docs/wire.md).
@@ -169,7 +169,7 @@ class _PendingFrame:
 class _LinkState:
     pending: list[_PendingFrame] = attrs.field(factory=list)
     pending_bytes: int = 0
-    requested: dict[bytes, float] = attrs.field(factory=dict)
+    retry_at_by_key: dict[bytes, float] = attrs.field(factory=dict)
     serve_limit: TokenBucket = attrs.field(factory=lambda: TokenBucket(SERVED_PER_S, SERVED_BURST))
 
 
@@ -192,8 +192,8 @@ class MessageVerifier:
         differs: Callable[[Bundle], bool],
     ) -> None:
         self._checker = checker
-        self._seen = seen
-        self._differs = differs
+        self._is_duplicate = seen
+        self._differs_from_local = differs
         self._policy: Policy | None = None
         self._links: dict[NodeId, _LinkState] = {}
         # The peers that have pending frames, as an ordered set.
@@ -310,7 +310,7 @@ class MessageVerifier:
     def _admit_bundle(
         self, peer: NodeId, frame: Frame, bundle: Bundle, now: float, result: AdmitResult
     ) -> None:
-        if self._seen(bundle) and not self._differs(bundle):
+        if self._is_duplicate(bundle) and not self._differs_from_local(bundle):
             result.frames.append(frame)
             return
         result.checked += 1
@@ -402,7 +402,7 @@ class MessageVerifier:
         link = self._links.get(peer)
         if link is None:
             return
-        if len(link.pending) >= MAX_PENDING or link.pending_bytes + size > MAX_PENDING_BYTES:
+        if len(link.pending) >= MAX_PENDING_FRAMES or link.pending_bytes + size > MAX_PENDING_BYTES:
             # The bundle is not marked as seen, so an IHAVE on another link will trigger a fetch.
             self.counters.gate_wait_refused += 1
             return
@@ -410,13 +410,13 @@ class MessageVerifier:
         link.pending.append(_PendingFrame(now + PENDING_TIMEOUT_S, frame, frozenset(key_ids), size))
         link.pending_bytes += size
         self._pending_peers[peer] = None
-        for key_id in [key for key, retry_at in link.requested.items() if retry_at <= now]:
-            del link.requested[key_id]
-        unrequested = [key for key in sorted(key_ids) if key not in link.requested]
-        capacity = MAX_REQUESTED - len(link.requested)
+        for key_id in [key for key, retry_at in link.retry_at_by_key.items() if retry_at <= now]:
+            del link.retry_at_by_key[key_id]
+        unrequested = [key for key in sorted(key_ids) if key not in link.retry_at_by_key]
+        capacity = MAX_REQUESTED - len(link.retry_at_by_key)
         requested = tuple(unrequested[: max(0, capacity)])
         if requested:
-            link.requested.update(dict.fromkeys(requested, now + REQUEST_INTERVAL_S))
+            link.retry_at_by_key.update(dict.fromkeys(requested, now + REQUEST_INTERVAL_S))
             self.counters.gate_certificates_asked += len(requested)
             result.replies.append(CertificatesRequest(requested))
 
@@ -446,12 +446,12 @@ class MessageVerifier:
         self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, result: AdmitResult
     ) -> None:
         link = self._links.get(peer)
-        if link is None or not link.requested:
+        if link is None or not link.retry_at_by_key:
             return
         added = False
         for chain in chains:
             # Ignore unsolicited chains, because each would cost a validation.
-            if link.requested.pop(key_id_of(chain[0]), None) is None:
+            if link.retry_at_by_key.pop(key_id_of(chain[0]), None) is None:
                 continue
             result.checked += 2
             if self._checker.add_chain(chain, now):

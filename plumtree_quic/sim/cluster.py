@@ -208,12 +208,12 @@ class Cluster(World[Host]):
     def dial(self, host: Host, location: str, link: SimLink) -> None:
         """Attempt one handshake with the process at `location`."""
         seconds = self.network.handshake_s(host.id, sim_id(location or "nowhere"))
-        if seconds <= self._settings.handshake_s and self._reachable(host, location):
+        if seconds <= self._settings.handshake_s and self._is_reachable(host, location):
             self.time.after(seconds, self._complete_handshake, host, location, link)
         else:
-            self.time.after(self._settings.handshake_s, self._fail, host, link)
+            self.time.after(self._settings.handshake_s, self._fail_dial, host, link)
 
-    def _reachable(self, host: Host, location: str) -> bool:
+    def _is_reachable(self, host: Host, location: str) -> bool:
         other = self.locations.get(location)
         return (
             other is not None
@@ -226,15 +226,15 @@ class Cluster(World[Host]):
     def _complete_handshake(self, host: Host, location: str, link: SimLink) -> None:
         if not host.alive:
             return
-        if self._reachable(host, location):
+        if self._is_reachable(host, location):
             other = self.locations[location].endpoint
             host.endpoint.complete_handshake(link, other, self.network, self.config.lane_window)
         else:
-            self.time.after(self._settings.handshake_s, self._fail, host, link)
+            self.time.after(self._settings.handshake_s, self._fail_dial, host, link)
 
-    def _fail(self, host: Host, link: SimLink) -> None:
+    def _fail_dial(self, host: Host, link: SimLink) -> None:
         if host.alive:
-            host.endpoint.fail(link, LinkError("no answer"))
+            host.endpoint.fail_dial(link, LinkError("no answer"))
 
     # --- faults -----------------------------------------------------------------------------------
 

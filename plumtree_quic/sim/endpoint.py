@@ -210,7 +210,7 @@ class SimLink:
         self.process.on_received(end, message)
         self.endpoint.events.append(FrameReceived(self, self.peer, message))
         if type(message) is LinkWanted:
-            self.endpoint.on_wanted(self, message.wanted)
+            self.endpoint.on_link_wanted(self, message.wanted)
 
     def on_datagram(self, end: LinkEnd, message: Ping | Ack) -> None:  # noqa: ARG002
         """Receive a datagram."""
@@ -314,7 +314,7 @@ class SimEndpoint:
 
     def advance(self, now: float) -> None:
         """Start the dials that are due."""
-        self._reconnector.dial_due(self.dial, self._links, now)
+        self._reconnector.start_due_dials(self.dial, self._links, now)
 
     def dial(self, address: Address, peer: NodeId | None, now: float) -> SimLink:  # noqa: ARG002
         """Dial `address` once, and accept only `peer` there, or any peer if it is None."""
@@ -394,7 +394,7 @@ class SimEndpoint:
         if self.events or self._needs_turn:
             self.process.turn()
 
-    def on_wanted(self, link: SimLink, wanted: bool) -> None:
+    def on_link_wanted(self, link: SimLink, wanted: bool) -> None:
         """Record whether the peer wants the link, and close it if neither end does."""
         link.end.wanted_by_peer = wanted
         if not wanted and link.peer not in self._reconnector and self._links.get(link.peer) is link:
@@ -413,7 +413,7 @@ class SimEndpoint:
 
     # --- handshakes -----------------------------------------------------------------------------
 
-    def fail(self, link: SimLink, error: PlumtreeError, *, is_rejected: bool = False) -> None:
+    def fail_dial(self, link: SimLink, error: PlumtreeError, *, is_rejected: bool = False) -> None:
         """Fail a dial. `is_rejected` means that one end rejected the other's identity."""
         if link.ended:
             return
@@ -431,7 +431,7 @@ class SimEndpoint:
         if link.ended:
             return
         if link.policy.expected_peer not in (None, peer):
-            self.fail(link, IdentityError(f"unexpected peer {peer}"))
+            self.fail_dial(link, IdentityError(f"unexpected peer {peer}"))
             return
         our_key_id, their_key_id = self.process.key.key_id, other.process.key.key_id
         if not (
@@ -439,7 +439,7 @@ class SimEndpoint:
         ):
             # The dialer checks first, so it gets a TLS alert only if it has accepted the peer.
             link.alert = Alert.ACCESS_DENIED if self._delegate.admit(peer, their_key_id) else None
-            self.fail(link, IdentityError("not admitted"), is_rejected=True)
+            self.fail_dial(link, IdentityError("not admitted"), is_rejected=True)
             return
         local_link, remote_link = self._links.get(peer), other._links.get(local_id)
         is_same_link = (

@@ -47,7 +47,7 @@ from plumtree_quic.store.factory import max_message_age_s
 # Maximum number of announced messages that a node may be waiting for, per link.
 MAX_ANNOUNCED_IDS = 1_000
 # How long a leaving node keeps its links open, so that its leave message can spread.
-LEAVE_S = 0.5
+LEAVE_LINGER_S = 0.5
 REPLAY_DELAY_S = (0.01, 5.0)
 _JOURNALED_EFFECTS = (Deliver, Strike, Equivocated)
 
@@ -168,8 +168,8 @@ class Host:
         self.slept_s = 0.0
         self._clock_ahead_s = 0.0
         self._paused_until = 0.0
-        self._slow_s = self._slow_until = 0.0
-        self._is_checking = False
+        self._slowdown_per_frame_s = self._slow_until = 0.0
+        self._is_check_scheduled = False
         self._links_dirty = False
         self._rng = Random(f"{world.seed} {name} {epoch}")
         self._last_bundle: Bundle | None = None
@@ -328,11 +328,11 @@ class Host:
         """Leave the cluster gracefully, then close all links and exit."""
         self.driver.leave()
         self.loop.run_ready()
-        self.loop.call_later(LEAVE_S, lambda: self.loop.create_task(self._stop()))
+        self.loop.call_later(LEAVE_LINGER_S, lambda: self.loop.create_task(self._stop()))
 
     async def _stop(self) -> None:
         self.run.left = True
-        await self.driver.close(LEAVE_S)
+        await self.driver.close(LEAVE_LINGER_S)
         self.kill()
 
     def on_superseded(self, other: Superseded) -> None:
@@ -365,7 +365,7 @@ class Host:
 
     def slow_down(self, frame_s: float, seconds: float) -> None:
         """For `seconds`, make each frame and each timer take `frame_s` to process."""
-        self._slow_s, self._slow_until = frame_s, self._time.now + seconds
+        self._slowdown_per_frame_s, self._slow_until = frame_s, self._time.now + seconds
 
     def flood(self, peer: NodeId, seconds: float) -> None:
         """For `seconds`, send `peer` frames of one type at four times their rate limit."""
@@ -385,12 +385,12 @@ class Host:
 
     def apply_slowdown(self) -> None:
         """If the process is slowed down, pause it for the time that one frame or timer takes."""
-        if self._slow_s:
+        if self._slowdown_per_frame_s:
             now = self._time.now
             if now >= self._slow_until:
-                self._slow_s = 0.0
+                self._slowdown_per_frame_s = 0.0
             else:
-                self._paused_until = max(self._paused_until, now + self._slow_s)
+                self._paused_until = max(self._paused_until, now + self._slowdown_per_frame_s)
 
     # --- for the endpoint -------------------------------------------------------------------------
 
@@ -413,7 +413,7 @@ class Host:
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Report a received frame to the journal."""
-        if self._slow_s:
+        if self._slowdown_per_frame_s:
             self.apply_slowdown()
         try:
             self._journal.on_received(end, message)
@@ -459,13 +459,13 @@ class Host:
         """Report a broadcast to the journal."""
         self._last_bundle = bundle
         self.world.journal.on_published(self.run, bundle, self._ends, self._time.now)
-        self._check_later()
+        self._schedule_forwarding_check()
 
     def on_effect(self, effect: Effect) -> None:
         """Report an effect to the journal."""
         if isinstance(effect, Deliver):
             self._journal.on_delivered(self.run, effect, self._ends, self._time.now)
-            self._check_later()
+            self._schedule_forwarding_check()
             return
         if isinstance(effect, Strike):
             self.strikes.append(effect)
@@ -498,24 +498,24 @@ class Host:
 
     on_epoch_changed = on_join_progress = on_link_down = on_pause = _ignore
 
-    def _check_later(self) -> None:
-        if not self._is_checking and self.run.due:
-            self._is_checking = True
+    def _schedule_forwarding_check(self) -> None:
+        if not self._is_check_scheduled and self.run.due:
+            self._is_check_scheduled = True
             self._time.at(self.run.due[0][0], self._check_forwarded)
 
     def _check_forwarded(self) -> None:
-        self._is_checking = False
+        self._is_check_scheduled = False
         if not self.alive:
             return
         now = self._time.now
         # A slow or paused node sends its announcements late, so defer the check until it recovers.
         ready_at = max(self._paused_until, self._slow_until)
         if now < ready_at:
-            self._is_checking = True
+            self._is_check_scheduled = True
             self._time.at(ready_at + 0.1, self._check_forwarded)
         else:
             self.world.journal.check_forwarded(self.run, now)
-            self._check_later()
+            self._schedule_forwarding_check()
 
     def check_invariants(self) -> None:
         """Check the invariants that must hold at all times."""

@@ -41,7 +41,7 @@ from plumtree_quic.proto.effects import (
 from plumtree_quic.sim.network import LinkEnd
 
 DEADLINE_SLACK_S = 0.001
-MAX_UNHASHED = 10_000
+MAX_UNHASHED_ITEMS = 10_000
 _BUNDLES = (Gossip, Chunk, Repair)
 _MEMBER_EVENTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, MemberLeft)
 
@@ -166,7 +166,7 @@ class Journal:
     """Observes one run of a cluster."""
 
     def __init__(self, announce_timeout_s: float) -> None:
-        self._interval_s = announce_timeout_s + DEADLINE_SLACK_S
+        self._announce_timeout_s = announce_timeout_s + DEADLINE_SLACK_S
         self._published: list[BundleStats] = []
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
@@ -196,13 +196,13 @@ class Journal:
         head = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed
         unhashed += (head, source.trace_id, target.trace_id, body)
-        if len(unhashed) > MAX_UNHASHED:
+        if len(unhashed) > MAX_UNHASHED_ITEMS:
             self._flush_hash()
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Record a frame that a node received."""
         if isinstance(message, _BUNDLES):
-            item = self._find(message.bundle, "arrives")
+            item = self._find_bundle(message.bundle, "arrives")
             item.copies += 1
             zones = end.network.zones
             if isinstance(message, Gossip | Chunk) and zones[end.peer] != zones[end.owner.id]:
@@ -242,7 +242,7 @@ class Journal:
         index = len(self._published)
         self._published.append(BundleStats(bundle, run, now))
         self._streams.setdefault((bundle.origin, bundle.epoch), {})[bundle.first] = index
-        run.due.append((now + self._interval_s, index, links))
+        run.due.append((now + self._announce_timeout_s, index, links))
         if self.log is not None:
             self.log(f"{now:.6f} {run.name} broadcasts {_format_bundle(self._published[index])}")
 
@@ -250,7 +250,7 @@ class Journal:
         self, run: ProcessRun, effect: Deliver, links: tuple[LinkEnd, ...], now: float
     ) -> None:
         """Record and check a delivery to a node's application."""
-        item = self._find(effect.bundle, "is delivered")
+        item = self._find_bundle(effect.bundle, "is delivered")
         index = self._streams[item.bundle.origin, item.bundle.epoch][item.bundle.first]
         if index in run.delivered:
             raise Violation(
@@ -260,7 +260,7 @@ class Journal:
             raise Violation(f"{run.name} delivered its own {_format_bundle(item)}")
         run.delivered.add(index)
         if not effect.history:
-            run.due.append((now + self._interval_s, index, links))
+            run.due.append((now + self._announce_timeout_s, index, links))
         item.hop = max(item.hop, effect.hop)
         item.latencies.append(now - item.published_at)
         if self.delivery_hook is not None:
@@ -305,7 +305,7 @@ class Journal:
             raise Violation(f"the incarnation of {run.name} fell to {incarnation}")
         run.incarnation = epoch, incarnation
 
-    def _find(self, bundle: Bundle, action: str) -> BundleStats:
+    def _find_bundle(self, bundle: Bundle, action: str) -> BundleStats:
         index = self._streams.get((bundle.origin, bundle.epoch), {}).get(bundle.first)
         if index is None or self._published[index].bundle.raw != bundle.raw:
             raise Violation(f"{bundle} {action} but was never broadcast")
@@ -319,7 +319,7 @@ class Journal:
 
     def stats_of(self, bundle: Bundle) -> BundleStats:
         """Return the statistics of `bundle` so far."""
-        return self._find(bundle, "is looked up")
+        return self._find_bundle(bundle, "is looked up")
 
     def latencies(self, since: int = 0) -> list[float]:
         """Return the latency of each delivery of the bundles from index `since` on."""

@@ -74,7 +74,7 @@ class SimCertificateCache:
     ) -> None:
         self._authority = authority
         self._wall_ms = wall_ms
-        self._accepted_age_ms = int(accepted_age_s * 1000) + CLOCK_SKEW_MS
+        self._max_age_ms = int(accepted_age_s * 1000) + CLOCK_SKEW_MS
         self._known: dict[bytes, None] = {own_key.key_id: None}
         # The keys of all members, if preloaded. The mapping is shared between nodes.
         self._preloaded: Mapping[bytes, SimKey] = {}
@@ -90,7 +90,7 @@ class SimCertificateCache:
 
     def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Verify a bundle's signature and age."""
-        oldest_ms = self._wall_ms() - self._accepted_age_ms
+        oldest_ms = self._wall_ms() - self._max_age_ms
         return self._check(bundle, SignatureKind.BUNDLE, bundle.origin, oldest_ms)
 
     def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:  # noqa: ARG002

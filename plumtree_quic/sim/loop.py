@@ -72,7 +72,7 @@ class SimLoop:
         self._clock = clock
         self._process = process
         self._timers: list[tuple[float, int, Handle]] = []
-        self._count = 0
+        self._timer_seq = 0
         self._armed_at = _NEVER
         self._ready: deque[Handle] = deque()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -110,8 +110,8 @@ class SimLoop:
         timers = self._timers
         while timers and timers[0][2].is_cancelled:
             heapq.heappop(timers)
-        self._count += 1
-        heapq.heappush(timers, (when, self._count, handle))
+        self._timer_seq += 1
+        heapq.heappush(timers, (when, self._timer_seq, handle))
         self._arm(timers[0][0])
         return handle
 

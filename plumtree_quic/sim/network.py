@@ -27,8 +27,8 @@ IDLE_S = 15.0
 MAX_DATAGRAM_BYTES = 1_100
 FRAME_OVERHEAD_BYTES = 4
 # Maximum backoff for retransmissions to an unreachable receiver.
-MAX_RETRY_S = 3.0
-MAX_LOSSES = 12
+MAX_RETRANSMIT_BACKOFF_S = 3.0
+MAX_CONSECUTIVE_LOSSES = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
 REPLAY_DELAY_S = (0.05, 5.0)
@@ -61,7 +61,7 @@ class VirtualClock:
 
     def __init__(self, now: float) -> None:
         self.now = now
-        self._count = 0
+        self._event_seq = 0
         # A heap for the current time slot, and unsorted lists for later slots. With thousands of
         # nodes, a single heap would not fit in the CPU cache.
         self._slot = int(now * SLOTS_PER_S)
@@ -71,10 +71,10 @@ class VirtualClock:
 
     def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         """Call `action(*args)` at `when`, or now if that is in the past."""
-        self._count += 1
+        self._event_seq += 1
         if when < self.now:  # noqa: PLR1730 - hot path; max() takes three times as long
             when = self.now
-        event = (when, self._count, action, args)
+        event = (when, self._event_seq, action, args)
         slot = int(when * SLOTS_PER_S)
         if slot <= self._slot:
             heapq.heappush(self._due, event)
@@ -349,8 +349,8 @@ class LinkEnd:
         self.packets += 1
         if conditions.loss:
             pto, losses = self.pto_s, 0
-            while losses < MAX_LOSSES and network.random() < conditions.loss:
-                delay += min(pto * (1 << losses), MAX_RETRY_S)
+            while losses < MAX_CONSECUTIVE_LOSSES and network.random() < conditions.loss:
+                delay += min(pto * (1 << losses), MAX_RETRANSMIT_BACKOFF_S)
                 losses += 1
             self.packets += losses
             self.lost += losses
@@ -366,7 +366,7 @@ class LinkEnd:
             return
         time, owner = network.time, other.owner
         if self.peer in network.stalled and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
-            time.after(MAX_RETRY_S, self._arrive, lane)
+            time.after(MAX_RETRANSMIT_BACKOFF_S, self._arrive, lane)
             return
         reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
         if not reachable or not owner.is_running():
@@ -374,7 +374,7 @@ class LinkEnd:
                 # The frame waits in the socket buffer.
                 time.after(paused_s, self._arrive, lane)
                 return
-            wait = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRY_S)
+            wait = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
             lane.attempts += 1
             time.after(wait, self._arrive, lane)
             return
@@ -410,7 +410,7 @@ class LinkEnd:
         reachable = network.is_intact or network.can_reach(self.peer, owner.id)
         if lost or not reachable or not owner.is_running():
             # The ACK is lost. QUIC would retransmit the packet and get a new ACK.
-            time.after(min(self.pto_s, MAX_RETRY_S), self._on_ack, arrived)
+            time.after(min(self.pto_s, MAX_RETRANSMIT_BACKOFF_S), self._on_ack, arrived)
             return
         self._acked = arrived
         newest = tuple(self._arrived)
@@ -508,7 +508,7 @@ class LinkEnd:
         """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
         if not self._is_probing:
             self._is_probing = True
-            wait_s = min(self.pto_s * (1 << min(attempts, 16)), MAX_RETRY_S)
+            wait_s = min(self.pto_s * (1 << min(attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
             self.network.time.after(wait_s, self._probe, self.acknowledged_at, attempts)
 
     def _probe(self, acknowledged_at: float, attempts: int) -> None:
@@ -543,7 +543,7 @@ class LinkEnd:
     def _closed_by_peer(self, reason: str) -> None:
         if not self.owner.is_running():
             # The process finds out when it resumes.
-            self.network.time.after(MAX_RETRY_S, self._closed_by_peer, reason)
+            self.network.time.after(MAX_RETRANSMIT_BACKOFF_S, self._closed_by_peer, reason)
         elif self.up:
             self._mark_down(reason)
 
@@ -564,7 +564,7 @@ class LinkEnd:
             self.link.closed_by, self.link.close_code = None, 0
             self._mark_down("idle")
         else:
-            self.network.time.after(MAX_RETRY_S, self.check_idle)
+            self.network.time.after(MAX_RETRANSMIT_BACKOFF_S, self.check_idle)
 
 
 class Connection:
@@ -629,8 +629,8 @@ class Network:
         self.zones: dict[NodeId, str] = {}
         self.stalled: set[NodeId] = set()
         self._latencies: dict[tuple[NodeId, NodeId], tuple[float, float]] = {}
-        self._cut: dict[tuple[NodeId, NodeId], None] = {}
-        self._side: dict[NodeId, int] = {}
+        self._cut_paths: dict[tuple[NodeId, NodeId], None] = {}
+        self._partition_of: dict[NodeId, int] = {}
         self.is_intact = True
         self._decoded: dict[bytes, Frame] = {}
 
@@ -649,33 +649,35 @@ class Network:
 
     def can_reach(self, source: NodeId, target: NodeId) -> bool:
         """Return whether packets currently get from `source` to `target`."""
-        if self._cut and (source, target) in self._cut:
+        if self._cut_paths and (source, target) in self._cut_paths:
             return False
-        return not self._side or self._side.get(source) == self._side.get(target)
+        return not self._partition_of or self._partition_of.get(source) == self._partition_of.get(
+            target
+        )
 
     def cut(self, source: NodeId, target: NodeId) -> None:
         """Drop all packets from `source` to `target`."""
-        self._cut[source, target] = None
+        self._cut_paths[source, target] = None
         self._update_intact()
 
     def heal_cut(self, source: NodeId, target: NodeId) -> None:
         """Undo `cut`."""
-        self._cut.pop((source, target), None)
+        self._cut_paths.pop((source, target), None)
         self._update_intact()
 
     def partition(self, *sides: tuple[NodeId, ...]) -> None:
         """Partition the network into these groups. With no arguments, heal the partition."""
-        self._side = {node: number for number, side in enumerate(sides) for node in side}
+        self._partition_of = {node: number for number, side in enumerate(sides) for node in side}
         self._update_intact()
 
     def heal(self) -> None:
         """Heal all cuts and partitions."""
-        self._cut.clear()
-        self._side.clear()
+        self._cut_paths.clear()
+        self._partition_of.clear()
         self._update_intact()
 
     def _update_intact(self) -> None:
-        self.is_intact = not (self._cut or self._side)
+        self.is_intact = not (self._cut_paths or self._partition_of)
 
     def handshake_s(self, source: NodeId, target: NodeId) -> float:
         """Return how long a handshake takes: two round trips (with QUIC Retry), plus any losses."""
@@ -684,7 +686,11 @@ class Network:
         total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
         for _ in range(4):
             losses = 0
-            while conditions.loss and losses < MAX_LOSSES and self.random() < conditions.loss:
+            while (
+                conditions.loss
+                and losses < MAX_CONSECUTIVE_LOSSES
+                and self.random() < conditions.loss
+            ):
                 # The initial probe timeout (RFC 9002, section 6.2.2).
                 total += 0.333 * (1 << losses)
                 losses += 1

@@ -53,7 +53,7 @@ class MemoryStore:
         self.head = 1
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
-        self._order: deque[StoredBundle] = deque()
+        self._fifo: deque[StoredBundle] = deque()
         # Sorted offsets, for bisection. The first `_evicted_prefix` belong to evicted bundles, and
         # the rest to the bundles in `_fifo`.
         self._offsets: list[int] = []
@@ -66,7 +66,7 @@ class MemoryStore:
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
         self._chain_refs: Counter[bytes] = Counter()
         self._readers: dict[str, tuple[int, Intervals]] = {}
-        self._messages = self._bytes = self._evicted = self._unacked = 0
+        self._messages = self._bytes = self._evicted = self._unacked_evicted = 0
         self._last_ticket = 0
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
@@ -119,12 +119,12 @@ class MemoryStore:
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
         self._indexes[key].put(stored)
-        self._order.append(stored)
+        self._fifo.append(stored)
         self._offsets.append(offset)
         self._chain_refs[bundle.key_id] += 1
         self._messages += bundle.count
         self._bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
-        self._shrink(now_ms)
+        self._enforce_limits(now_ms)
         return self._next_ticket(), offset
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
@@ -164,7 +164,7 @@ class MemoryStore:
         if last >= start:
             acked.add(max(first, start), last)
         if len(acked) > ACKED_RUNS_MAX:
-            oldest_offset = self._order[0].at if self._order else self.head
+            oldest_offset = self._fifo[0].at if self._fifo else self.head
             # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
             end = min(oldest_offset - 1, acked.highest)
             if end >= start:
@@ -178,24 +178,26 @@ class MemoryStore:
 
     def expire(self, now_ms: int) -> None:
         """Evict expired bundles."""
-        self._shrink(now_ms)
+        self._enforce_limits(now_ms)
 
     def read(
         self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read bundles of one stream."""
         index = self._indexes.get(key)
-        done(_page(index.between(first, last) if index is not None else (), bytes_max))
+        done(_make_page(index.between(first, last) if index is not None else (), bytes_max))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
         skipped = self._evicted_prefix
         position = max(bisect_right(self._offsets, at, skipped) - 1 - skipped, 0)
-        if position < len(self._order) and self._order[position].next_at <= at:
+        if position < len(self._fifo) and self._fifo[position].next_at <= at:
             position += 1
         # Indexing a deque is slow in the middle, but most readers are near one end.
-        later = (self._order[i] for i in range(position, len(self._order)))
-        done(_page((stored for stored in later if stored.at not in self._tombstones), bytes_max))
+        later = (self._fifo[i] for i in range(position, len(self._fifo)))
+        done(
+            _make_page((stored for stored in later if stored.at not in self._tombstones), bytes_max)
+        )
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
@@ -209,26 +211,26 @@ class MemoryStore:
     def stats(self) -> dict[str, int]:
         """Return counters and gauges."""
         return {
-            "store_bundles": len(self._order) - len(self._tombstones),
+            "store_bundles": len(self._fifo) - len(self._tombstones),
             "store_messages": self._messages,
             "store_bytes": self._bytes,
             "store_evicted": self._evicted,  # messages
-            "store_unacked_evicted": self._unacked,  # unacknowledged, counted once per reader
+            "store_unacked_evicted": self._unacked_evicted,  # counted once per reader
         }
 
     def _next_ticket(self) -> int:
         self._last_ticket += 1
         return self._last_ticket
 
-    def _shrink(self, now_ms: int) -> None:
+    def _enforce_limits(self, now_ms: int) -> None:
         oldest_ms = now_ms - int(self.retention_s * 1000)
         evicted: list[tuple[StreamKey, Range]] = []
-        while self._order:
-            stored = self._order[0]
+        while self._fifo:
+            stored = self._fifo[0]
             bundle = stored.bundle
             if stored.at in self._tombstones:
                 del self._tombstones[stored.at]
-                self._order.popleft()
+                self._fifo.popleft()
                 self._evicted_prefix += 1
                 continue
             if (
@@ -238,7 +240,7 @@ class MemoryStore:
             ):
                 break
             key = (bundle.origin, bundle.epoch)
-            self._order.popleft()
+            self._fifo.popleft()
             self._evicted_prefix += 1
             index = self._indexes[key]
             index.drop(stored)
@@ -248,7 +250,7 @@ class MemoryStore:
             self._evicted += bundle.count
             for start, acked in self._readers.values():
                 if stored.next_at > start and not acked.covers(stored.at, stored.next_at - 1):
-                    self._unacked += bundle.count
+                    self._unacked_evicted += bundle.count
             evicted.append((key, (bundle.first, bundle.last)))
         if self._evicted_prefix > 64 and self._evicted_prefix * 2 > len(self._offsets):
             del self._offsets[: self._evicted_prefix]
@@ -266,7 +268,7 @@ class MemoryStore:
             self._chains.pop(bundle.key_id, None)
 
 
-def _page(stored: Iterable[StoredBundle], max_bytes: int) -> Page:
+def _make_page(stored: Iterable[StoredBundle], max_bytes: int) -> Page:
     page: list[StoredBundle] = []
     size = 0
     for item in stored:

@@ -22,7 +22,7 @@ from typing import Literal
 
 import attrs
 
-from plumtree_quic.concurrency.fork import was_open
+from plumtree_quic.concurrency.fork import was_open_in_parent
 from plumtree_quic.config.arguments import check_choice, check_count, check_path
 from plumtree_quic.errors import StoreError, WireError
 from plumtree_quic.ids import MemberKey, NodeId
@@ -48,9 +48,9 @@ from plumtree_quic.store.sqlite_schema import (
     damaged_error,
     is_corruption,
     open_error,
-    prepare,
-    safe_message,
+    redacted_message,
     store_error,
+    verify_and_migrate,
 )
 from plumtree_quic.store.sqlite_writer import (
     BatchResult,
@@ -178,20 +178,20 @@ class SqliteStore:
         self._unowned: set[str] = set()
         self._callbacks: tuple[_Post, Callable[[Committed], None]] | None = None
         # Guards the next four fields and `waiting_bytes`, which all three threads modify.
-        self._changed = threading.Condition()
+        self._condition = threading.Condition()
         self._batch = _Batch()
         self._last_ticket = 0
         self._queued_operations = 0
         self._close_deadline: float | None = None
         # Each of these is written by one thread and read by `stats`.
         self._sizes = Sizes()
-        self._evicted = self._unacked = self._corrupt = 0
+        self._evicted = self._unacked_evicted = self._corrupt = 0
         self._commits = self._commit_errors = self._read_errors = 0
         self._reads: queue.SimpleQueue[_ReadRequest | None] = queue.SimpleQueue()
         # Offsets of corrupt rows that are already queued for deletion.
         self._corrupt_offsets: set[int] = set()
-        self._failing_log, self._corrupt_log = _LogThrottle(), _LogThrottle()
-        self._unreadable_log = _LogThrottle()
+        self._failing_throttle, self._corrupt_throttle = _LogThrottle(), _LogThrottle()
+        self._unreadable_throttle = _LogThrottle()
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -210,7 +210,7 @@ class SqliteStore:
         if self._lock_fd is not None:
             hint = "give each node its own store"
             raise store_error(self._path, "the store is already open", hint)
-        if was_open(self._path):
+        if was_open_in_parent(self._path):
             # SQLite connections must not cross a fork(): https://sqlite.org/howtocorrupt.html
             problem = "the file was open when this process was forked, so SQLite could corrupt it"
             hint = "use another file, or start this process with `spawn` instead of `fork`"
@@ -220,7 +220,7 @@ class SqliteStore:
         try:
             db = connect_writer(self._path, self._synchronous, self._connect)
             opened.append(db)
-            prepare(db, self._path)
+            verify_and_migrate(db, self._path)
             writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
             self._unowned, self._inode = writer.unowned_readers(), _inode(self._path)
@@ -276,9 +276,9 @@ class SqliteStore:
         if self._lock_fd is None:
             return
         lock, self._lock_fd = self._lock_fd, None
-        with self._changed:
+        with self._condition:
             self._close_deadline = time.monotonic() + CLOSE_TIMEOUT_S
-            self._changed.notify_all()
+            self._condition.notify_all()
         self._reads.put(None)
         self._reader_thread.join(JOIN_TIMEOUT_S)
         self._writer_thread.join(CLOSE_TIMEOUT_S + JOIN_TIMEOUT_S)
@@ -363,7 +363,7 @@ class SqliteStore:
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
-        self._claim(name)
+        self._claim_reader(name)
         position = self._readers.get(name)
         is_new = position is None
         if position is None:
@@ -374,7 +374,7 @@ class SqliteStore:
         start, acked = position
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
-    def _claim(self, key: str) -> None:
+    def _claim_reader(self, key: str) -> None:
         """Assign an unowned reader to the first user who asks for its name."""
         _, name = split_key(key)
         if name in self._unowned:
@@ -391,7 +391,7 @@ class SqliteStore:
             "store_messages": sizes.messages,
             "store_bytes": sizes.bytes,
             "store_evicted": self._evicted,  # messages
-            "store_unacked_evicted": self._unacked,  # unacknowledged, counted once per reader
+            "store_unacked_evicted": self._unacked_evicted,  # counted once per reader
             "store_commits": self._commits,
             "store_commit_errors": self._commit_errors,
             "store_read_errors": self._read_errors,
@@ -403,7 +403,7 @@ class SqliteStore:
 
     def _enqueue(self, operation: Operation, raw_bytes: int = 0) -> int:
         """Queue an operation for the writer, and return its ticket. Thread-safe."""
-        with self._changed:
+        with self._condition:
             self._last_ticket += 1
             batch = self._batch
             batch.operations.append(operation)
@@ -412,7 +412,7 @@ class SqliteStore:
             batch.size_bytes += raw_bytes
             self._queued_operations += 1
             self.waiting_bytes += raw_bytes
-            self._changed.notify()
+            self._condition.notify()
             return self._last_ticket
 
     def _post(self, function: Callable[[], None]) -> None:
@@ -460,8 +460,8 @@ class SqliteStore:
 
     def _next_batch(self) -> _Batch | None:
         """Wait for queued operations and return them all, or None once the store is closing."""
-        with self._changed:
-            self._changed.wait_for(
+        with self._condition:
+            self._condition.wait_for(
                 lambda: self._batch.operations or self._close_deadline is not None
             )
             batch, self._batch = self._batch, _Batch()
@@ -488,12 +488,12 @@ class SqliteStore:
     def _on_commit_success(self, batch: _Batch, result: BatchResult) -> None:
         self._update_stats(result)
         self._commits += 1
-        with self._changed:
+        with self._condition:
             self._queued_operations -= len(batch.operations)
             self.waiting_bytes -= batch.size_bytes
         if self.failing != self._fatal_error:
             self.failing = self._fatal_error
-            self._failing_log.reset()
+            self._failing_throttle.reset()
             logger.warning(
                 "store %s is writable again", self._path, extra={"event": "store.recovered"}
             )
@@ -518,9 +518,9 @@ class SqliteStore:
     def _update_stats(self, result: BatchResult) -> None:
         self._sizes = result.sizes
         self._evicted += result.messages_evicted
-        self._unacked += result.unacked
+        self._unacked_evicted += result.unacked_evicted
         self._corrupt += result.corrupt
-        if result.corrupt and self._corrupt_log.allow():
+        if result.corrupt and self._corrupt_throttle.allow():
             logger.error(
                 "store %s: discarded damaged bundles (%d so far); check the disk",
                 self._path,
@@ -530,12 +530,12 @@ class SqliteStore:
 
     def _on_commit_error(self, error: Exception) -> None:
         self._commit_errors += 1
-        waiting, reason = self._queued_operations, safe_message(error)
+        waiting, reason = self._queued_operations, redacted_message(error)
         self.failing = (
             f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and "
             "retried every second; check whether the disk is full or failing"
         )
-        if self._failing_log.allow():
+        if self._failing_throttle.allow():
             # Errors that do not come from the disk are bugs, so log their traceback.
             is_bug = not isinstance(error, sqlite3.Error | OSError | StoreError)
             logger.error(
@@ -550,10 +550,10 @@ class SqliteStore:
 
         `is_closing` is true if `close` was called before the failed attempt started.
         """
-        with self._changed:
+        with self._condition:
             if not is_closing:
                 # Retry immediately if `close` is called during the wait.
-                self._changed.wait_for(lambda: self._close_deadline is not None, RETRY_INTERVAL_S)
+                self._condition.wait_for(lambda: self._close_deadline is not None, RETRY_INTERVAL_S)
                 return True
             assert self._close_deadline is not None
             remaining_s = self._close_deadline - time.monotonic()
@@ -563,7 +563,7 @@ class SqliteStore:
         return True
 
     def _log_unwritten(self, batch: _Batch) -> None:
-        with self._changed:
+        with self._condition:
             puts = batch.puts + self._batch.puts
         logger.error(
             "store %s: closed with %d bundles that were not written: %s",
@@ -581,11 +581,11 @@ class SqliteStore:
                 page = self._read_page(db, decode, request)
             except Exception as error:
                 self._read_errors += 1
-                page, reason = Page((), more=True), safe_message(error)
+                page, reason = Page((), more=True), redacted_message(error)
                 if is_corruption(error):
                     # The next start would reject the file, so new writes would be lost too.
                     self.failing = self._fatal_error = str(damaged_error(self._path, reason))
-                if self._unreadable_log.allow():
+                if self._unreadable_throttle.allow():
                     logger.error(
                         "store %s cannot be read: %s",
                         self._path,

@@ -111,7 +111,7 @@ def is_corruption(error: Exception) -> bool:
     return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
-def safe_message(error: Exception) -> str:
+def redacted_message(error: Exception) -> str:
     """Return an error's message, stripped of any file content that SQLite quotes."""
     if isinstance(error, sqlite3.Error):
         return re.split(r"(?<=database schema) |(?<=decode to UTF-8) ", str(error))[0]
@@ -122,10 +122,10 @@ def open_error(path: Path, error: Exception) -> StoreError:
     """Convert a failure to open the store into a StoreError."""
     # SQLite's message can be undecodable if it includes the name of a corrupt table.
     if isinstance(error, UnicodeDecodeError) or is_corruption(error):
-        problem = f"the file is damaged or is not a message store: {safe_message(error)}"
+        problem = f"the file is damaged or is not a message store: {redacted_message(error)}"
         return StoreDamaged(f"store {path}: {problem}; {MOVE_AWAY_HINT}")
     hint = "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY_HINT
-    return store_error(path, f"the file cannot be opened: {safe_message(error)}", hint)
+    return store_error(path, f"the file cannot be opened: {redacted_message(error)}", hint)
 
 
 def acquire_lock(path: Path, max_bytes: int) -> int:
@@ -248,7 +248,7 @@ def connect_reader(path: Path) -> sqlite3.Connection:
     )
 
 
-def prepare(db: sqlite3.Connection, path: Path) -> None:
+def verify_and_migrate(db: sqlite3.Connection, path: Path) -> None:
     """Check the whole file, and migrate it to the current version.
 
     Raises:

@@ -77,7 +77,7 @@ class BatchResult:
 
     evicted: tuple[tuple[StreamKey, Range], ...]
     messages_evicted: int
-    unacked: int
+    unacked_evicted: int
     corrupt: int
     auto_acked: tuple[tuple[str, int], ...]
     sizes: Sizes
@@ -132,11 +132,11 @@ class _Changes:
     readers: set[str] = attrs.field(factory=set)
     evicted: list[tuple[StreamKey, Range]] = attrs.field(factory=list)
     messages_evicted: int = 0
-    unacked: int = 0
+    unacked_evicted: int = 0
     corrupt: int = 0
     auto_acked: dict[str, int] = attrs.field(factory=dict)
     initial_cutoff: int = 0
-    is_changed: bool = False
+    is_meta_changed: bool = False
 
 
 class SqliteWriter:
@@ -167,7 +167,7 @@ class SqliteWriter:
         self._stored_chains: set[bytes] = set()
         self._chain_refs: Counter[bytes] = Counter()
         # The oldest rows, prefetched in order and refilled on demand.
-        self._oldest: deque[_RowHeader] = deque()
+        self._oldest_rows: deque[_RowHeader] = deque()
         # All rows below this offset are deleted, or will be by the current transaction.
         self._cutoff = 0
         self._changes = _Changes()
@@ -309,11 +309,11 @@ class SqliteWriter:
                 changes_before = self._db.total_changes
                 for operation in operations:
                     operation(self)
-                self._finish()
+                self._write_buffered_state()
                 if self._changes.corrupt:
                     # The sizes in corrupt rows cannot be trusted.
                     self._recount()
-                if self._db.total_changes != changes_before or self._changes.is_changed:
+                if self._db.total_changes != changes_before or self._changes.is_meta_changed:
                     self._applied_ticket = ticket
                     meta = (self.head, ticket, self._joined)
                     self._db.execute(
@@ -331,10 +331,10 @@ class SqliteWriter:
             self._is_stale = True
         return result
 
-    def _finish(self) -> None:
+    def _write_buffered_state(self) -> None:
         """Write the state that is buffered until the end of the batch."""
         changes, db = self._changes, self._db
-        self._flush()
+        self._insert_buffered_rows()
         if self._cutoff > changes.initial_cutoff:
             db.execute("DELETE FROM bundles WHERE at < ?", (self._cutoff,))
         for key in changes.streams:
@@ -342,7 +342,7 @@ class SqliteWriter:
         for name in changes.readers:
             self._write_reader(name)
 
-    def _flush(self) -> None:
+    def _insert_buffered_rows(self) -> None:
         insert_rows(self._db, self._changes.rows)
         self._changes.rows.clear()
 
@@ -377,7 +377,7 @@ class SqliteWriter:
         return BatchResult(
             tuple(changes.evicted),
             changes.messages_evicted,
-            changes.unacked,
+            changes.unacked_evicted,
             changes.corrupt,
             tuple(changes.auto_acked.items()),
             Sizes(self._bundles, self._messages, self._bytes),
@@ -421,7 +421,7 @@ class SqliteWriter:
     def mark_joined(self) -> None:
         """Persist that this node has joined a cluster."""
         self._joined = 1
-        self._changes.is_changed = True
+        self._changes.is_meta_changed = True
 
     def mark_seen(self, key: StreamKey, first: int, last: int) -> None:
         """Mark messages as seen."""
@@ -450,11 +450,13 @@ class SqliteWriter:
         """Delete all data of a stream."""
         if key not in self._streams:
             return
-        self._flush()
-        for header in self._select("origin = ? AND epoch = ? AND at >= ?", (*key, self._cutoff)):
+        self._insert_buffered_rows()
+        for header in self._select_headers(
+            "origin = ? AND epoch = ? AND at >= ?", (*key, self._cutoff)
+        ):
             self._release(header)
         self._db.execute("DELETE FROM bundles WHERE origin = ? AND epoch = ?", key)
-        self._oldest = deque(header for header in self._oldest if header.key != key)
+        self._oldest_rows = deque(header for header in self._oldest_rows if header.key != key)
         del self._streams[key]
         self._changes.streams.add(key)
 
@@ -498,14 +500,14 @@ class SqliteWriter:
 
     def drop_corrupt(self, offset: int) -> None:
         """Delete the corrupt bundle at `offset`."""
-        self._flush()
-        for header in self._select("at = ? AND at >= ?", (offset, self._cutoff)):
+        self._insert_buffered_rows()
+        for header in self._select_headers("at = ? AND at >= ?", (offset, self._cutoff)):
             self._changes.corrupt += 1
             if header.is_plausible:
                 self._changes.evicted.append((header.key, (header.first, header.last)))
                 self._release(header)
         self._db.execute("DELETE FROM bundles WHERE at = ?", (offset,))
-        self._oldest = deque(header for header in self._oldest if header.offset != offset)
+        self._oldest_rows = deque(header for header in self._oldest_rows if header.offset != offset)
 
     def expire(self, now_ms: int) -> None:
         """Evict bundles in arrival order until all limits are met."""
@@ -518,24 +520,24 @@ class SqliteWriter:
                 and oldest.signed_at >= oldest_ms
             ):
                 return
-            self._oldest.popleft()
+            self._oldest_rows.popleft()
             self._cutoff = oldest.next_offset
             self._release(oldest)
             changes.messages_evicted += oldest.count
             last_offset = oldest.next_offset - 1
             for start, acked in self.readers.values():
                 if last_offset >= start and not acked.covers(oldest.offset, last_offset):
-                    changes.unacked += oldest.count
+                    changes.unacked_evicted += oldest.count
             changes.evicted.append((oldest.key, (oldest.first, oldest.last)))
 
     def _find_oldest(self) -> _RowHeader | None:
-        if not self._oldest and self._bundles:
-            self._flush()
+        if not self._oldest_rows and self._bundles:
+            self._insert_buffered_rows()
             where = f"at >= ? ORDER BY at LIMIT {PREFETCH_ROWS}"
-            self._oldest.extend(self._select(where, (self._cutoff,)))
-        return self._oldest[0] if self._oldest else None
+            self._oldest_rows.extend(self._select_headers(where, (self._cutoff,)))
+        return self._oldest_rows[0] if self._oldest_rows else None
 
-    def _select(self, where: str, arguments: tuple[object, ...]) -> list[_RowHeader]:
+    def _select_headers(self, where: str, arguments: tuple[object, ...]) -> list[_RowHeader]:
         statement = f"SELECT {_RowHeader.COLUMNS} FROM bundles WHERE {where}"  # noqa: S608
         return [_RowHeader(*columns) for columns in self._db.execute(statement, arguments)]
 

@@ -28,7 +28,7 @@ from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.testing.convergence import (
     membership_differences,
     message_differences,
-    record_differences,
+    metadata_differences,
     skip_baseline,
 )
 from plumtree_quic.testing.faults import Fault, Faults
@@ -167,7 +167,7 @@ class _Harness:
         nodes = [node for node in self.nodes.values() if loop_of(node) is not None]
         return (
             membership_differences(nodes, self.relay.crashed())
-            or record_differences(nodes)
+            or metadata_differences(nodes)
             or message_differences(nodes)
         )
 

@@ -8,7 +8,7 @@ from plumtree_quic.node.node import (
     busy_subscribers,
     driver_of,
     has_buffered_broadcasts,
-    unsettled_except,
+    unsettled_reasons,
 )
 
 
@@ -38,11 +38,11 @@ def membership_differences(nodes: Collection[Node], crashed: Collection[str]) ->
         if missing := all_members - members:
             names = ", ".join(sorted(member.name for member in missing))
             differences.append(f"{node.id.name} does not see {names}")
-        differences += [f"{node.id.name}: {reason}" for reason in unsettled_except(node, crashed)]
+        differences += [f"{node.id.name}: {reason}" for reason in unsettled_reasons(node, crashed)]
     return differences
 
 
-def record_differences(nodes: Collection[Node]) -> list[str]:
+def metadata_differences(nodes: Collection[Node]) -> list[str]:
     """List the nodes that have not yet received another node's metadata and handlers."""
     announced = {node.id: driver.signer.app_data for node in nodes if (driver := driver_of(node))}
     return [

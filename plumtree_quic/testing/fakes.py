@@ -16,7 +16,11 @@ from plumtree_quic.node.node import Node, driver_of, loop_of, set_test_hooks
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.sim.faults import NetworkConditions
-from plumtree_quic.testing.convergence import message_differences, record_differences, skip_baseline
+from plumtree_quic.testing.convergence import (
+    message_differences,
+    metadata_differences,
+    skip_baseline,
+)
 from plumtree_quic.testing.sim_transport import World
 
 MAX_NODES = 26  # one per letter
@@ -73,7 +77,7 @@ def _start(name: str, world: World, nodes: list[Node]) -> None:
     nodes.append(node)
     set_test_hooks(
         node,
-        before_request=lambda: _wait_for_records(nodes),
+        before_request=lambda: _wait_for_metadata(nodes),
         after_broadcast=lambda: _wait_for_subscribers(nodes),
     )
 
@@ -89,19 +93,21 @@ def _credentials(name: str) -> QuicConfig:
     return QuicConfig.from_pem(cert=cert, key=key, ca=_ca().pem)
 
 
-async def _wait_for_records(nodes: Sequence[Node]) -> None:
+async def _wait_for_metadata(nodes: Sequence[Node]) -> None:
     """Wait until all nodes know each other's handlers."""
-    await _wait_converged(lambda: record_differences(_running(nodes)), "the request was not sent:")
+    await _wait_converged(
+        lambda: metadata_differences(_running_nodes(nodes)), "the request was not sent:"
+    )
 
 
 async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
     """Wait until all nodes have the same messages, and their subscribers have returned."""
     if current_call.get() is None:  # a subscriber that broadcasts would wait for itself
         prefix = "the message was sent, but"
-        await _wait_converged(lambda: message_differences(_running(nodes)), prefix)
+        await _wait_converged(lambda: message_differences(_running_nodes(nodes)), prefix)
 
 
-def _running(nodes: Sequence[Node]) -> list[Node]:
+def _running_nodes(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if loop_of(node) is not None]
 
 

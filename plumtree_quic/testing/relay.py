@@ -17,8 +17,8 @@ from plumtree_quic.testing.faults import Faults
 
 HOST = "127.0.0.1"
 DATAGRAMS_PER_WAKEUP = 64
-DATAGRAM_BYTES = 65_535
-BUFFER_BYTES = 1 << 20
+MAX_DATAGRAM_BYTES = 65_535
+SOCKET_BUFFER_BYTES = 1 << 20
 # Ephemeral ports start at 32,768, so a port below that stays free until its node starts.
 PORTS = range(20_000, 32_768)
 
@@ -57,7 +57,7 @@ class Relay:
             proxy = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             proxy.setblocking(False)
             for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-                proxy.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+                proxy.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER_BYTES)
             proxy.bind((HOST, 0))
             self._loop.add_reader(proxy.fileno(), self._on_readable, name, proxy)
         else:
@@ -93,7 +93,7 @@ class Relay:
     def _on_readable(self, target: str, proxy: socket.socket) -> None:
         for _ in range(DATAGRAMS_PER_WAKEUP):
             try:
-                data, address = proxy.recvfrom(DATAGRAM_BYTES)
+                data, address = proxy.recvfrom(MAX_DATAGRAM_BYTES)
             except (BlockingIOError, InterruptedError):
                 return
             except OSError:  # ICMP error for an earlier packet whose receiver has stopped

@@ -362,7 +362,7 @@ class World:
 
     def _fail(self, process: _Process, link: SimLink) -> None:
         if process.alive:
-            process.endpoint.fail(link, LinkError("no answer"))
+            process.endpoint.fail_dial(link, LinkError("no answer"))
 
 
 class SimulatedRelay:

@@ -26,7 +26,7 @@ from plumtree_quic.testing.sim_transport import World
 _T = TypeVar("_T")
 
 # Each loop iteration advances the clock by this much, so time also passes for a test that polls.
-ITERATION_S = 1e-5
+ITERATION_DURATION_S = 1e-5
 # A test that polls for this many consecutive iterations is considered stuck.
 MAX_BUSY_ITERATIONS = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.
@@ -85,7 +85,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     world: World
-    main: asyncio.Task[Any] | None = None
+    main_task: asyncio.Task[Any] | None = None
 
     def __init__(self, timeout_s: float) -> None:
         self.now = 1_000.0
@@ -111,7 +111,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Advance the clock by the time that the loop would have waited."""
         if timeout == 0:
             self._busy_iterations += 1
-            self.now += ITERATION_S
+            self.now += ITERATION_DURATION_S
             if self._busy_iterations > MAX_BUSY_ITERATIONS:
                 self.abort_test("it keeps polling for something that never happens")
             return
@@ -125,11 +125,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def abort_test(self, reason: str) -> None:
         """Cancel the test, so that its traceback shows where it is stuck."""
-        if self.abort_reason or self.main is None:
+        if self.abort_reason or self.main_task is None:
             raise TimedOut(f"the test is stuck: {reason}")
         self.abort_reason = f"the test is stuck: {reason}"
         self._deadline, self._busy_iterations = self.now + CLEANUP_TIMEOUT_S, 0
-        self.main.cancel()
+        self.main_task.cancel()
 
     # --- threads --------------------------------------------------------------------------------
 
@@ -252,12 +252,12 @@ def run_in_virtual_time(
 
 def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T], seed: int) -> _T:
     async def test() -> _T:
-        loop.main, loop.world = asyncio.current_task(), World(seed, LAN_CONDITIONS)
+        loop.main_task, loop.world = asyncio.current_task(), World(seed, LAN_CONDITIONS)
         make_driver.set(loop.world.make_driver)
         try:
             return await main
         finally:
-            loop.main = None
+            loop.main_task = None
 
     try:
         result = runner.run(test())

@@ -32,10 +32,10 @@ from plumtree_quic.wire.calls import (
     CallPayload,
     check_handler_name,
     pack_call,
-    pack_large,
+    pack_large_announcement,
     pack_refusal,
     read_call,
-    read_large,
+    read_large_announcement,
     read_refusal,
 )
 from plumtree_quic.wire.frames import (
@@ -46,7 +46,7 @@ from plumtree_quic.wire.frames import (
     pack_failure,
     read_failure,
 )
-from plumtree_quic.wire.headers import RUN_BYTES, HeaderRun, pack_headers, read_headers
+from plumtree_quic.wire.headers import RUN_PREFIX_BYTES, HeaderRun, pack_headers, read_headers
 from plumtree_quic.wire.link_codec import LinkDecoder, LinkEncoder
 from plumtree_quic.wire.member_data import pack_data, read_data
 from plumtree_quic.wire.signed import SigningArgs, build_record, build_update, parse_record
@@ -84,7 +84,7 @@ __all__ = [
     "MAX_TOPIC_BYTES",
     "MINOR",
     "PIECE_BYTES",
-    "RUN_BYTES",
+    "RUN_PREFIX_BYTES",
     "TRACE_BYTES",
     "TRACE_SAMPLED",
     "VERSIONS",
@@ -109,7 +109,7 @@ __all__ = [
     "pack_data",
     "pack_failure",
     "pack_headers",
-    "pack_large",
+    "pack_large_announcement",
     "pack_refusal",
     "pack_trace",
     "parse_bundle",
@@ -118,7 +118,7 @@ __all__ = [
     "read_data",
     "read_failure",
     "read_headers",
-    "read_large",
+    "read_large_announcement",
     "read_refusal",
     "traceparent",
     "traces_of",

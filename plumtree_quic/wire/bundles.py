@@ -133,7 +133,7 @@ def build_bundle(
         key_id=key_id,
         signed_at=signed_at,
         raw=raw,
-        extras=_extras(chunk, previous, packed_traces, instance, bool(headers)),
+        extras=_make_extras(chunk, previous, packed_traces, instance, bool(headers)),
     )
 
 
@@ -202,7 +202,7 @@ def parse_bundle(raw: bytes) -> Bundle:
         key_id=key_id,
         signed_at=read_integer(fields[12], 0, MAX_MILLISECONDS),
         raw=raw,
-        extras=_extras(
+        extras=_make_extras(
             (chunk_index, chunk_count, chunk_bytes),
             _read_previous(fields[1], fields[13:15]) if len(fields) >= 15 else None,
             *(_read_extension(fields, count) if len(fields) > 13 else (b"", "", False)),
@@ -210,7 +210,7 @@ def parse_bundle(raw: bytes) -> Bundle:
     )
 
 
-def _extras(
+def _make_extras(
     chunk: tuple[int, int, int],
     previous: tuple[int, int] | None,
     traces: bytes,
@@ -223,7 +223,7 @@ def _extras(
     return Extras(chunk, previous, traces, instance, has_headers)
 
 
-def _extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
+def _find_extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the header's extension array: trace contexts, instance name, message headers.
 
     The array follows the two previous-epoch fields if they are present, otherwise the fixed fields.
@@ -234,7 +234,7 @@ def _extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
 
 def _read_extension(fields: tuple[Any, ...], count: int) -> tuple[bytes, str, bool]:
     """Return the trace contexts, the instance name, and whether there are message headers."""
-    extension = _extension(fields)
+    extension = _find_extension(fields)
     if not extension:
         return b"", "", False
     return (
@@ -248,7 +248,7 @@ def headers_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the packed headers of a bundle's messages, by sequence number."""
     if not bundle.has_headers:
         return {}
-    runs = _extension(unpack_array(bundle.signed_parts[0], 13))[2]
+    runs = _find_extension(unpack_array(bundle.signed_parts[0], 13))[2]
     return {bundle.first + index: packed for index, packed in read_runs(runs, bundle.count).items()}
 
 

@@ -81,12 +81,12 @@ def read_call(data: bytes) -> CallPayload:
     return CallPayload(name.decode(), timeout_ms / 1000, headers, data[payload_start:])
 
 
-def pack_large(size: int, call: bytes = b"") -> bytes:
+def pack_large_announcement(size: int, call: bytes = b"") -> bytes:
     """Return the payload of a LARGE_REPLY, or of a LARGE_CALL if the packed `call` is given."""
     return varint(size) + call
 
 
-def read_large(data: bytes) -> tuple[int, bytes]:
+def read_large_announcement(data: bytes) -> tuple[int, bytes]:
     """Return the announced payload size and the packed call, if any. Raises WireError."""
     size, offset = pull_varint(data, 0)
     if not MAX_PAYLOAD_BYTES < size <= MAX_MESSAGE_BYTES:
@@ -99,10 +99,10 @@ def check_direct(kind: DirectKind, payload: bytes) -> None:
     if kind is DirectKind.CALL:
         payload = read_call(payload).payload
     elif kind is DirectKind.LARGE_CALL:
-        if read_call(read_large(payload)[1]).payload:
+        if read_call(read_large_announcement(payload)[1]).payload:
             raise WireError("large call has an inline payload")
     elif kind is DirectKind.LARGE_REPLY:
-        if read_large(payload)[1]:
+        if read_large_announcement(payload)[1]:
             raise WireError("large reply has an inline payload")
     elif kind is DirectKind.PIECES_WANTED and payload not in (b"\x00", b"\x01"):
         raise WireError("invalid call/reply flag in a request for pieces")

@@ -18,8 +18,8 @@ HeaderRun = tuple[int, int, bytes]
 """(first index, last index, packed headers) of consecutive messages with identical headers."""
 
 # The prefix of a run: first index, last index, and the length of the headers that follow.
-_RUN = struct.Struct(">HHH")
-RUN_BYTES = _RUN.size
+_RUN_PREFIX = struct.Struct(">HHH")
+RUN_PREFIX_BYTES = _RUN_PREFIX.size
 
 _NAME = re.compile(r"[a-z0-9._-]+\Z")
 
@@ -88,7 +88,9 @@ def read_headers(packed: bytes) -> dict[str, str]:
 
 def pack_runs(runs: Sequence[HeaderRun]) -> bytes:
     """Pack the header runs of a bundle, which must be in index order."""
-    return b"".join(_RUN.pack(first, last, len(packed)) + packed for first, last, packed in runs)
+    return b"".join(
+        _RUN_PREFIX.pack(first, last, len(packed)) + packed for first, last, packed in runs
+    )
 
 
 def read_runs(data: bytes, count: int) -> dict[int, bytes]:
@@ -98,9 +100,9 @@ def read_runs(data: bytes, count: int) -> dict[int, bytes]:
     """
     headers: dict[int, bytes] = {}
     offset, next_index = 0, 0
-    while offset + RUN_BYTES <= len(data):
-        first, last, size = _RUN.unpack_from(data, offset)
-        offset += RUN_BYTES
+    while offset + RUN_PREFIX_BYTES <= len(data):
+        first, last, size = _RUN_PREFIX.unpack_from(data, offset)
+        offset += RUN_PREFIX_BYTES
         if not next_index <= first <= last < count or offset + size > len(data):
             break
         headers.update(dict.fromkeys(range(first, last + 1), data[offset : offset + size]))

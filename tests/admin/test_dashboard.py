@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemberState, Node
-from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, Recorder, view
+from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, HistoryRecorder, view
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Branch, Member, Peer
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
@@ -38,14 +38,14 @@ class LargeClusterNode(Node):
 @pytest.fixture
 async def page_data(pki):
     async with LargeClusterNode(quic(pki, "me"), listen="127.0.0.1:0") as large:
-        yield view(large, Recorder(large))
+        yield view(large, HistoryRecorder(large))
 
 
 @pytest.fixture
 async def recorded(pki):
     """A node and the recorder for its live page."""
     async with node(pki) as each:
-        recorder = Recorder(each)
+        recorder = HistoryRecorder(each)
         recorder.start()
         await asyncio.sleep(0)  # let it subscribe to the events
         yield each, recorder
@@ -105,6 +105,6 @@ async def test_node_lists_itself_even_with_more_links_than_the_page_shows(pki):
             return [Peer(each, "", False, 0.001, 0.5, "", "1.1") for each in OTHERS]
 
     async with Hub(quic(pki, "me"), listen="127.0.0.1:0") as hub:
-        shown = [each["id"] for each in view(hub, Recorder(hub))["members"]]
+        shown = [each["id"] for each in view(hub, HistoryRecorder(hub))["members"]]
         assert hub.id in shown
         assert len(shown) == MAX_MEMBERS

@@ -312,7 +312,7 @@ async def test_unread_responses_use_bounded_memory(node, monkeypatch):
         readers[-1][1].write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
         async with asyncio.timeout(WAIT_S):
             await readers[-1][0].readexactly(1)
-        assert sum(each.unsent_bytes for each in server._connections) <= http.MAX_UNREAD_BYTES
+        assert sum(each.unsent_bytes for each in server._connections) <= http.MAX_UNSENT_BYTES
     async with asyncio.timeout(WAIT_S):
         assert len(await readers[-1][0].read()) > len(response.body), "the newest is complete"
     for _, writer in readers:

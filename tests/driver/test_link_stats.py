@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from plumtree_quic.driver.link_stats import SILENT_S, LinkStats
+from plumtree_quic.driver.link_stats import PRESUMED_DEAD_AFTER_S, LinkStats
 from plumtree_quic.net.link import CloseCode
 
 RTT_S = 0.006
@@ -42,7 +42,11 @@ def test_pushes_after_the_peers_last_activity_may_be_missing():
 
 @pytest.mark.parametrize(
     ("silent_s", "by_peer", "has_exited"),
-    [(SILENT_S, False, True), (SILENT_S / 2, False, False), (SILENT_S, True, False)],
+    [
+        (PRESUMED_DEAD_AFTER_S, False, True),
+        (PRESUMED_DEAD_AFTER_S / 2, False, False),
+        (PRESUMED_DEAD_AFTER_S, True, False),
+    ],
 )
 def test_link_closed_after_a_long_silence_means_the_peer_exited(silent_s, by_peer, has_exited):
     stats = LinkStats()

@@ -110,7 +110,7 @@ async def test_node_killed_under_load_is_detected_and_can_rejoin():
             cluster, Workload(messages=50, size=256), NO_PROGRESS, {observer.node_id: 1200}
         )
         assert result["lost"] == 0
-        assert restarted.latest("report")["delivered"] == 50
+        assert restarted.latest_event("report")["delivered"] == 50
 
 
 @pytest.mark.slow

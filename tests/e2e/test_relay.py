@@ -45,7 +45,7 @@ async def test_everything_is_delivered_with_10_percent_loss_and_50_ms_delay():
         assert result["duplicates"] == 0
         assert relay.counts["lost"] > 0.05 * relay.counts["datagrams"]
         assert relay.counts["unknown_source"] == 0
-        assert not any(worker.latest("failed") for worker in cluster.workers)
+        assert not any(worker.latest_event("failed") for worker in cluster.workers)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.net import peer_links
 from plumtree_quic.net.interface import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
-from plumtree_quic.net.rejections import LINES_PER_MINUTE
+from plumtree_quic.net.rejections import MAX_LOG_LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import ReturnAddress
 from tests.net.accept.test_floods import EvilNode
@@ -135,12 +135,12 @@ def test_rejection_flood_does_not_suppress_identity_conflict_events():
     for number in range(15):
         EvilNode(net, a, cert=Pki("test").node("s"), host=f"203.0.113.{number + 1}")
     net.run(0.5)
-    assert len(a.security("handshake.rejected")) == LINES_PER_MINUTE
+    assert len(a.security("handshake.rejected")) == MAX_LOG_LINES_PER_MINUTE
     for number in range(15):
         EvilNode(net, a, cert=PKI.node("a"), host=f"203.0.114.{number + 1}")
     net.run(0.5)
     assert a.endpoint.counters.rejected == 30
-    assert len(a.security("identity.conflict")) == LINES_PER_MINUTE
+    assert len(a.security("identity.conflict")) == MAX_LOG_LINES_PER_MINUTE
 
 
 def test_rejected_dialer_gets_the_alert_and_the_acceptor_logs_it():
@@ -715,7 +715,7 @@ def test_send_on_a_closed_link_is_ignored():
 
 def test_links_per_identity_are_bounded(monkeypatch):
     """Repeated dials cannot exhaust the link table, and one link survives."""
-    monkeypatch.setattr(peer_links, "MAX_PEER_LINKS", 3)
+    monkeypatch.setattr(peer_links, "MAX_LINKS_PER_PEER", 3)
     net = Net()
     a, b = net.linked()
     for _ in range(3):

@@ -370,6 +370,6 @@ async def test_loopback_packets_fit_the_interface_mtu(bind_socket, monkeypatch, 
     bound, _ = bind_socket(host)
     mtu = int(Path("/sys/class/net/lo/mtu").read_text())
     monkeypatch.setattr(udp, "LOOPBACK_PACKET_BYTES", 60_000)
-    assert udp.loopback_bytes(bound.address) == min(60_000, mtu - 1_500 + fits)
+    assert udp.loopback_packet_bytes(bound.address) == min(60_000, mtu - 1_500 + fits)
     monkeypatch.setattr(socket.socket, "getsockopt", lambda *_: 1_500)
-    assert udp.loopback_bytes(bound.address) == fits
+    assert udp.loopback_packet_bytes(bound.address) == fits

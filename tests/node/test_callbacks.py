@@ -186,7 +186,9 @@ async def test_delegate_request_does_not_pull_a_large_reply(pki):
     async with cluster(pki, "ab", config=PlumtreeConfig.lan(max_message_size=1 << 20)) as (a, b):
 
         def offer_large_reply(peer, request):
-            offer = Direct(DirectKind.LARGE_REPLY, request.seq, wire.pack_large(100_000))
+            offer = Direct(
+                DirectKind.LARGE_REPLY, request.seq, wire.pack_large_announcement(100_000)
+            )
             inside.send(b, peer, offer)
 
         inside.driver(b).listener.on_direct = offer_large_reply

@@ -47,7 +47,7 @@ async def test_four_workers_with_the_same_settings_form_a_cluster(pki, listen):
         assert workers[0].address == listen
         ports = {port_of(each) for each in workers}
         assert len(ports) == 4
-        assert ports <= set(instance.next_ports(port_of(workers[0])))
+        assert ports <= set(instance.candidate_ports(port_of(workers[0])))
         assert {each.id.instance for each in workers} == {f"{SPARE_HOST}-{port}" for port in ports}
 
 
@@ -78,8 +78,8 @@ async def test_only_a_port_in_use_makes_a_worker_try_the_next(pki):
 
 
 def test_port_range_stops_at_65535():
-    assert list(instance.next_ports(65_534)) == [65_534, 65_535]
-    assert list(instance.next_ports(0)) == [0]
+    assert list(instance.candidate_ports(65_534)) == [65_534, 65_535]
+    assert list(instance.candidate_ports(0)) == [0]
 
 
 @pytest.mark.parametrize("has_port", [True, False])
@@ -113,7 +113,7 @@ async def test_node_created_before_fork_picks_its_port_in_the_child(pki, listen)
     preforked = worker(pki, listen)
     async with worker(pki, listen) as first:
         name = in_child(lambda: asyncio.run(start()))
-        ports = list(instance.next_ports(port_of(first)))[1:]
+        ports = list(instance.candidate_ports(port_of(first)))[1:]
         assert name in {f"{SPARE_HOST}-{port}" for port in ports}
 
 

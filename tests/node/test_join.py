@@ -226,7 +226,7 @@ async def test_from_env_joins_the_configured_seeds_with_join_true(pki, tmp_path)
 
 
 async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeypatch, caplog):
-    monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.5)
+    monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.5)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     unknown = OSError(-2, "Name or service not known")
 
@@ -240,7 +240,7 @@ async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeyp
     ):
         await until(lambda: lines(caplog, "seeds.silent"))
         # Later checks log nothing more.
-        monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
+        monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.0)
         await asyncio.sleep(0.3)
     (line,) = lines(caplog, "seeds.silent")
     assert line.startswith(f"no response from 2 of 3 seeds: {silent}; nobody.test:7946 ")
@@ -299,7 +299,7 @@ async def test_node_that_is_its_only_seed_logs_no_lost_messages(pki, caplog):
 async def test_unused_seeds_are_logged_with_a_hint(
     pki, tmp_path, silent, monkeypatch, caplog, joins
 ):
-    monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
+    monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.0)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     caplog.set_level(logging.WARNING)
     async with Node.from_env(environ(pki, tmp_path, silent)) as a:

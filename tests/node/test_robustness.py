@@ -681,7 +681,7 @@ async def test_shed_joiner_tries_the_suggested_peers_until_one_has_capacity(pki,
         monkeypatch.setattr(core.Core, "_is_near_link_limit", lambda _: True)
         for each in cores:
             # In such a small cluster every member is a neighbor. Keep the joiner from becoming one.
-            monkeypatch.setattr(inside.overlay(each), "member_alive", lambda *_, **__: [])
+            monkeypatch.setattr(inside.overlay(each), "on_member_alive", lambda *_, **__: [])
         async with node(pki, "c") as c:
             await c.join([a.address])
             # c knows b only because a suggested it.

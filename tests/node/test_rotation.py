@@ -349,7 +349,7 @@ async def test_link_never_outlives_the_earlier_of_its_two_certificates(tmp_path)
 
         def remaining(node):
             (link,) = inside.links(node)
-            return link._expires_at - asyncio.get_running_loop().time()
+            return link._cert_expires_at - asyncio.get_running_loop().time()
 
         # Issue the certificate only now, because startup may be slow.
         now = datetime.datetime.now(datetime.UTC)

@@ -110,7 +110,7 @@ def logged_event(cluster, now):
     """Return the name of the event that is logged at `now`, if any."""
     cluster.at(now)
     lost = cluster.lost.current(cluster.alive, now)
-    transition = cluster.lost.transition(lost, NOON + datetime.timedelta(seconds=now))
+    transition = cluster.lost.poll_transition(lost, NOON + datetime.timedelta(seconds=now))
     return transition and transition[0]
 
 

@@ -16,7 +16,7 @@ under_test = "aioquic"
 
 
 def chooser():
-    """Return the `choose` argument for `engine.dial` and `engine.accept`."""
+    """Return the `select_engine` argument for `engine.dial` and `engine.accept`."""
     if under_test == "aioquic":
         return None
     return lambda *_: PathSettings("qh3", 1_200, 1_452)

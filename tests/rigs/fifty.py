@@ -15,7 +15,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.overlay.neighbors import MAX_MESH_MEMBERS
-from plumtree_quic.proto.overlay.rings import MAX_SPARE_DIALS
+from plumtree_quic.proto.overlay.rings import MAX_UNREACHABLE_DIALS
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
 from tests.rigs.log_checker import Member, Record
@@ -97,7 +97,7 @@ def steady_link_limit(config, members):
 def peak_link_limit(config, members):
     """Return the most links at any moment: a failed neighbor overlaps with its replacements."""
     mesh = (config.max_peers or MAX_MESH_MEMBERS) - 1
-    return min(members - 1, max(mesh, (1 + MAX_SPARE_DIALS) * (2 * _rings(config) + 2)))
+    return min(members - 1, max(mesh, (1 + MAX_UNREACHABLE_DIALS) * (2 * _rings(config) + 2)))
 
 
 def _rings(config):

@@ -24,7 +24,7 @@ SETTINGS = EngineSettings()
 
 def our_dialer(creds=A, **options):
     policy = HandshakePolicy(creds, **options)
-    return engine.dial(policy, settings=SETTINGS, choose=engines.chooser())
+    return engine.dial(policy, settings=SETTINGS, select_engine=engines.chooser())
 
 
 def our_acceptor(creds=B, settings=SETTINGS, **options):
@@ -34,7 +34,7 @@ def our_acceptor(creds=B, settings=SETTINGS, **options):
             settings=settings,
             original_destination_cid=cid,
             retry_source_cid=None,
-            choose=engines.chooser(),
+            select_engine=engines.chooser(),
         )
 
     return make

@@ -121,7 +121,7 @@ def dialer(node):
 
 def pending_lookups(node):
     """Return the host names that the node is resolving."""
-    return driver(node).dialer._resolver._callers
+    return driver(node).dialer._resolver._callbacks
 
 
 def drain(node):

@@ -8,7 +8,7 @@ import contextlib
 import queue
 import sqlite3
 
-from plumtree_quic.node.pubsub.stored_signers import StoredSigners
+from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore
@@ -16,7 +16,7 @@ from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
-TRUST_ALL_SIGNERS = StoredSigners(
+TRUST_ALL_SIGNERS = StoredSignerValidator(
     lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None
 )
 UNUSED_STREAM = (key("unused"), 1)
@@ -166,7 +166,7 @@ def run_script(driven, start=0, on_commit=lambda number: None):
     """Run the batches, committing each before the next."""
     for number, batch in enumerate(SCRIPT[start:], start + 1):
         # Calls queued while this lock is held are written in one transaction.
-        with driven.store._changed:
+        with driven.store._condition:
             for call in batch:
                 call(driven.store)
         driven.settle()

@@ -60,7 +60,7 @@ from plumtree_quic.wire import (
     decode_datagram,
     pack_call,
     pack_headers,
-    pack_large,
+    pack_large_announcement,
     pack_refusal,
     pack_trace,
 )
@@ -284,9 +284,11 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
         Direct(
             DirectKind.LARGE_CALL,
             5,
-            pack_large(70_000, pack_call(CallPayload("shrink", 9.5, b"size:64\n", b""))),
+            pack_large_announcement(
+                70_000, pack_call(CallPayload("shrink", 9.5, b"size:64\n", b""))
+            ),
         ),
-        Direct(DirectKind.LARGE_REPLY, 5, pack_large(5_000_000)),
+        Direct(DirectKind.LARGE_REPLY, 5, pack_large_announcement(5_000_000)),
         Direct(DirectKind.PIECES_WANTED, 5, b"\x00"),
         Direct(DirectKind.PIECES_WANTED, 5, b"\x01"),
         Direct(DirectKind.REPLY_REFUSED, 5, b""),

@@ -346,11 +346,11 @@ def test_patterns_agree_with_an_equivalent_regular_expression():
 
 
 def test_decision_cache_is_bounded(monkeypatch):
-    monkeypatch.setattr(policy_module, "MAX_DECISIONS", 10)
+    monkeypatch.setattr(policy_module, "MAX_CACHED_DECISIONS", 10)
     parsed = policy('[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n')
     for number in range(100):
         assert parsed.may_publish(node(f"/node/{number}"), ["x"])
-        assert len(parsed._answers) <= 10
+        assert len(parsed._decisions) <= 10
 
 
 @pytest.mark.parametrize(("denied", "actual"), [("WEB-1", "web-1"), ("web-1", "Web-1")])

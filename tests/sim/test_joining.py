@@ -16,7 +16,7 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS
 from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.sim.scenarios.bootstrap import bootstrap
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, ScenarioRun, run_scenario
-from plumtree_quic.sim.scenarios.zones import zones_by_number
+from plumtree_quic.sim.scenarios.zones import round_robin_zones
 from tests.rigs import inside
 from tests.rigs.byzantine import ByzantineNode, sim_id
 from tests.rigs.marks import rest_slow
@@ -123,13 +123,13 @@ def test_members_at_their_link_limit_are_not_suspected(monkeypatch):
 
 @pytest.mark.slow
 def test_simultaneous_joins_in_four_zones_form_the_expected_overlay():
-    grown = Cluster(seed=13, zone_of=zones_by_number(4))
+    grown = Cluster(seed=13, zone_of=round_robin_zones(4))
     result = bootstrap(grown, 28)
     assert result.seconds is not None, result
     assert result.max_overlay_links <= MAX_LINKS, result
     assert result.suspected == 0, result
     grown.run(30.0)
-    converged = Cluster(seed=13, zone_of=zones_by_number(4))
+    converged = Cluster(seed=13, zone_of=round_robin_zones(4))
     converged.start_converged(28)
     for name, host in converged.hosts.items():
         assert set(host.links) == set(grown.hosts[name].links), name
@@ -205,12 +205,12 @@ def test_join_link_carries_no_membership_updates(sent):
 
 @pytest.mark.slow
 def test_late_joiner_in_four_zones_gets_the_expected_neighbors():
-    cluster = Cluster(seed=15, zone_of=zones_by_number(4))
+    cluster = Cluster(seed=15, zone_of=round_robin_zones(4))
     cluster.start_converged(28)
     late = cluster.start("n028", "n000", "n001", "n002")
     assert cluster.run(10.0, cluster.views_agree)
     cluster.run(40.0)
-    converged = Cluster(seed=15, zone_of=zones_by_number(4))
+    converged = Cluster(seed=15, zone_of=round_robin_zones(4))
     converged.start_converged(29)
     for name in converged.hosts:
         assert set(converged.hosts[name].links) == set(cluster.hosts[name].links), name
@@ -383,7 +383,7 @@ def test_seed_inventing_members_cannot_block_a_joiner_or_fill_memory():
     assert cluster.run(30.0, lambda: len(late.alive_names()) == 25)
     # After 10 s, the overlay depends only on members with a known record.
     cluster.run(15.0)
-    assert late.core._estimate_until is None
+    assert late.core._size_estimate_until is None
     assert sum(late.core.overlay.wants(peer) for peer in late.links) >= 8
 
 

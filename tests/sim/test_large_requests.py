@@ -16,7 +16,7 @@ MIB = 1 << 20
 CONFIG = PlumtreeConfig.lan(max_message_size=4 * MIB)
 
 
-async def wait_for_join(_is_joined):
+async def wait_while_joining(_is_joined):
     return
 
 
@@ -47,7 +47,7 @@ class Service:
         state = NodeState(host.id, None, phase="running", started_driver=host.driver)
         reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
         size = host.config.max_message_size
-        self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_for_join)
+        self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_while_joining)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct_handler = self.receive_soon
 

@@ -88,7 +88,7 @@ def test_changes_propagate_around_members_without_record_offers(metadata_of):
     cluster = Cluster(seed=5)
     hosts = cluster.start_converged(40)
     for old in hosts[1::4]:
-        old.core.swim._disseminator.offer = lambda *_: None
+        old.core.swim._disseminator.offer_record = lambda *_: None
     metadata_of(hosts[0]).update(handlers=("pay",))
     assert cluster.run(1.0, lambda: handlers_seen(cluster, hosts[0]) == {("pay",)})
 

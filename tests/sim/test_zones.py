@@ -14,7 +14,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
-from plumtree_quic.sim.scenarios.zones import measure_crossings, zones_by_number
+from plumtree_quic.sim.scenarios.zones import measure_crossings, round_robin_zones
 from tests.rigs import inside
 
 ZONES = 4
@@ -41,14 +41,14 @@ def test_broadcast_reaches_all_zones_with_few_crossings(crossings):
 @pytest.mark.slow
 def test_zone_that_loses_all_bridges_catches_up_within_10_s(crossings):
     assert crossings.bridges >= 1, crossings
-    assert crossings.healed_s is not None, crossings
-    assert crossings.healed_s <= 10.0, crossings
+    assert crossings.recovery_s is not None, crossings
+    assert crossings.recovery_s <= 10.0, crossings
     assert crossings.lost_after == 0, crossings
     assert median(crossings.crossed_after) <= 2 * (ZONES - 1), crossings
 
 
 def test_two_copies_cross_in_a_full_mesh_of_three_zones():
-    cluster = Cluster(seed=1, zone_of=zones_by_number(3))
+    cluster = Cluster(seed=1, zone_of=round_robin_zones(3))
     cluster.start_converged(12)
     for name in ("n000", "n001", "n005"):
         since = cluster.journal.published_count()
@@ -146,7 +146,7 @@ def test_node_restarted_in_another_zone_links_to_that_zone():
 
 def test_latency_is_higher_between_zones():
     conditions = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.5)
-    cluster = Cluster(seed=4, conditions=conditions, zone_of=zones_by_number(2))
+    cluster = Cluster(seed=4, conditions=conditions, zone_of=round_robin_zones(2))
     ids = [cluster.start(f"n00{number}").id for number in range(3)]
     assert cluster.network.latencies(ids[0], ids[2])[0] < 0.1
     assert cluster.network.latencies(ids[0], ids[1])[0] > 0.5

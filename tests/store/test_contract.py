@@ -353,7 +353,7 @@ class Pair:
     def hold(self):
         """Group the following calls into one transaction, until the next `compare`."""
         if self.held is None:
-            self.held = self.harness[1].driven.store._changed
+            self.held = self.harness[1].driven.store._condition
             self.held.acquire()
 
     def commit(self):

@@ -592,7 +592,7 @@ def test_unexpected_exception_does_not_kill_the_writer_thread(tmp_path, monkeypa
 
 def test_close_flushes_pending_writes(tmp_path):
     store = Driven(sqlite_store(tmp_path))
-    with store.store._changed:
+    with store.store._condition:
         for first in range(1, 6):
             store.put(signed(first))
         closing_thread = threading.Thread(target=store.store.close)

@@ -110,14 +110,14 @@ def test_socket_paths_are_limited_to_103_bytes():
 DETAILS = """
 import json, os, pathlib, socket, sys, sitecustomize
 from plumtree_quic import system
-from plumtree_quic.net.udp import loopback_bytes, open_socket
+from plumtree_quic.net.udp import loopback_packet_bytes, open_socket
 from plumtree_quic.security.certs import DevCa
 
 DevCa.create(sys.argv[1])
 linux = sitecustomize.Real.getsockopt
 print(json.dumps({
     "synced": os.stat(sys.argv[1] + "/ca.key").st_ino in sitecustomize.full_syncs,
-    "datagram": loopback_bytes(("127.0.0.1", 1)),
+    "datagram": loopback_packet_bytes(("127.0.0.1", 1)),
     "dont_fragment": [
         linux(open_socket("127.0.0.1", 0), socket.IPPROTO_IP, 10),
         linux(open_socket("::1", 0), socket.IPPROTO_IPV6, 62),

@@ -302,7 +302,7 @@ MESSAGES = {
         st.just(DirectKind.LARGE_CALL),
         st.integers(0, wire.values.MAX_SEQ),
         st.builds(
-            lambda size, call: wire.pack_large(
+            lambda size, call: wire.pack_large_announcement(
                 size, wire.pack_call(attrs.evolve(call, payload=b""))
             ),
             large_sizes,
@@ -313,7 +313,7 @@ MESSAGES = {
         Direct,
         st.just(DirectKind.LARGE_REPLY),
         st.integers(0, wire.values.MAX_SEQ),
-        large_sizes.map(wire.pack_large),
+        large_sizes.map(wire.pack_large_announcement),
     ),
     Piece: st.builds(
         Piece,

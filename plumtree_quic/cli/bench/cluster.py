@@ -88,7 +88,7 @@ class WorkerProcess:
         with contextlib.suppress(ConnectionError):
             self.process.stdin.write(json.dumps({"op": op, **fields}).encode() + b"\n")
 
-    def latest(self, *kinds: str) -> dict[str, Any] | None:
+    def latest_event(self, *kinds: str) -> dict[str, Any] | None:
         """Return the latest event of any of the given kinds."""
         return next((event for event in reversed(self.events) if event["event"] in kinds), None)
 
@@ -100,7 +100,7 @@ class WorkerProcess:
         """Wait for an event. Raises PlumtreeError on timeout or if the process exits."""
         try:
             async with asyncio.timeout(timeout_s):
-                while (event := self.latest(*kinds)) is None:
+                while (event := self.latest_event(*kinds)) is None:
                     if self._stdout_task.done():
                         reason = await self.exit_reason()
                         raise PlumtreeError(f"node process {self.name} exited: {reason}")
@@ -207,12 +207,12 @@ class LocalCluster:
 
     async def converge(self, nodes: int) -> None:
         """Wait until every live worker knows `nodes` members and has its links."""
-        for worker in self.live():
+        for worker in self.live_workers():
             worker.clear_events("converged")
             worker.send("converge", members=nodes - 1, links=expected_links(nodes))
-        await asyncio.gather(*(worker.wait("converged") for worker in self.live()))
+        await asyncio.gather(*(worker.wait("converged") for worker in self.live_workers()))
 
-    def live(self) -> list[WorkerProcess]:
+    def live_workers(self) -> list[WorkerProcess]:
         """Return the workers that have not been killed."""
         return [worker for worker in self.workers if not worker.killed]
 
@@ -280,7 +280,7 @@ async def measure(
 
     `bases` maps each publisher to its last sequence number in a previous run on this cluster.
     """
-    workers = cluster.live()
+    workers = cluster.live_workers()
     publishers = workers[: workload.publishers]
     victims = workers[len(workers) - workload.kill :] if workload.kill else []
     survivors = [worker for worker in workers if worker not in victims]
@@ -365,7 +365,7 @@ async def _wait_for_deliveries(survivors: list[WorkerProcess], count: float) -> 
     while time.monotonic() < deadline:
         if sum(worker.delivered for worker in survivors) >= count:
             return
-        if all(worker.latest("done") for worker in survivors):
+        if all(worker.latest_event("done") for worker in survivors):
             return
         await asyncio.sleep(0.02)
 
@@ -376,9 +376,9 @@ async def _wait_until_done(
     previous_delivered = previous_copies = 0
     last_progress_at = time.monotonic()
     while True:
-        waiting = [worker for worker in survivors if not worker.latest("done")]
+        waiting = [worker for worker in survivors if not worker.latest_event("done")]
         delivered = sum(
-            (worker.latest("done") or {"delivered": worker.delivered})["delivered"]
+            (worker.latest_event("done") or {"delivered": worker.delivered})["delivered"]
             for worker in survivors
         )
         copies = sum(worker.copies for worker in survivors)

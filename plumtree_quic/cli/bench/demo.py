@@ -109,7 +109,7 @@ async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
 
 async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
     victim, observer = cluster.workers[-1], cluster.workers[0]
-    report_task = asyncio.create_task(_report_detection(observer, victim, console))
+    report_task = asyncio.create_task(_report_failure_detection(observer, victim, console))
     workload = Workload(messages=HEALING_MESSAGES, size=SIZE_BYTES, rate=HEALING_RATE_PER_S, kill=1)
     try:
         result = await measure(
@@ -117,7 +117,7 @@ async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10.0):
-                while observer.latest("suspected") is None:
+                while observer.latest_event("suspected") is None:
                     await asyncio.sleep(0.05)
     finally:
         report_task.cancel()
@@ -130,7 +130,7 @@ async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
     return not result["lost"] and not result["duplicates"]
 
 
-async def _report_detection(
+async def _report_failure_detection(
     observer: WorkerProcess, victim: WorkerProcess, console: Console
 ) -> None:
     while not victim.killed:
@@ -140,7 +140,7 @@ async def _report_detection(
     reported: set[str] = set()
     while True:
         for kind in ("suspected", "failed"):
-            event = observer.latest(kind)
+            event = observer.latest_event(kind)
             if event is not None and kind not in reported:
                 reported.add(kind)
                 delay_s = event["at"] - killed_at

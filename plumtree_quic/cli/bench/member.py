@@ -111,13 +111,13 @@ class _BenchMember(Delegate):
             )
             join_task = asyncio.create_task(self._join())
             try:
-                await self._converge()
+                await self._wait_for_convergence()
             finally:
                 join_task.cancel()
             publishers = self._live_members()[: self.workload.publishers]
             counts, warmup = split_messages(self.workload, publishers)
             clocks = {
-                publisher: await self._measure_clock(publisher)
+                publisher: await self._measure_clock_offset(publisher)
                 for publisher in publishers
                 if publisher != node.id
             }
@@ -141,7 +141,7 @@ class _BenchMember(Delegate):
                 # Measure the clock offsets again, to bound their drift. The publishers are still
                 # running, because they wait for us to reach _DONE.
                 final_clocks = {
-                    publisher: await self._measure_clock(publisher) for publisher in clocks
+                    publisher: await self._measure_clock_offset(publisher) for publisher in clocks
                 }
                 self.stage = _DONE
                 await self._wait_for_stage(_DONE)
@@ -176,7 +176,7 @@ class _BenchMember(Delegate):
             else:
                 return
 
-    async def _converge(self) -> None:
+    async def _wait_for_convergence(self) -> None:
         links = expected_links(self.nodes)
         while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < links:
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -230,7 +230,7 @@ class _BenchMember(Delegate):
             return int(stage), int(clock_ns)
         return None
 
-    async def _measure_clock(self, peer: NodeId) -> _ClockOffset:
+    async def _measure_clock_offset(self, peer: NodeId) -> _ClockOffset:
         """Estimate the clock offset of `peer`, assuming that it replied halfway through the RTT."""
         best = _ClockOffset(0, 1 << 62)
         for _ in range(_CLOCK_SAMPLES):

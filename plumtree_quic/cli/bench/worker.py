@@ -88,7 +88,9 @@ class Tally:
         driver = driver_of(node)
         assert driver is not None
         name_of = driver.core.node_id_of
-        driver.admission.trace_copy = lambda bundle: self.count_copy(name_of(bundle.origin), bundle)
+        driver.admission.on_bundle_copy = lambda bundle: self.count_copy(
+            name_of(bundle.origin), bundle
+        )
         self.cpu_at_start = time.process_time()
 
     def count(self, message: Message) -> None:
@@ -235,7 +237,7 @@ class _Worker(Delegate):
                 else:
                     self.emit("joined", answered=seed_count)
             case "converge":
-                self.tasks.append(asyncio.create_task(self._converge(request)))
+                self.tasks.append(asyncio.create_task(self._report_when_converged(request)))
             case "expect":
                 # The fields are Tally's expected_counts, base_seqs and warmup_counts.
                 self.tally = Tally(request["expected"], request["base"], request["warm"])
@@ -275,7 +277,7 @@ class _Worker(Delegate):
             case other:
                 self.emit("error", error=f"unknown op {other!r}")
 
-    async def _converge(self, request: dict[str, Any]) -> None:
+    async def _report_when_converged(self, request: dict[str, Any]) -> None:
         members, links = request["members"], request["links"]
         while self.node.peer_count() < members or len(self.node.peers()) < links:
             await asyncio.sleep(0.02)

@@ -51,7 +51,7 @@ class Admission:
     _penalties: Penalties
     _verifier: MessageVerifier = attrs.field(init=False)
     _swept_at: float = 0.0
-    trace_copy: Callable[[Bundle], None] | None = None
+    on_bundle_copy: Callable[[Bundle], None] | None = None
 
     def __attrs_post_init__(self) -> None:
         # These are lambdas because the core does not exist yet, and may be replaced later.
@@ -174,8 +174,8 @@ class Admission:
             counters.copies_bulk += 1
         else:
             counters.copies_repair += bundle.count
-        if self.trace_copy is not None:
-            self.trace_copy(bundle)
+        if self.on_bundle_copy is not None:
+            self.on_bundle_copy(bundle)
 
     def register_origin(self, bundle: Bundle) -> None:
         """Give the core the origin's node ID from the bundle's certificate, if it lacks that ID."""
@@ -204,7 +204,7 @@ class Admission:
         if origin is not None:
             self._driver.perform([Strike(origin, "two bundles with the same sequence number")], now)
 
-    def on_contradiction(self, origin: NodeId, reason: str, now: float) -> None:
+    def on_inconsistent_chunks(self, origin: NodeId, reason: str, now: float) -> None:
         """Penalize an origin that signed inconsistent chunks of one large message."""
         self._penalties.on_malformed(member_key(origin), reason, now)
         self._driver.perform([Strike(origin, reason)], now)

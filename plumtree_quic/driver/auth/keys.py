@@ -21,7 +21,7 @@ from plumtree_quic.security.verifier import SignatureChecker, UnsignedChecker
 
 # Size limits of the caches that are cleared when the CRLs, CAs or policy change.
 MAX_UNKNOWN_REASONS = 256
-MAX_STORED_RESULTS = 4_096
+MAX_SIGNER_RESULTS = 4_096
 _GOOD = RevocationResult(RevocationStatus.GOOD)
 
 
@@ -63,7 +63,7 @@ class Keys:
         self.signer = signer
         self.verifier = verifier
         self.retired_chains: dict[bytes, tuple[bytes, ...]] = {}
-        self.unknown_reasons: dict[str, None] = {}
+        self.unknown_status_reasons: dict[str, None] = {}
 
     def set_instance(self, instance: str) -> None:
         """Add the name that tells apart processes sharing a certificate. Call before signing."""
@@ -87,7 +87,7 @@ class Keys:
         """Return whether a certificate in `path` is revoked, or `node_id` is denied its use."""
         return False
 
-    def check_stored(self, bundle: Bundle, origin: NodeId) -> RevocationResult:  # noqa: ARG002
+    def check_stored_signer(self, bundle: Bundle, origin: NodeId) -> RevocationResult:  # noqa: ARG002
         """Check whether the signer of a previously accepted bundle is still trusted."""
         return _GOOD
 
@@ -111,7 +111,7 @@ class CertificateKeys(Keys):
         self._quic = quic
         self._policy = Policy.default(quic.node_id)
         self._cache: CertificateCache | None = None
-        self._stored_results: dict[tuple[bytes, NodeId], RevocationResult] = {}
+        self._signer_results: dict[tuple[bytes, NodeId], RevocationResult] = {}
         if signs:
             self._cache = CertificateCache(
                 quic.credentials,
@@ -139,8 +139,8 @@ class CertificateKeys(Keys):
 
     def revalidate(self) -> None:
         """Discard cached revocation and verification results."""
-        self.unknown_reasons.clear()
-        self._stored_results.clear()
+        self.unknown_status_reasons.clear()
+        self._signer_results.clear()
         if self._cache is not None:
             self._cache.invalidate_revocation()
 
@@ -153,24 +153,24 @@ class CertificateKeys(Keys):
         """Check `path` against the CRLs and the policy's deny rules."""
         return self._check(path, node_id).is_rejected
 
-    def check_stored(self, bundle: Bundle, origin: NodeId) -> RevocationResult:
+    def check_stored_signer(self, bundle: Bundle, origin: NodeId) -> RevocationResult:
         """Check whether a stored bundle's signer is still trusted. The result is cached."""
-        result = self._stored_results.get((bundle.key_id, origin))
+        result = self._signer_results.get((bundle.key_id, origin))
         if result is None:
-            if len(self._stored_results) >= MAX_STORED_RESULTS:
-                self._stored_results.clear()
-            result = self._check_stored(bundle.key_id, origin)
-            self._stored_results[bundle.key_id, origin] = result
+            if len(self._signer_results) >= MAX_SIGNER_RESULTS:
+                self._signer_results.clear()
+            result = self._check_stored_signer(bundle.key_id, origin)
+            self._signer_results[bundle.key_id, origin] = result
         return result
 
-    def _check_stored(self, key_id: bytes, origin: NodeId) -> RevocationResult:
+    def _check_stored_signer(self, key_id: bytes, origin: NodeId) -> RevocationResult:
         path = self._cache.path_of(key_id) if self._cache is not None else ()
         if path:
             result = self._check(path, origin)
         else:
             # The signer's CA was replaced, but that alone does not invalidate its signatures.
             chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
-            result = self._check_retired(chain, origin)
+            result = self._check_retired_chain(chain, origin)
         policy = self._policy
         if result.status is RevocationStatus.REVOKED or policy.may_join(origin):
             return result
@@ -180,20 +180,20 @@ class CertificateKeys(Keys):
         reason = f"{policy.name} does not allow it to join"
         return RevocationResult(status, reason, is_rejected=True)
 
-    def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> RevocationResult:
+    def _check_retired_chain(self, chain: Sequence[bytes], origin: NodeId) -> RevocationResult:
         try:
             certificates = parse_certificates(chain)
         except CheckFailed:
             certificates = []
         if self._policy.denies(certificates, origin):
-            return self._denied()
+            return self._denied_result()
         if not certificates:
             return _GOOD
         now = datetime.datetime.now(datetime.UTC)
         result = self._quic.credentials.revocation.check(certificates, now)
         return result if result.status is RevocationStatus.REVOKED else _GOOD
 
-    def _denied(self) -> RevocationResult:
+    def _denied_result(self) -> RevocationResult:
         reason = f"{self._policy.name} denies it; issue a new certificate"
         return RevocationResult(RevocationStatus.REVOKED, reason, is_rejected=True)
 
@@ -207,11 +207,11 @@ class CertificateKeys(Keys):
     def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> RevocationResult:
         credentials = self._quic.credentials
         if self._policy.denies(complete_path(path, credentials.anchors), node_id):
-            return self._denied()
+            return self._denied_result()
         result = credentials.revocation.check(path, datetime.datetime.now(datetime.UTC))
         is_unknown = result.status is RevocationStatus.UNKNOWN
-        if is_unknown and len(self.unknown_reasons) < MAX_UNKNOWN_REASONS:
-            self.unknown_reasons[result.reason] = None
+        if is_unknown and len(self.unknown_status_reasons) < MAX_UNKNOWN_REASONS:
+            self.unknown_status_reasons[result.reason] = None
         return result
 
     def counters(self) -> dict[str, int]:

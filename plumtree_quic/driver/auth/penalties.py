@@ -55,7 +55,11 @@ class Penalties:
         counters.frames_throttled += 1
         quota = self.accounts.quota(peer)
         assert quota is not None
-        fields: dict[str, object] = {"peer": peer, "what": quota.exceeded, "frames": quota.dropped}
+        fields: dict[str, object] = {
+            "peer": peer,
+            "what": quota.exceeded_limit,
+            "frames": quota.dropped_frames,
+        }
         match action:
             case QuotaAction.DEMOTE:
                 counters.peers_demoted += 1
@@ -64,7 +68,7 @@ class Penalties:
                 counters.peers_cut += 1
                 self._log_event("quota.cut", fields)  # "cut" means disconnected
                 self.accounts.ban(peer, now)
-                link.close(CloseCode.LIMIT_EXCEEDED, f"too many {quota.exceeded}"[:32], now)
+                link.close(CloseCode.LIMIT_EXCEEDED, f"too many {quota.exceeded_limit}"[:32], now)
             case _:
                 if now - quota.logged_at >= LOG_INTERVAL_S:
                     quota.logged_at = now
@@ -88,12 +92,12 @@ class Penalties:
         fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._log_event("publish.refused", fields)
 
-    def on_stored_revoked(self, origin: NodeId, count: int, reason: str) -> None:
+    def on_messages_withheld(self, origin: NodeId, count: int, reason: str) -> None:
         """Log that `count` stored messages were withheld because `origin` is no longer trusted."""
         self._driver.counters.messages_revoked += count
         self._log_event("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
-    def on_stored_waiting(self, origin: NodeId, reason: str) -> None:
+    def on_delivery_blocked(self, origin: NodeId, reason: str) -> None:
         """Log that delivery to a subscription is blocked until `origin` is known to be trusted."""
         self._log_event("stored.waiting", {"origin": origin, "reason": reason})
 

@@ -89,10 +89,10 @@ flow-control windows of both a link and its replacement. Only a peer that reconn
 credit can exceed this.
 """
 
-_PAUSABLE = (Direct, Piece)
+_PAUSABLE_FRAMES = (Direct, Piece)
 _BUNDLES = (Gossip, Chunk, Repair)
 # Frames that carry signatures.
-_SIGNED = frozenset((Gossip, Chunk, Repair, StateUpdates, Records, Ping, Ack, Certificates))
+_SIGNED_FRAMES = frozenset((Gossip, Chunk, Repair, StateUpdates, Records, Ping, Ack, Certificates))
 
 
 class QuotaAction(Enum):
@@ -118,8 +118,8 @@ class PeerQuota:
         logged_at: when throttling was last written to the security log.
     """
 
-    exceeded: str = ""
-    dropped: int = 0
+    exceeded_limit: str = ""
+    dropped_frames: int = 0
     logged_at: float = float("-inf")
     paused_until: float = 0.0
     _buckets: dict[type, TokenBucket] = attrs.field(factory=dict)
@@ -147,7 +147,7 @@ class PeerQuota:
             if limit is None:
                 return QuotaAction.ACCEPT
             bucket = self._buckets[kind] = TokenBucket(*limit)
-        if isinstance(message, _PAUSABLE):
+        if isinstance(message, _PAUSABLE_FRAMES):
             return self._charge_direct(message, bucket, now)
         if not bucket.take(now):
             return self._escalate(f"{kind.__name__} frames", now)
@@ -158,7 +158,7 @@ class PeerQuota:
             if byte_bucket.level <= 0:
                 return self._escalate(f"bytes on {lane.name.lower()}", now)
             byte_bucket.level -= len(message.bundle.raw)
-        if kind in _SIGNED:
+        if kind in _SIGNED_FRAMES:
             if self._has_signature_debt:
                 self._signatures.refill(now)
                 if self._signatures.level <= 0:
@@ -194,8 +194,8 @@ class PeerQuota:
         self._has_signature_debt = self._signatures.level <= 0
 
     def _escalate(self, limit: str, now: float) -> QuotaAction:
-        self.dropped += 1
-        self.exceeded = limit
+        self.dropped_frames += 1
+        self.exceeded_limit = limit
         if self._exceeding_since is None or now - self._last_exceeded_at > RESET_AFTER_S:
             self._exceeding_since, self._demoted, self._disconnected = now, False, False
         self._last_exceeded_at = now

@@ -19,7 +19,7 @@ logger = logging.getLogger("plumtree_quic")
 RECORD_VALID_MS = 24 * 3600 * 1000
 # A shorter lifetime for instances (processes that share a certificate). Peers remember a departed
 # member until its record expires, and thousands of instances may come and go in a day.
-INSTANCE_VALID_MS = 3600 * 1000
+INSTANCE_RECORD_VALID_MS = 3600 * 1000
 
 
 @attrs.frozen
@@ -112,7 +112,7 @@ class MessageSigner:
             ConfigError: the record would be too large.
         """
         signer, node_id = signer or self._keys.signer, self._keys.node_id
-        valid_ms = INSTANCE_VALID_MS if node_id.instance else RECORD_VALID_MS
+        valid_ms = INSTANCE_RECORD_VALID_MS if node_id.instance else RECORD_VALID_MS
         return wire.build_record(
             node_id=node_id,
             epoch=self.epoch,
@@ -142,7 +142,7 @@ class MessageSigner:
             **self.signing_args(update_kind(state)),
         )
 
-    def _last_earlier_message(self) -> Range | None:
+    def _last_message_before_epoch(self) -> Range | None:
         """Return the last (epoch, seq) of a previous run. A later epoch means a wrong clock."""
         earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
         return Recovered(earlier).last_of(self._keys.key)
@@ -165,7 +165,7 @@ class MessageSigner:
             messages=messages,
             zstd_level=compression.level if compression.enabled else None,
             min_zstd_bytes=compression.min_payload_size,
-            previous=self._last_earlier_message() if first == 1 else None,
+            previous=self._last_message_before_epoch() if first == 1 else None,
             chunk=chunk,
             traces=traces,
             headers=headers,

@@ -57,11 +57,11 @@ class IncomingTransfer:
         return self.peer, self.is_reply
 
     @property
-    def count(self) -> int:
+    def piece_count(self) -> int:
         """The total number of pieces."""
         return -(-self.size // wire.PIECE_BYTES)
 
-    def is_valid(self, piece: Piece) -> bool:
+    def is_valid_piece(self, piece: Piece) -> bool:
         """Whether `piece` has a valid index and length. The decoder rejects empty pieces."""
         remaining = self.size - piece.index * wire.PIECE_BYTES
         return len(piece.payload) == min(remaining, wire.PIECE_BYTES)
@@ -108,7 +108,7 @@ class PieceReceiver:
         Call `release` once the payload has been consumed or is no longer needed.
         """
         self._waiting[transfer.key] = transfer
-        self._start_waiting(now)
+        self._start_waiting_transfers(now)
 
     def release(self, transfer: IncomingTransfer, now: float) -> None:
         """Discard any buffered pieces, and free the reservation for other transfers."""
@@ -124,9 +124,9 @@ class PieceReceiver:
         self._total_bytes[transfer.is_reply] -= transfer.size
         if not usage.bytes:
             del self._usage[transfer.budget_key]
-        self._start_waiting(now)
+        self._start_waiting_transfers(now)
 
-    def _start_waiting(self, now: float) -> None:
+    def _start_waiting_transfers(self, now: float) -> None:
         is_full = {False: False, True: False}
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size
@@ -155,17 +155,17 @@ class PieceReceiver:
             # The transfer was canceled, or the piece was resent on a new link.
             self._counters.pieces_dropped += 1
             return True
-        if not transfer.is_valid(piece):
+        if not transfer.is_valid_piece(piece):
             self._counters.pieces_dropped += 1
             return False
         self._counters.pieces_received += 1
         self._usage[transfer.budget_key].progress_at = now
         transfer.pieces[piece.index] = piece.payload
-        if len(transfer.pieces) == transfer.count:
+        if len(transfer.pieces) == transfer.piece_count:
             # The reservation is held until `release`.
             del self._active[transfer.key]
             pieces = transfer.pieces
-            payload = b"".join(pieces[index] for index in range(transfer.count))
+            payload = b"".join(pieces[index] for index in range(transfer.piece_count))
             pieces.clear()
             transfer.payload.set_result(payload)
         return True

@@ -36,17 +36,17 @@ class OutgoingTransfer:
     seq: int
     payload: bytes
     on_sent: Callable[[], None]
-    sent: int = 0
+    next_offset: int = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether all pieces have been sent."""
-        return self.sent >= len(self.payload)
+        return self.next_offset >= len(self.payload)
 
     def next_piece(self) -> Piece:
         """Return the next piece."""
-        offset, self.sent = self.sent, self.sent + wire.PIECE_BYTES
-        part = self.payload[offset : self.sent]
+        offset, self.next_offset = self.next_offset, self.next_offset + wire.PIECE_BYTES
+        part = self.payload[offset : self.next_offset]
         return Piece(self.is_reply, self.seq, offset // wire.PIECE_BYTES, part)
 
 
@@ -82,9 +82,9 @@ class PieceSender:
     _driver: DriverContext
     active_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Empty queues, retained so that a peer's next transfer continues with the same pacer.
-    _idle: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
+    _idle_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # The idle queues whose last burst may still be in flight.
-    in_flight: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
+    in_flight_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Transfers that the receiver has not requested yet.
     _offered: dict[tuple[NodeId, bool, int], OutgoingTransfer] = attrs.field(factory=dict)
 
@@ -98,7 +98,9 @@ class PieceSender:
         if transfer is None:
             return
         if peer not in self.active_queues:
-            self.active_queues[peer] = self._idle.pop(peer) if peer in self._idle else _PeerQueue()
+            self.active_queues[peer] = (
+                self._idle_queues.pop(peer) if peer in self._idle_queues else _PeerQueue()
+            )
         self.active_queues[peer].waiting.append(transfer)
         self._driver.schedule_turn()
 
@@ -112,20 +114,20 @@ class PieceSender:
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the peer's idle pacing state."""
-        self._idle.pop(peer, None)
+        self._idle_queues.pop(peer, None)
 
     def _retire_if_empty(self, peer: NodeId, queue: _PeerQueue) -> None:
         if not queue.waiting:
             del self.active_queues[peer]
             if self._driver.endpoint.link(peer) is not None:
-                self._idle[peer] = self.in_flight[peer] = queue
+                self._idle_queues[peer] = self.in_flight_queues[peer] = queue
 
     def advance(self, now: float) -> None:
         """Send one piece to each eligible peer. Further pieces wait for the next call."""
-        for peer, queue in tuple(self.in_flight.items()):
+        for peer, queue in tuple(self.in_flight_queues.items()):
             link = self._driver.endpoint.link(peer)
             if link is None or not queue.poll_in_flight(link, now):
-                del self.in_flight[peer]
+                del self.in_flight_queues[peer]
         for peer, queue in tuple(self.active_queues.items()):
             link = self._driver.endpoint.link(peer)
             if link is not None and queue.may_send(link, now):

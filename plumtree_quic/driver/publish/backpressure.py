@@ -46,14 +46,14 @@ class Backpressure:
 
     _endpoint: EndpointProtocol
     _counters: Counters
-    is_disk_full: bool = False
+    is_store_backlogged: bool = False
     due: float = float("inf")
     # Ordered by the time of the last check, oldest first.
     _blocked: dict[_PeerLane, _Blocked] = attrs.field(factory=dict)
     # For each full lane, the peers whose bundles are queued on it.
     _sources: dict[_PeerLane, dict[NodeId, None]] = attrs.field(factory=dict)
     # The incoming lanes whose credit is withheld because their bundles go out on a full lane.
-    _held: set[_PeerLane] = attrs.field(factory=set)
+    _withheld: set[_PeerLane] = attrs.field(factory=set)
     _congested: set[_PeerLane] = attrs.field(factory=set)
     # The lanes that exceeded their quota, and when each pause ends.
     _paused: dict[_PeerLane, float] = attrs.field(factory=dict)
@@ -85,8 +85,8 @@ class Backpressure:
             self._counters.blocked += 1
         if source is not None:
             self._sources.setdefault(key, {})[source] = None
-            if (source, lane) not in self._held:
-                self._held.add((source, lane))
+            if (source, lane) not in self._withheld:
+                self._withheld.add((source, lane))
                 self._apply_to(source)
 
     def on_writable(self, peer: NodeId, lane: Lane) -> bool:
@@ -109,7 +109,7 @@ class Backpressure:
     def link_down(self, peer: NodeId) -> None:
         """Release everything that the link to `peer` was blocking."""
         for lane in _PUSH_LANES:
-            self._held.discard((peer, lane))
+            self._withheld.discard((peer, lane))
             self.on_writable(peer, lane)
 
     def advance(self, now: float) -> list[_PeerLane]:
@@ -139,9 +139,9 @@ class Backpressure:
         self.due = min((due, *self._paused.values()))
         return congested
 
-    def set_disk_full(self, is_backlogged: bool) -> None:
+    def set_store_backlogged(self, is_backlogged: bool) -> None:
         """Withhold credit from all peers if the store is backlogged, or else grant it again."""
-        self.is_disk_full = is_backlogged
+        self.is_store_backlogged = is_backlogged
         self._counters.store_full += is_backlogged
         for link in self._endpoint.links():
             self.apply(link)
@@ -149,9 +149,9 @@ class Backpressure:
     def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
         for lane in _PUSH_LANES:
-            is_held = (link.peer, lane) in self._held or (link.peer, lane) in self._paused
-            link.withhold_credit(lane, self.is_disk_full or is_held)
-        link.withhold_credit(Lane.SYNC, self.is_disk_full)
+            is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused
+            link.withhold_credit(lane, self.is_store_backlogged or is_held)
+        link.withhold_credit(Lane.SYNC, self.is_store_backlogged)
         link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
 
     def _unblock(self, key: _PeerLane) -> None:
@@ -161,8 +161,8 @@ class Backpressure:
             has_other_backlog = any(
                 source in sources for (_, other), sources in self._sources.items() if other is lane
             )
-            if not has_other_backlog and (source, lane) in self._held:
-                self._held.remove((source, lane))
+            if not has_other_backlog and (source, lane) in self._withheld:
+                self._withheld.remove((source, lane))
                 self._apply_to(source)
 
     def _apply_to(self, peer: NodeId) -> None:

@@ -82,7 +82,7 @@ class Batch:
         size = len(payload) + len(trace_context) + _OVERHEAD_BYTES
         shares_headers = bool(headers) and self._matches_last_headers(headers)
         if headers and not shares_headers:
-            size += len(headers) + wire.RUN_BYTES
+            size += len(headers) + wire.RUN_PREFIX_BYTES
         if not messages:
             self.due = self._clock() + self._linger_s
         elif self.size + size > self._max_bytes or not (
@@ -110,7 +110,7 @@ class Batch:
         """Whether the last message has these headers, so that the next one can share them."""
         return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
 
-    def add_more(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
+    def add_same_topic(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
         """Add payloads with the last message's topic and headers, and return how many fit.
 
         Stops at the first invalid payload. Passing that one to `add` raises the error.

@@ -32,7 +32,7 @@ CHUNK_BYTES = 32_768
 # A node's first bundle floods every link, and the resulting PRUNE replies form its broadcast tree.
 # That bundle holds a single message. The next one is delayed by four round trips, clamped to these
 # (min, max) bounds. The values are estimates, tested with 16 busy processes.
-TREE_FORMING_S = (0.05, BLOCKED_S)
+TREE_FORMING_WAIT_S = (0.05, BLOCKED_S)
 TREE_FORMING_ROUND_TRIPS = 4
 
 # A position among this process's messages: (number of epoch changes, sequence number).
@@ -79,7 +79,7 @@ class Publisher:
     _batch: Batch = attrs.field(init=False)
     _next_seq: int = 1
     # Whether the first bundle was sent, and until when the next one waits for the tree to form.
-    _sent_first: bool = False
+    _has_sent_first_bundle: bool = False
     _forming_until: float = 0.0
     # Large messages are sent one at a time, so that receivers see only one sequence number gap.
     _large: _LargeMessage | None = None
@@ -101,7 +101,7 @@ class Publisher:
 
     def skip_tree_forming(self) -> None:
         """Do not wait for the tree to form after the first bundle. Only for zero-latency links."""
-        self._sent_first = True
+        self._has_sent_first_bundle = True
 
     def restart(self, flow: FlowController) -> None:
         """Restart sequence numbers at 1 for a new epoch. Call `flush` before the epoch changes."""
@@ -121,19 +121,19 @@ class Publisher:
         # Hot path: inlines `_is_throttled` and part of `_is_tree_forming` to save calls.
         backpressure = self._backpressure
         return (
-            not backpressure.is_disk_full
+            not backpressure.is_store_backlogged
             and self.flow.is_writable(queued_bytes=self._batch.size)
-            and not (self._forming_until and self._is_forming())
+            and not (self._forming_until and self._is_tree_forming())
             and backpressure.is_writable(Lane.GOSSIP)
         )
 
     @property
     def _is_throttled(self) -> bool:
         """Whether the store or the members have fallen too far behind."""
-        is_disk_full = self._backpressure.is_disk_full
+        is_disk_full = self._backpressure.is_store_backlogged
         return is_disk_full or not self.flow.is_writable(queued_bytes=self._batch.size)
 
-    def _is_forming(self) -> bool:
+    def _is_tree_forming(self) -> bool:
         if self._driver.loop.time() < self._forming_until:
             return True
         self._forming_until = 0.0
@@ -171,9 +171,9 @@ class Publisher:
         batch, accepted = self._batch, 1
         is_full = batch.add(topic, payloads[0], trace, headers)
         # The first bundle forms the tree and holds a single message.
-        is_first = not self._sent_first and bool(self._driver.endpoint.links())
+        is_first = not self._has_sent_first_bundle and bool(self._driver.endpoint.links())
         if len(payloads) > 1 and not is_full and not is_first:
-            accepted += batch.add_more(payloads[1:], trace)
+            accepted += batch.add_same_topic(payloads[1:], trace)
             is_full = accepted < len(payloads) or batch.is_full
         self._driver.counters.messages_accepted += accepted
         queued = len(batch)
@@ -207,9 +207,9 @@ class Publisher:
             counters.packed_bytes_in += bundle.body_bytes
             counters.packed_bytes_saved += bundle.body_bytes - len(bundle.raw) + bundle.body_offset
         links = self._driver.endpoint.links()
-        if links and not self._sent_first:
-            self._sent_first = True
-            min_s, max_s = TREE_FORMING_S
+        if links and not self._has_sent_first_bundle:
+            self._has_sent_first_bundle = True
+            min_s, max_s = TREE_FORMING_WAIT_S
             wait_s = TREE_FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
             self._forming_until = now + min(max(wait_s, min_s), max_s)
         self._driver.perform(self._driver.core.broadcast(bundle, now), now)
@@ -217,7 +217,7 @@ class Publisher:
 
     # --- large messages -------------------------------------------------------------------------
 
-    async def wait_for_large(self) -> None:
+    async def wait_for_large_slot(self) -> None:
         """Wait while another large message is being sent."""
         while self._large is not None and not self._closed:
             await self._large_waiters.wait()
@@ -374,7 +374,7 @@ class Publisher:
 
     def bottleneck(self) -> Bottleneck:
         """Return what currently limits the publish rate."""
-        if self._backpressure.is_disk_full:
+        if self._backpressure.is_store_backlogged:
             return "store"
         return "members" if self._is_throttled or not self.flow.is_writable(Lane.BULK) else "links"
 

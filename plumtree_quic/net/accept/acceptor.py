@@ -22,7 +22,7 @@ from plumtree_quic.rates import TokenBucket
 RETRIES_PER_S = 5_000.0
 ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST = 20.0, 100.0
 SOCKET_HANDSHAKES_PER_S, SOCKET_BURST = 200.0, 400.0
-MAX_ADDRESSES = 4_096
+MAX_TRACKED_ADDRESSES = 4_096
 
 
 class AcceptBudget:
@@ -30,11 +30,11 @@ class AcceptBudget:
 
     def __init__(self) -> None:
         self._retries = TokenBucket(RETRIES_PER_S, RETRIES_PER_S)
-        self._socket = TokenBucket(SOCKET_HANDSHAKES_PER_S, SOCKET_BURST)
+        self._all_handshakes = TokenBucket(SOCKET_HANDSHAKES_PER_S, SOCKET_BURST)
         # Bounded by LRU eviction.
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
-    def may_retry(self, now: float) -> bool:
+    def may_send_retry(self, now: float) -> bool:
         """Whether another Retry may be sent. Not limited per address, which can be spoofed."""
         return self._retries.take(now)
 
@@ -43,11 +43,11 @@ class AcceptBudget:
         bucket = self._addresses.get(host)
         if bucket is None:
             bucket = self._addresses[host] = TokenBucket(ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST)
-            if len(self._addresses) > MAX_ADDRESSES:
+            if len(self._addresses) > MAX_TRACKED_ADDRESSES:
                 self._addresses.popitem(last=False)
         else:
             self._addresses.move_to_end(host)
-        return bucket.take(now) and self._socket.take(now)
+        return bucket.take(now) and self._all_handshakes.take(now)
 
 
 @attrs.define(eq=False)
@@ -71,7 +71,7 @@ class Acceptor:
         self, header: DatagramHeader, address: Address, packet_bytes: int, now: float
     ) -> bytes | None:
         """Return the Retry for an Initial packet without a token, or None if rate limited."""
-        if not self._budget.may_retry(now):
+        if not self._budget.may_send_retry(now):
             return None
         self._counters.retries += 1
         return self._tokens.make_retry(
@@ -99,7 +99,7 @@ class Acceptor:
         if original_cid is None:
             self._counters.bad_tokens += 1
             return None
-        limit = self._find_limit(address, link_count, now)
+        limit = self._find_exceeded_limit(address, link_count, now)
         if limit is not None:
             self._counters.over_budget += 1
             self._on_limit(address, limit, now)
@@ -107,7 +107,7 @@ class Acceptor:
         tokens.spend(header.token, now)
         return original_cid, tokens.rtt_s, tokens.packet_bytes
 
-    def _find_limit(self, address: Address, link_count: int, now: float) -> str | None:
+    def _find_exceeded_limit(self, address: Address, link_count: int, now: float) -> str | None:
         """Return the name of the limit that another connection from `address` would exceed."""
         settings = self._settings
         # On loopback all nodes share one address, so per-address limits do not apply.

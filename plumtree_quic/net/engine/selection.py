@@ -8,7 +8,7 @@ from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettin
 
 # Above this RTT, "auto" uses aioquic: qh3 treats every packet loss as congestion, which makes it
 # slow on long paths.
-MAX_RTT_S = 0.02
+MAX_QH3_RTT_S = 0.02
 # How long connections to a peer use small packets after an MTU black hole.
 BLACK_HOLE_TTL_S = 3_600.0
 MAX_BLACK_HOLED_PEERS = 1_024
@@ -59,7 +59,7 @@ class EngineSelector:
         self._packet_bytes = packet_bytes
         self._black_holes: dict[NodeId, float] = {}
 
-    def choose(
+    def select_for_link(
         self,
         peer: NodeId,
         *,
@@ -85,7 +85,7 @@ class EngineSelector:
             # An explicitly configured engine is used for every link.
             if small_packets:
                 return PathSettings(self._engine)
-        elif small_packets or not same_zone or rtt_s > MAX_RTT_S:
+        elif small_packets or not same_zone or rtt_s > MAX_QH3_RTT_S:
             return PathSettings("aioquic")
         return PathSettings(self._engine, confirmed_bytes, self._packet_bytes)
 

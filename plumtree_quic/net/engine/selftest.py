@@ -25,7 +25,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import EngineSettings, HandshakePolicy
 from plumtree_quic.net.engine.aioquic import AioquicEngine, accept, dial
-from plumtree_quic.net.engine.aioquic.connection import silence
+from plumtree_quic.net.engine.aioquic.connection import disable_logging
 from plumtree_quic.net.engine.aioquic.tls import ALPN
 from plumtree_quic.security.certs import key_usage
 from plumtree_quic.security.credentials import Credentials
@@ -78,24 +78,26 @@ def _check_version(version: str) -> None:
 
 def run() -> None:
     """Raise ConfigError unless the valid handshake succeeds and all others fail."""
-    trusted_ca, unknown_ca = _Authority(), _Authority()
+    trusted_ca, unknown_ca = _InMemoryCa(), _InMemoryCa()
     dialer, acceptor = trusted_ca.issue("a"), trusted_ca.issue("b")
     untrusted, expired = unknown_ca.issue("a"), trusted_ca.issue("a", age_days=3)
     wrong_id = NodeId(f"spiffe://{_DOMAIN}/node/c")
-    _expect("a valid handshake", True, lambda: _dial(dialer, acceptor.node_id), acceptor)
-    _expect("a dialer without a certificate", False, _dial_without_certificate, acceptor)
-    _expect("a certificate from an unknown CA", False, lambda: _dial(untrusted, None), acceptor)
-    _expect("an expired certificate", False, lambda: _dial(expired, None), acceptor)
-    _expect("an unexpected identity", False, lambda: _dial(dialer, wrong_id), acceptor)
+    _expect_outcome("a valid handshake", True, lambda: _dial(dialer, acceptor.node_id), acceptor)
+    _expect_outcome("a dialer without a certificate", False, _dial_without_certificate, acceptor)
+    _expect_outcome(
+        "a certificate from an unknown CA", False, lambda: _dial(untrusted, None), acceptor
+    )
+    _expect_outcome("an expired certificate", False, lambda: _dial(expired, None), acceptor)
+    _expect_outcome("an unexpected identity", False, lambda: _dial(dialer, wrong_id), acceptor)
 
 
 def temporary_credentials(*names: str) -> list[Credentials]:
     """Return temporary credentials for each name, all issued by one in-memory CA."""
-    authority = _Authority()
+    authority = _InMemoryCa()
     return [authority.issue(name) for name in names]
 
 
-def _expect(
+def _expect_outcome(
     case: str,
     should_connect: bool,
     make_dialer: Callable[[], QuicConnection],
@@ -154,11 +156,11 @@ def _dial_without_certificate() -> QuicConnection:
     )
     dialer = QuicConnection(configuration=configuration)
     # Otherwise aioquic would log the expected rejection.
-    silence(dialer)
+    disable_logging(dialer)
     return dialer
 
 
-class _Authority:
+class _InMemoryCa:
     """An in-memory CA."""
 
     def __init__(self) -> None:

@@ -177,7 +177,9 @@ class Broadcaster:
         error_text = (
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
-        await _wait_with_deadline(driver, driver.publisher.wait_for_large(), deadline, error_text)
+        await _wait_with_deadline(
+            driver, driver.publisher.wait_for_large_slot(), deadline, error_text
+        )
         driver = self._state.driver_for_broadcast()
         driver.measures.message_size.observe(len(payload))
         seq, last, done = driver.publisher.accept_large(topic, payload, trace_context, headers)

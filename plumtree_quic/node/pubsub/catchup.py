@@ -18,7 +18,7 @@ from plumtree_quic.api.message import Message, with_ack
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason
-from plumtree_quic.node.pubsub.stored_signers import StoredSigners
+from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
 
@@ -101,7 +101,7 @@ class CatchUp:
     _local_id: NodeId
     _source: MessageSource
     chunks: ChunkBuffer[StoredBundle]
-    _signers: StoredSigners
+    _signer_validator: StoredSignerValidator
     next_offset: int = attrs.field(init=False)
     _has_started: bool = attrs.field(init=False)
     # The offset of the last bundle consumed.
@@ -225,13 +225,13 @@ class CatchUp:
     def _must_wait(self, stored: StoredBundle) -> bool:
         """Return whether delivery must wait until the signer's revocation status is known."""
         must_wait = (
-            self._signers.is_undecided(stored)
+            self._signer_validator.is_waiting_for_crl(stored)
             and self._is_eligible(stored)
             and any(map(self.subscription.matches, stored.bundle.topics))
             and not self._cursor.acked.covers(stored.at, stored.next_at - 1)
         )
         if must_wait and self._blocked_since == math.inf:
-            self._signers.report_waiting(stored)
+            self._signer_validator.report_waiting(stored)
         return must_wait
 
     def _mark_blocked(self) -> None:
@@ -283,10 +283,10 @@ class CatchUp:
         messages = self._source.decode_stored(stored)
         if self.name:
             messages = self._with_acks(stored, messages)
-        if self._signers.is_rejected(stored):
+        if self._signer_validator.is_rejected(stored):
             count = sum(self.subscription.matches(message.topic) for message in messages)
             messages = []
-            if self._signers.withhold(stored, count) and self.name:
+            if self._signer_validator.report_withheld(stored, count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
         self.subscription.deliver(stored, messages, self._source.now())
         self._source.schedule_release()
@@ -306,7 +306,7 @@ class CatchUp:
             return
         is_match = subscription.matches(bundle.topics[0])
         if not is_match or bundle.chunk_bytes > self.chunks.max_message_bytes:
-            self._release_chunks([stored])
+            self._acknowledge_chunks([stored])
             subscription.deliver(stored, [], now)
             return
         incomplete_count = len(self.chunks)
@@ -319,26 +319,26 @@ class CatchUp:
             self._source.schedule_release()
             return
         messages = self._source.assemble(complete.chunks)
-        if rejected := next(filter(self._signers.is_rejected, complete.chunks), None):
-            if self._signers.withhold(rejected, len(messages)):
-                self._release_chunks(complete.chunks)
+        if rejected := next(filter(self._signer_validator.is_rejected, complete.chunks), None):
+            if self._signer_validator.report_withheld(rejected, len(messages)):
+                self._acknowledge_chunks(complete.chunks)
             messages = []
         elif not messages:
-            self._release_chunks(complete.chunks)
+            self._acknowledge_chunks(complete.chunks)
         elif self.name:
             redelivered = max(chunk.at for chunk in complete.chunks) < cursor.redelivered_below
-            acknowledge = partial(self._acknowledge_all, complete.chunks)
+            acknowledge = partial(self._acknowledge_large_message, complete.chunks)
             messages = [
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
             ]
         subscription.deliver(complete.chunks[0], messages, now, complete.last)
         self._source.schedule_release()
 
-    def _acknowledge_all(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
+    def _acknowledge_large_message(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
         self._source.check_running()
-        return self._release_chunks(chunks)
+        return self._acknowledge_chunks(chunks)
 
-    def _release_chunks(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
+    def _acknowledge_chunks(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
         """Acknowledge a message's chunks. The result completes once all the acks are durable."""
         ticket, acked = 0, self._cursor.acked
         if self.name:
@@ -365,7 +365,7 @@ class CatchUp:
         for dropped in self.chunks.pop_dropped():
             if dropped.reason is not DropReason.MEMORY:
                 # Messages dropped for lack of memory are not acknowledged, so they are redelivered.
-                self._release_chunks(dropped.chunks)
+                self._acknowledge_chunks(dropped.chunks)
             if dropped.chunks:
                 origin = dropped.chunks[0].origin
                 self.subscription.on_message_dropped(origin, dropped, self._source.now())

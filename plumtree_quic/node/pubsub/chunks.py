@@ -170,7 +170,7 @@ class ChunkBuffer(Generic[_T]):
             return None
         partial.updated_at = now
         partial.chunks[bundle.chunk_index] = chunk
-        self._charge(partial, len(bundle.raw) + CHUNK_OVERHEAD_BYTES, link)
+        self._add_usage(partial, len(bundle.raw) + CHUNK_OVERHEAD_BYTES, link)
         if len(partial.chunks) == partial.count:
             self._remove_partial(partial)
             self.counters.chunks_joined += 1
@@ -219,7 +219,7 @@ class ChunkBuffer(Generic[_T]):
         """Return whether this stream has an incomplete message."""
         return (origin, epoch) in self._by_stream
 
-    def clip(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
+    def end_before_incomplete(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
         """Return `end`, lowered so that `seq` through `end` overlaps no incomplete message."""
         for partial in self._by_stream.get((origin, epoch), {}).values():
             if partial.first <= end and partial.last >= seq:
@@ -242,7 +242,7 @@ class ChunkBuffer(Generic[_T]):
         self._partials[key] = self._by_stream.setdefault((origin, epoch), {})[first] = partial
         return partial
 
-    def _charge(self, partial: _PartialMessage[_T], size: int, link: NodeId | None) -> None:
+    def _add_usage(self, partial: _PartialMessage[_T], size: int, link: NodeId | None) -> None:
         partial.bytes += size
         self.bytes += size
         self._bytes_by_origin[partial.origin] = self._bytes_by_origin.get(partial.origin, 0) + size

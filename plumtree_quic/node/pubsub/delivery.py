@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
-from plumtree_quic.api.message import Message, open_messages
+from plumtree_quic.api.message import Message, decode_messages
 from plumtree_quic.api.subscribe import SubscribeOptions, check_store
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
@@ -31,7 +31,7 @@ from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.node.pubsub.reassembly import Reassembler
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
-from plumtree_quic.node.pubsub.stored_signers import StoredSigners
+from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
@@ -89,9 +89,11 @@ class Delivery:
             streams = frozenset(stream.key for stream in recovered.streams)
             self._reassembler.recover(store, streams, self._startup_offset)
         self._bookmark = pop_bookmark(store) if store is not None and store.head > 1 else None
-        self._signers = StoredSigners(driver.keys.check_stored, driver.penalties)
+        self._signer_validator = StoredSignerValidator(
+            driver.keys.check_stored_signer, driver.penalties
+        )
         self.delivered = self._oversized = 0
-        self.timestamps = ClockSkewDetector(WINDOW_S)
+        self.clock_skew = ClockSkewDetector(WINDOW_S)
         self._release_timer: asyncio.TimerHandle | None = None
 
     # --- messages -------------------------------------------------------------------------------
@@ -114,10 +116,10 @@ class Delivery:
         if bundle.is_chunk:
             delivered_before = self._reassembler.delivered
             self._reassembler.add_chunk(stored)
-            self._measure(stored, self._reassembler.delivered - delivered_before)
+            self._record_latency(stored, self._reassembler.delivered - delivered_before)
             return
         if not is_own:
-            self._measure(stored, bundle.count)
+            self._record_latency(stored, bundle.count)
         self._reassembler.check_overlap(bundle)
         subscriptions = self.subscriptions.match_live(bundle.topics, is_own)
         notify_delegate = self._callbacks.has_on_deliver and not is_own
@@ -137,13 +139,13 @@ class Delivery:
                 self._callbacks.call("on_deliver", message)
         self.schedule_release()
 
-    def _measure(self, stored: StoredBundle, count: int) -> None:
+    def _record_latency(self, stored: StoredBundle, count: int) -> None:
         """Record the delivery latency and hop count of `count` messages."""
         if not count:
             return
         latency_s = time.time() - stored.bundle.signed_at / 1000
         now = time.monotonic()
-        self.timestamps.on_message(stored.origin, latency_s, now)
+        self.clock_skew.on_message(stored.origin, latency_s, now)
         # Ignore messages sent before this node started. Timestamps have millisecond resolution.
         if latency_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
@@ -152,7 +154,7 @@ class Delivery:
 
     def _decode(self, stored: StoredBundle) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
-        messages = open_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
+        messages = decode_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
         limit = self._config.max_message_size
         if stored.bundle.body_bytes > limit:
             messages = [message for message in messages if len(message.payload) <= limit]
@@ -190,9 +192,9 @@ class Delivery:
 
     def resume(self, options: SubscribeOptions) -> AnySubscription:
         """Subscribe for a `Node.subscriber`, starting where the last shutdown left off."""
-        if self._bookmark is None or options.is_stored:
+        if self._bookmark is None or options.reads_from_store:
             return self.subscribe(options)
-        store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
+        store_backed = attrs.evolve(options, reads_from_store=True, when_full="wait")
         return self.subscribe(store_backed, self._bookmark)
 
     def next_offset_of(self, subscription: AnySubscription) -> int:
@@ -208,7 +210,7 @@ class Delivery:
         key = ""
         if self._store is not None and options.name:
             key = subscription_key(self._store, options.name, options.uid)
-        if key and self.subscriptions.has_name(key):
+        if key and self.subscriptions.is_durable_open(key):
             raise LocalProtocolError(
                 f"a subscription named {options.name!r} is already open; close it or use another "
                 "name"
@@ -227,7 +229,7 @@ class Delivery:
             )
             subscription.on_gap = options.on_gap
         self.subscriptions.add(subscription, options.uid)
-        if self._store is not None and options.is_stored:
+        if self._store is not None and options.reads_from_store:
             start_offset = start_offset or self.live_offset
             self._start_catch_up(self._store, subscription, options, key, start_offset)
         return subscription
@@ -245,7 +247,7 @@ class Delivery:
             buffer_bytes=options.buffer_bytes,
         )
         streams, now = self._driver.core.broadcasts.streams, time.monotonic()
-        if options.is_stored:
+        if options.reads_from_store:
             # Start at each origin's oldest epoch, because the store may hold a newer epoch's bundle
             # ahead of an older epoch's last one.
             for key, epoch in streams.oldest_epochs():
@@ -285,7 +287,9 @@ class Delivery:
                 delivered_below,
             )
         chunks = self._reassembler.new_buffer()
-        catch_up = CatchUp(store, subscription, cursor, self._local_id, self, chunks, self._signers)
+        catch_up = CatchUp(
+            store, subscription, cursor, self._local_id, self, chunks, self._signer_validator
+        )
         self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
             self._driver.fetch_history()
@@ -298,7 +302,7 @@ class Delivery:
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
         key = subscription_key(self._store, name, uid)
-        if self.subscriptions.has_name(key):
+        if self.subscriptions.is_durable_open(key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
         self._store.forget_reader(key)
         self.subscriptions.delivered_offsets.pop(key, None)
@@ -326,7 +330,7 @@ class Delivery:
 
     # --- periodic work and shutdown ---------------------------------------------------------------
 
-    def pull(self) -> None:
+    def retry_store_reads(self) -> None:
         """Retry store reads, in case the disk has recovered from a failure."""
         self.schedule_release()  # restarts the timer if `release_ordered` raised
         for catch_up in self.subscriptions.catch_ups:
@@ -363,7 +367,9 @@ def release_held(
     persistence, baseline = driver.persistence, driver.core.broadcasts.baseline
 
     def seen_through(origin: MemberKey, epoch: int, seq: int) -> int:
-        return chunks.clip(origin, epoch, seq, persistence.seen_through(origin, epoch, seq))
+        return chunks.end_before_incomplete(
+            origin, epoch, seq, persistence.seen_through(origin, epoch, seq)
+        )
 
     def is_awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
         return (

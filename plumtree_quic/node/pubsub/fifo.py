@@ -128,7 +128,7 @@ class HoldBackQueue(Generic[_T]):
     _size_of: Callable[[_T], int] = lambda _: 0
     _origins: dict[MemberKey, _Origin[_T]] = attrs.field(factory=dict)
     # The origins that have held-back ranges.
-    _waiting: dict[MemberKey, None] = attrs.field(factory=dict)
+    _blocked_origins: dict[MemberKey, None] = attrs.field(factory=dict)
     _entries: int = 0
     _bytes: int = 0
     held: int = 0
@@ -138,7 +138,7 @@ class HoldBackQueue(Generic[_T]):
     @property
     def is_waiting(self) -> bool:
         """Whether any bundle is held back, even one with no items for this subscription."""
-        return bool(self._waiting)
+        return bool(self._blocked_origins)
 
     def start_at(self, origin: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
         """Start an origin at `next_seq` of `epoch` (None if unknown), ignoring anything older."""
@@ -190,17 +190,17 @@ class HoldBackQueue(Generic[_T]):
         else:
             if not self._hold(state, stream, first, last, items, now):
                 return out
-            self._waiting[origin] = None
+            self._blocked_origins[origin] = None
             if epoch == state.current_epoch:
                 self._release(state, stream, now, out)
         while self._is_epoch_complete(state):
             self._advance_epoch(origin, state, now, out)
         self._clean_up(origin)
         while self._entries > self._max_items:
-            largest = max(self._waiting, key=lambda key: self._origins[key].entries)
+            largest = max(self._blocked_origins, key=lambda key: self._origins[key].entries)
             out += self._skip_first_gap(largest, now)
         while self._bytes > self._max_bytes:
-            largest = max(self._waiting, key=lambda key: self._origins[key].bytes)
+            largest = max(self._blocked_origins, key=lambda key: self._origins[key].bytes)
             out += self._skip_first_gap(largest, now)
         return out
 
@@ -259,7 +259,7 @@ class HoldBackQueue(Generic[_T]):
         """
         out: _Output[_T] = []
         context = _ReleaseContext(seen_through, is_awaited, now, has_baseline)
-        for origin in tuple(self._waiting):
+        for origin in tuple(self._blocked_origins):
             state = self._origins[origin]
             while self._step(origin, state, context, out):
                 pass
@@ -276,8 +276,8 @@ class HoldBackQueue(Generic[_T]):
     def flush(self, now: float) -> _Output[_T]:
         """Release everything that is held back, with a `MissingRange` for each gap."""
         out: _Output[_T] = []
-        while self._waiting:
-            out += self._skip_first_gap(next(iter(self._waiting)), now)
+        while self._blocked_origins:
+            out += self._skip_first_gap(next(iter(self._blocked_origins)), now)
         return out
 
     # --- one origin -----------------------------------------------------------------------------
@@ -300,7 +300,7 @@ class HoldBackQueue(Generic[_T]):
                 # No peer has announced earlier messages, so the stream begins here.
                 stream.next_seq = lowest
             elif blocked_s >= self._gap_timeout_s:
-                self._skip(origin, epoch, stream, 1, out)
+                self._skip_missing(origin, epoch, stream, 1, out)
             else:
                 return False
         else:
@@ -309,7 +309,7 @@ class HoldBackQueue(Generic[_T]):
                 # These messages were rejected, or predate this node.
                 stream.next_seq = min(end + 1, lowest)
             elif blocked_s >= self._gap_timeout_s:
-                self._skip(origin, epoch, stream, stream.next_seq, out)
+                self._skip_missing(origin, epoch, stream, stream.next_seq, out)
             else:
                 return False
         self._release(state, stream, context.now, out)
@@ -383,7 +383,7 @@ class HoldBackQueue(Generic[_T]):
         self._release(state, stream, now, out)
         return True
 
-    def _skip(
+    def _skip_missing(
         self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, out: _Output[_T]
     ) -> None:
         lowest = stream.starts[0]
@@ -414,7 +414,7 @@ class HoldBackQueue(Generic[_T]):
         if stream.starts:
             first = stream.next_seq if stream.next_seq is not None else 1
             if first < stream.starts[0]:
-                self._skip(origin, state.current_epoch, stream, first, out)
+                self._skip_missing(origin, state.current_epoch, stream, first, out)
             self._release(state, stream, now, out)
         self._clean_up(origin)
         return out
@@ -422,7 +422,7 @@ class HoldBackQueue(Generic[_T]):
     def _clean_up(self, origin: MemberKey) -> None:
         state = self._origins[origin]
         if not any(stream.starts for stream in state.epochs.values()):
-            self._waiting.pop(origin, None)
+            self._blocked_origins.pop(origin, None)
             if state.has_left:
                 del self._origins[origin]
                 self.removed.append(origin)

@@ -15,7 +15,7 @@ from plumtree_quic.node.state import NodeState
 class _BufferedBroadcast:
     payloads: Sequence[bytes]
     topic: str
-    trace: bytes
+    trace_context: bytes
     headers: bytes = attrs.field(repr=False)
     receipt: Receipt
 
@@ -78,7 +78,7 @@ class JoinBuffer:
                 self._state.driver()  # raises if the node stopped during the wait
             batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             _, count, is_bundle_full = driver.publisher.accept(
-                entry.topic, batch, entry.trace, entry.headers
+                entry.topic, batch, entry.trace_context, entry.headers
             )
             index += count
             if is_bundle_full:

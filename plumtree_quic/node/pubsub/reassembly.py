@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.message import Message, annotate
+from plumtree_quic.api.message import Message, attach_traces_and_headers
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
@@ -63,7 +63,7 @@ class Reassembler:
     _recovered_streams: frozenset[StreamKey] = frozenset()
     _startup_offset: int = 1
     # The number of store reads in progress for each message.
-    _fetching: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
+    _reads_in_progress: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
 
     def __attrs_post_init__(self) -> None:
         self.chunks = self.new_buffer()
@@ -121,7 +121,7 @@ class Reassembler:
         now = time.monotonic()
 
         def seen_through(origin: MemberKey, epoch: int, seq: int) -> int:
-            if self._fetching[origin, epoch, seq]:
+            if self._reads_in_progress[origin, epoch, seq]:
                 return seq - 1
             return self._driver.persistence.seen_through(origin, epoch, seq)
 
@@ -151,11 +151,11 @@ class Reassembler:
             if page.more and page.kept and last_read < last:
                 store.read(key, last_read + 1, last, PAGE_BYTES, on_page)
             else:
-                self._fetching[*key, first] -= 1
-                if not self._fetching[*key, first]:
-                    del self._fetching[*key, first]
+                self._reads_in_progress[*key, first] -= 1
+                if not self._reads_in_progress[*key, first]:
+                    del self._reads_in_progress[*key, first]
 
-        self._fetching[*key, first] += 1
+        self._reads_in_progress[*key, first] += 1
         store.read(key, first, last, PAGE_BYTES, on_page)
 
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
@@ -168,7 +168,7 @@ class Reassembler:
             return []
         hops, now = max(chunk.hop for chunk in chunks), time.monotonic()
         message = Message(origin, head.epoch, head.first, head.topics[0], payload, hops, now)
-        annotate([message], head)
+        attach_traces_and_headers([message], head)
         must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):
             self._rejected += 1
@@ -192,6 +192,6 @@ class Reassembler:
             origin, topics = dropped.chunks[0].origin, dropped.chunks[0].bundle.topics
             if dropped.reason is DropReason.CONFLICT:
                 violation = "conflicting chunks of a message"
-                self._driver.admission.on_contradiction(origin, violation, time.monotonic())
+                self._driver.admission.on_inconsistent_chunks(origin, violation, time.monotonic())
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())

@@ -151,7 +151,7 @@ class SubscriptionRegistry:
         entry = self._entries.get(id(subscription))
         return entry.catch_up if entry is not None else None
 
-    def has_name(self, name: str) -> bool:
+    def is_durable_open(self, name: str) -> bool:
         """Return whether a durable subscription with this name is open."""
         self._close_collected()
         return any(catch_up.name == name for catch_up in self.catch_ups)

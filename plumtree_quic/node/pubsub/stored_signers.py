@@ -12,7 +12,7 @@ from plumtree_quic.store.contract import StoredBundle
 
 
 @attrs.frozen
-class StoredSigners:
+class StoredSignerValidator:
     """Revalidates signers on behalf of all of a node's subscriptions.
 
     Args:
@@ -23,7 +23,7 @@ class StoredSigners:
     _check: Callable[[Bundle, NodeId], RevocationResult]
     _penalties: Penalties
 
-    def is_undecided(self, stored: StoredBundle) -> bool:
+    def is_waiting_for_crl(self, stored: StoredBundle) -> bool:
         """Return whether the signer is rejected only because no current CRL is available yet."""
         result = self._check(stored.bundle, stored.origin)
         return result.is_rejected and result.status is RevocationStatus.UNKNOWN
@@ -35,9 +35,9 @@ class StoredSigners:
     def report_waiting(self, stored: StoredBundle) -> None:
         """Report that a subscription is blocked on this bundle."""
         result = self._check(stored.bundle, stored.origin)
-        self._penalties.on_stored_waiting(stored.origin, result.reason)
+        self._penalties.on_delivery_blocked(stored.origin, result.reason)
 
-    def withhold(self, stored: StoredBundle, count: int) -> bool:
+    def report_withheld(self, stored: StoredBundle, count: int) -> bool:
         """Report `count` withheld messages, and return whether the rejection is permanent.
 
         If it is, a durable subscription should acknowledge them.
@@ -45,5 +45,5 @@ class StoredSigners:
         result = self._check(stored.bundle, stored.origin)
         if count:
             reason = result.reason.partition("; ")[0]
-            self._penalties.on_stored_revoked(stored.origin, count, reason)
+            self._penalties.on_messages_withheld(stored.origin, count, reason)
         return result.status is RevocationStatus.REVOKED

@@ -135,7 +135,7 @@ class Subscribers:
         """Register a subscriber. Raises ConfigError; see `Node.subscriber`."""
         subscriber = _Subscriber(options, function, on_gap, self._callbacks)
         if self._is_open:
-            self._start_one(subscriber, self._subscribe)
+            self._start_subscriber(subscriber, self._subscribe)
         self._subscribers.append(subscriber)
 
     def busy_labels(self) -> list[str]:
@@ -154,9 +154,9 @@ class Subscribers:
         """Open every subscriber's subscription at startup, using `resume` if it is given."""
         self._is_open = True
         for subscriber in self._subscribers:
-            self._start_one(subscriber, resume or self._subscribe)
+            self._start_subscriber(subscriber, resume or self._subscribe)
 
-    def _start_one(
+    def _start_subscriber(
         self, subscriber: _Subscriber, subscribe: Callable[[SubscribeOptions], AnySubscription]
     ) -> None:
         subscriber.subscription = subscribe(subscriber.options)

@@ -31,7 +31,7 @@ class Authorization:
         """Return whether this node may send requests for `handler` to `member`."""
         return self._reloader.policy.may_serve(member, handler)
 
-    def check_server(self, member: NodeId, handler: str) -> None:
+    def check_may_serve(self, member: NodeId, handler: str) -> None:
         """Raise NotAllowed unless the policy allows `member` to serve `handler`."""
         policy = self._reloader.policy
         if policy.private_handlers and not policy.may_serve(member, handler):

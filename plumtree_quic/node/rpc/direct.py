@@ -54,10 +54,10 @@ class DirectMessages:
         check_size(payload, self._max_bytes)
         if target == self._transport.local_id:
             raise LocalProtocolError("a node cannot send a direct message to itself")
-        self._authorization.check_server(target, DELEGATE)
+        self._authorization.check_may_serve(target, DELEGATE)
         await self._transport.connect(target)
         # The policy may have changed while waiting.
-        self._authorization.check_server(target, DELEGATE)
+        self._authorization.check_may_serve(target, DELEGATE)
         return self._transport.send(target, kind, payload)
 
     async def request(self, target: NodeId, payload: bytes) -> bytes:
@@ -65,12 +65,12 @@ class DirectMessages:
         seq = await self.send(target, DirectKind.REQUEST, payload)
         future: asyncio.Future[Direct] = asyncio.get_running_loop().create_future()
         self._pending[target, seq] = future
-        self._pending.single_frame.add((target, seq))
+        self._pending.delegate_requests.add((target, seq))
         try:
             reply = await future
         finally:
             del self._pending[target, seq]
-            self._pending.single_frame.remove((target, seq))
+            self._pending.delegate_requests.remove((target, seq))
         if reply.kind is DirectKind.REPLY:
             return reply.payload
         if reply.kind is DirectKind.FAILURE:

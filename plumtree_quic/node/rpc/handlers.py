@@ -61,7 +61,7 @@ HandlerFunction = Callable[["Request"], bytes] | Callable[["Request"], Awaitable
 
 
 @attrs.define(eq=False)
-class _Caller:
+class _CallerState:
     """Tracks whether the caller is still waiting. Also read from handler threads."""
 
     is_gone: bool = False
@@ -96,7 +96,7 @@ class Request:
     headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
     # Whether the caller is still waiting. The name must match the public `asker` argument.
-    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)
+    _asker: _CallerState = attrs.field(factory=_CallerState, repr=False, eq=False)
 
     @property
     def time_left(self) -> float:
@@ -191,7 +191,7 @@ class _Job:
     handler: _Handler
     seq: int
     request: Request
-    caller: _Caller
+    caller: _CallerState
     timer: asyncio.TimerHandle
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
@@ -288,7 +288,7 @@ class Handlers:
             return  # Duplicate: a handler never runs twice for one request.
         large_size, packed = 0, message.payload
         if kind is DirectKind.LARGE_CALL:
-            large_size, packed = wire.read_large(packed)
+            large_size, packed = wire.read_large_announcement(packed)
         call = wire.read_call(packed)
         handler = self._handlers.get(call.name)
         if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
@@ -324,7 +324,7 @@ class Handlers:
     def _accept(
         self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, large_size: int
     ) -> None:
-        caller, headers = _Caller(), wire.read_headers(call.headers)
+        caller, headers = _CallerState(), wire.read_headers(call.headers)
         deadline = time.monotonic() + call.timeout_s
         request = Request(call.payload, peer, call.name, headers, deadline, caller)
         timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
@@ -430,7 +430,7 @@ class Handlers:
             await self._transport.wait_writable(caller)
             if is_large:
                 await self._transport.send_large_reply(caller, job.seq, response.payload)
-                self._record_response(job)
+                self._finish_answered(job)
             else:
                 self._respond(job, response)
 
@@ -445,10 +445,10 @@ class Handlers:
         return caller != self._transport.local_id
 
     def _respond(self, job: _Job, response: Direct) -> None:
-        self._record_response(job)
+        self._finish_answered(job)
         self._transport.try_send(job.request.origin, response)
 
-    def _record_response(self, job: _Job) -> None:
+    def _finish_answered(self, job: _Job) -> None:
         self._remove(job)
         self._counters.requests_answered += 1
 

@@ -36,7 +36,7 @@ class _MemberStats:
     latency_s: float = 0.0
     updated_at: float = 0.0
     rtt_s: float = 0.0
-    rtt_until: float = 0.0
+    rtt_expires_at: float = 0.0
 
 
 @attrs.define(eq=False)
@@ -51,7 +51,7 @@ class Balancer:
     _rng: Random
     _stats: dict[tuple[NodeId, str], _MemberStats] = attrs.field(factory=dict)
 
-    def choose(self, members: Sequence[NodeId], handler: str, now: float) -> NodeId:
+    def choose_member(self, members: Sequence[NodeId], handler: str, now: float) -> NodeId:
         """Return the candidate with the lower expected latency, out of two picked at random."""
         if len(members) == 1:
             return members[0]
@@ -61,7 +61,7 @@ class Balancer:
         # that it gets measured.
         default_s = max(latencies_s)
         scores = [
-            (self._predict_s(member, handler, sample_s or default_s, now), sample_s > 0.0)
+            (self._expected_latency_s(member, handler, sample_s or default_s, now), sample_s > 0.0)
             for member, sample_s in zip(candidates, latencies_s, strict=True)
         ]
         return candidates[scores.index(min(scores))]
@@ -73,12 +73,14 @@ class Balancer:
             return 0.0
         return stats.latency_s * exp2((stats.updated_at - now) / HALF_LIFE_S)
 
-    def _predict_s(self, member: NodeId, handler: str, latency_s: float, now: float) -> float:
+    def _expected_latency_s(
+        self, member: NodeId, handler: str, latency_s: float, now: float
+    ) -> float:
         stats = self._stats.get((member, handler))
         if stats is None:
             return max(latency_s, self._rtt_s(member))
-        if now >= stats.rtt_until:
-            stats.rtt_s, stats.rtt_until = self._rtt_s(member), now + RTT_CACHE_S
+        if now >= stats.rtt_expires_at:
+            stats.rtt_s, stats.rtt_expires_at = self._rtt_s(member), now + RTT_CACHE_S
         return max(latency_s, stats.rtt_s) * (1 + stats.in_flight)
 
     def on_request_start(self, member: NodeId, handler: str) -> None:

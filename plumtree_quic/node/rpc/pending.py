@@ -12,7 +12,7 @@ class PendingReplies(dict[tuple[NodeId, int], asyncio.Future[Direct]]):
 
     def __init__(self) -> None:
         # The keys of requests to `Delegate.on_request`, whose replies must fit in one frame.
-        self.single_frame: set[tuple[NodeId, int]] = set()
+        self.delegate_requests: set[tuple[NodeId, int]] = set()
 
     def fail_peer(self, peer: NodeId) -> None:
         """Fail the requests to a member that has failed or disconnected."""

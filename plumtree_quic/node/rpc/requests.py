@@ -91,7 +91,7 @@ class Requests:
         """Like `request`, with separate deadlines (loop time) for the reply and for connecting."""
         loop = asyncio.get_running_loop()
         label = f"handler {request.handler!r} of {target}"
-        self._authorization.check_server(target, request.handler)
+        self._authorization.check_may_serve(target, request.handler)
         if not self._transport.is_ready(target):
             try:
                 async with asyncio.timeout_at(connect_deadline):
@@ -99,7 +99,7 @@ class Requests:
             except TimeoutError:
                 raise LinkError(f"{label} was not called: timed out waiting for a writable link")
             # The policy may have changed while waiting.
-            self._authorization.check_server(target, request.handler)
+            self._authorization.check_may_serve(target, request.handler)
         if not self._transport.supports(target, DirectKind.CALL):
             if not self._transport.has_link(target):
                 raise LinkError(f"{label} was not called: the link closed")
@@ -125,7 +125,7 @@ class Requests:
             raise RemoteError(target, *wire.read_failure(response.payload), request.handler)
         if response.kind in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
             if response.kind is DirectKind.LARGE_REPLY:
-                size, _ = wire.read_large(response.payload)
+                size, _ = wire.read_large_announcement(response.payload)
             text = f"the reply of {size} bytes exceeds the caller's max_message_size"
             raise RemoteError(target, MessageTooLarge.__name__, text, request.handler)
         raise _rejection_error(wire.read_refusal(response.payload), label, len(call.payload))
@@ -145,7 +145,7 @@ class Requests:
             if transfer.is_complete:
                 raise
             raise LinkError(
-                f"handler {call.name!r} of {target} did not run: only {transfer.sent} of "
+                f"handler {call.name!r} of {target} did not run: only {transfer.next_offset} of "
                 f"{len(call.payload)} bytes were sent"
             )
         finally:
@@ -180,7 +180,7 @@ class Requests:
         if future.done():
             return
         is_large = response.kind is DirectKind.LARGE_REPLY
-        if is_large and (peer, response.seq) not in self._pending.single_frame:
+        if is_large and (peer, response.seq) not in self._pending.delegate_requests:
             self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)
@@ -188,7 +188,7 @@ class Requests:
     def _receive_pieces(
         self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]"
     ) -> None:
-        seq, (size, _) = response.seq, wire.read_large(response.payload)
+        seq, (size, _) = response.seq, wire.read_large_announcement(response.payload)
         if size > self._max_bytes:
             self._transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
             future.set_result(response)

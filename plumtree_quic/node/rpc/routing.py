@@ -73,7 +73,7 @@ class Router:
             members = self._servers_of(request.handler, among, own=own)
             candidates = [node for node in members if node not in errors] if errors else members
             if candidates:
-                target = self._balancer.choose(candidates, request.handler, loop.time())
+                target = self._balancer.choose_member(candidates, request.handler, loop.time())
                 connect_deadline = min(deadline, loop.time() + CONNECT_TIMEOUT_S)
                 try:
                     return target, await self._call(target, request, deadline, connect_deadline)
@@ -105,14 +105,14 @@ class Router:
         deadline = asyncio.get_running_loop().time() + request.timeout_s
         targets = among
         if targets is None:
-            await self._wait_for_join(lambda: False, deadline)  # until the join is complete
+            await self._wait_while_joining(lambda: False, deadline)  # until the join is complete
             # The cache may date from when only some members were known.
             self._cache.pop(request.handler, None)
             targets = tuple(self._servers_of(request.handler, None, own=own))
         else:
             await self._wait_for_servers(request.handler, targets, deadline, own=own)
         tasks = [
-            asyncio.create_task(self._call_for_reply(target, request, deadline))
+            asyncio.create_task(self._call_capturing_errors(target, request, deadline))
             for target in targets
         ]
         try:
@@ -122,7 +122,7 @@ class Router:
             for task in tasks:
                 task.cancel()
 
-    async def _call_for_reply(
+    async def _call_capturing_errors(
         self, target: NodeId, request: OutgoingRequest, deadline: float
     ) -> Reply:
         try:
@@ -186,12 +186,12 @@ class Router:
         self, handler: str, among: _Among, deadline: float, *, own: bool
     ) -> None:
         if not self._servers_of(handler, among, own=own):
-            await self._wait_for_join(
+            await self._wait_while_joining(
                 lambda: bool(self._servers_of(handler, among, own=own)), deadline
             )
 
-    async def _wait_for_join(self, condition: Callable[[], bool], deadline: float) -> None:
+    async def _wait_while_joining(self, condition: Callable[[], bool], deadline: float) -> None:
         """Wait for `condition` while the node is joining and its member list is incomplete."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                await self._transport.wait_for_join(condition)
+                await self._transport.wait_while_joining(condition)

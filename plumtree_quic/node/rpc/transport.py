@@ -28,7 +28,7 @@ from plumtree_quic.node.state import NodeState
 CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1
 # The estimated round-trip time to a member without a link, including the handshake.
-UNLINKED_RTT_S = 0.1
+NO_LINK_RTT_S = 0.1
 _GONE_STATES = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
 
 
@@ -42,7 +42,7 @@ class RpcTransport:
     """
 
     _state: NodeState
-    wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
+    wait_while_joining: Callable[[Callable[[], bool]], Awaitable[None]]
     _receive: Callable[[NodeId, Direct], None]
     _last_seq: int = 0
 
@@ -89,7 +89,7 @@ class RpcTransport:
         self._state.driver()  # raises if the node has stopped meanwhile
 
     async def _dial(self, driver: Driver, target: NodeId) -> None:
-        await self.wait_for_join(lambda: driver.core.record_of(target) is not None)
+        await self.wait_while_joining(lambda: driver.core.record_of(target) is not None)
         if not driver.dialer.dial_member(target):
             raise LinkError(f"{target} is not a known member; join its cluster first")
         try:
@@ -123,7 +123,7 @@ class RpcTransport:
         if target == self._state.node_id:
             return LOOPBACK_RTT_S
         link = self._link(target)
-        return UNLINKED_RTT_S if link is None else link.path().rtt_s
+        return NO_LINK_RTT_S if link is None else link.path().rtt_s
 
     def lease_link(self, target: NodeId) -> None:
         """Keep the link to `target` open for a pending reply, until `release_link` is called."""
@@ -169,7 +169,7 @@ class RpcTransport:
         Raises the same errors as `send`.
         """
         head = wire.pack_call(attrs.evolve(call, payload=b""))
-        offer = wire.pack_large(len(call.payload), head)
+        offer = wire.pack_large_announcement(len(call.payload), head)
         seq = self.send(target, DirectKind.LARGE_CALL, offer)
         transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
         self._state.driver().piece_sender.offer(transfer)
@@ -186,7 +186,7 @@ class RpcTransport:
         transfer = OutgoingTransfer(target, True, seq, payload, sent.set)
         self._state.driver().piece_sender.offer(transfer)
         try:
-            offer = Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload)))
+            offer = Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large_announcement(len(payload)))
             self.try_send(target, offer)
             await sent.wait()
         finally:

@@ -64,7 +64,7 @@ class Cache:
         self._repair_window_s = repair_window_s
         self._max_bytes = max_bytes
         # Parallel deques, because a tuple per bundle would use 5% more memory.
-        self._order: deque[CachedBundle] = deque()
+        self._fifo: deque[CachedBundle] = deque()
         self._indexes: deque[BundleIndex[CachedBundle]] = deque()
         self._last_graft_at = -inf
         self.message_count = 0
@@ -72,17 +72,17 @@ class Cache:
 
     def __len__(self) -> int:
         """Return the number of bundles."""
-        return len(self._order)
+        return len(self._fifo)
 
     def put(self, index: BundleIndex[CachedBundle], entry: CachedBundle) -> None:
         """Add `entry`, which must not overlap anything in `index`, and enforce the limits."""
         index.put(entry)
-        self._order.append(entry)
+        self._fifo.append(entry)
         self._indexes.append(index)
         self.message_count += entry.count
         self.size_bytes += len(entry.raw) + ENTRY_OVERHEAD_BYTES
         if self.message_count > self._max_messages or self.size_bytes > self._max_bytes:
-            self._shrink(entry.received_at)
+            self._enforce_limits(entry.received_at)
 
     def on_graft(self, now: float) -> None:
         """Record a graft, which suspends `max_messages` for `repair_window_s`."""
@@ -90,28 +90,28 @@ class Cache:
 
     def oldest_expires_at(self) -> float | None:
         """Return when the oldest bundle expires, or None if the cache is empty."""
-        return self._order[0].received_at + self._ttl_s if self._order else None
+        return self._fifo[0].received_at + self._ttl_s if self._fifo else None
 
     def expire(self, now: float) -> None:
         """Evict bundles older than `ttl_s`, and enforce the limits."""
-        while self._order and self._order[0].received_at + self._ttl_s <= now:
+        while self._fifo and self._fifo[0].received_at + self._ttl_s <= now:
             self._evict_oldest()
-        self._shrink(now)
+        self._enforce_limits(now)
 
-    def _shrink(self, now: float) -> None:
+    def _enforce_limits(self, now: float) -> None:
         cutoff = now - self._repair_window_s
-        while self._order and (
+        while self._fifo and (
             self.size_bytes > self._max_bytes
             or (
                 self.message_count > self._max_messages
-                and self._order[0].received_at <= cutoff
+                and self._fifo[0].received_at <= cutoff
                 and self._last_graft_at <= cutoff
             )
         ):
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:
-        entry = self._order.popleft()
+        entry = self._fifo.popleft()
         self._indexes.popleft().drop(entry)
         self.message_count -= entry.count
         self.size_bytes -= len(entry.raw) + ENTRY_OVERHEAD_BYTES

@@ -78,7 +78,7 @@ class OriginExpiry:
                     for instance in streams.origins.values()
                     if instance.identity == identity and self._is_departed_instance(instance)
                 ]
-                allowance = self._trim(identity, departed, effects)
+                allowance = self._trim_instances(identity, departed, effects)
             self._allowances[identity] = allowance - 1
         streams.set_identity(key, identity)
 
@@ -109,7 +109,7 @@ class OriginExpiry:
             self._raise_floor(max(origin.last_signed_ms for origin in departed), effects)
             self._expire(departed, effects)
         self._allowances = {
-            identity: self._trim(identity, origins, effects)
+            identity: self._trim_instances(identity, origins, effects)
             for identity, origins in instances.items()
         }
         return effects
@@ -128,7 +128,9 @@ class OriginExpiry:
             del streams.identity_floors_ms[identity]
             effects.append(FloorMoved(identity, IDENTITY_EPOCH, ()))
 
-    def _trim(self, identity: MemberKey, departed: list[Origin], effects: list[Effect]) -> int:
+    def _trim_instances(
+        self, identity: MemberKey, departed: list[Origin], effects: list[Effect]
+    ) -> int:
         """Expire the oldest instances if at the limit, and return the remaining allowance."""
         if len(departed) < MAX_DEPARTED:
             return MAX_DEPARTED - len(departed)

@@ -19,7 +19,7 @@ class GraftBatch:
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
         self._by_peer: dict[NodeId, dict[StreamKey, list[Range]]] = {}
-        self._pushes: set[tuple[NodeId, StreamKey]] = set()
+        self._push_requests: set[tuple[NodeId, StreamKey]] = set()
 
     def add(self, peer: NodeId, key: StreamKey, span: Range | None, *, push: bool) -> None:
         """Request `span` from `peer`. With `push`, also ask it to make this node an eager peer."""
@@ -27,7 +27,7 @@ class GraftBatch:
         if span is not None:
             ranges.append(span)
         if push:
-            self._pushes.add((peer, key))
+            self._push_requests.add((peer, key))
 
     def send(self, effects: list[Effect]) -> None:
         """Emit the Graft frames for all requests."""
@@ -43,7 +43,7 @@ class GraftBatch:
                         self._send_frame(peer, entries, effects)
                         entries, capacity = [], MAX_GRAFT_RANGES
                     part = tuple(ranges[offset : offset + capacity])
-                    push = offset == 0 and (peer, (origin, epoch)) in self._pushes
+                    push = offset == 0 and (peer, (origin, epoch)) in self._push_requests
                     entries.append(GraftEntry(origin, epoch, part, push))
                     capacity -= len(part)
                     offset += len(part)

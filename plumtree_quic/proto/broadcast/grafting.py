@@ -33,7 +33,7 @@ MAX_LAG_FACTOR = 5
 MAX_RECENT_REPAIRS = 256
 # Backoff before asking a peer to push again after it refused for having too many children. Not
 # tuned.
-FULL_BACKOFF_S = 10.0
+CHILD_LIMIT_BACKOFF_S = 10.0
 # Maximum origins to regraft immediately when their parent link goes down; this many fit in four
 # frames. The rest are grafted on their next IHAVE.
 MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
@@ -157,7 +157,7 @@ class Grafter:
         missing = self._missing
         for gap in missing.pop_due(now):
             if gap.awaiting_push and gap.announcers:
-                due = self._push_deadline(gap, now)
+                due = self._push_wait_deadline(gap, now)
                 if due > now:
                     missing.schedule(gap, due)
                     continue
@@ -186,7 +186,7 @@ class Grafter:
             batch.add(link.peer, gap.key, (gap.first, gap.last), push=should_promote)
         batch.send(effects)
 
-    def _push_deadline(self, gap: MissingRange, now: float) -> float:
+    def _push_wait_deadline(self, gap: MissingRange, now: float) -> float:
         due = now
         for peer in gap.announcers:
             due = self.graft_at(gap.key[0], peer, gap.announced_at, now)
@@ -250,8 +250,8 @@ class Grafter:
         origin = self._streams.origins.get(frame.origin)
         if frame.reason is GraftRefusedReason.FULL:
             if origin is not None:
-                origin.full_links |= link.bit
-                origin.full_at = now
+                origin.child_limit_links |= link.bit
+                origin.child_limit_at = now
         elif frame.reason is GraftRefusedReason.BUSY:
             from_digest = [
                 self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges
@@ -299,10 +299,10 @@ class Grafter:
             return pending is None or now - pending[0] >= self._config.graft_timeout
         if now - origin.promoted_at < self._config.graft_timeout:
             return False
-        if origin.full_links & link.bit:
-            if now - origin.full_at < FULL_BACKOFF_S:
+        if origin.child_limit_links & link.bit:
+            if now - origin.child_limit_at < CHILD_LIMIT_BACKOFF_S:
                 return False
-            origin.full_links = 0
+            origin.child_limit_links = 0
         # A parent that has pushed since the announcement is still healthy.
         return parent is None or parent is link or origin.pushed_at < gap.announced_at
 
@@ -352,7 +352,7 @@ class Grafter:
         )
         for origin in active[:MAX_ORPHANS]:
             for link in ranked:
-                if not (origin.eager_links | origin.full_links) & link.bit:
+                if not (origin.eager_links | origin.child_limit_links) & link.bit:
                     origin.promoted_at = now
                     origin.fast_ihaves_left = max(origin.fast_ihaves_left, RECONVERGENCE_BUNDLES)
                     self._trees.set_parent(origin, link, effects)

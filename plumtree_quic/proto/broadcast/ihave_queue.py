@@ -17,7 +17,7 @@ IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
 # Limit on a stream's queue entries, beyond which they are no longer split.
-MAX_FRAGMENTS = 64
+MAX_ENTRIES_PER_STREAM = 64
 
 
 @attrs.define(eq=False)
@@ -86,7 +86,7 @@ class IHaveQueue:
             if not entry.mask & bit or entry.first > last or entry.last < first:
                 continue
             needs_split = entry.first < first or entry.last > last
-            if needs_split and len(pending) >= MAX_FRAGMENTS:
+            if needs_split and len(pending) >= MAX_ENTRIES_PER_STREAM:
                 # A redundant IHAVE is harmless; an unbounded list is not.
                 continue
             if entry.first < first:
@@ -116,7 +116,7 @@ class IHaveQueue:
         for entry in tuple(pending):
             if entry.is_deferred or entry.last < first or entry.first > last:
                 continue
-            if len(pending) >= MAX_FRAGMENTS:
+            if len(pending) >= MAX_ENTRIES_PER_STREAM:
                 return
             if entry.first < first:
                 self._split(entry, entry.mask, entry.first, first - 1)
@@ -149,7 +149,7 @@ class IHaveQueue:
                 links |= entry.mask
         return links
 
-    def oldest(self) -> float | None:
+    def oldest_queued_at(self) -> float | None:
         """Return the earliest `queued_at` among pending entries."""
         return min((entry.queued_at for entry in self._entries if entry.mask), default=None)
 

@@ -71,7 +71,7 @@ class Announcer:
         self.urgent_links = 0
         self.is_mesh = False
         # Whether any queued bundle was also pushed to a child.
-        self._has_children = False
+        self._has_pushed_to_children = False
         # The links to flush at `_urgent_at`, and the entries queued since the last such flush.
         self._urgent_batch = 0
         self._urgent_entries = 0
@@ -115,7 +115,7 @@ class Announcer:
         urgent |= links & self.urgent_links
         if urgent:
             self._schedule_urgent(urgent, now)
-        self._has_children |= is_pushed
+        self._has_pushed_to_children |= is_pushed
         if links != urgent and self._late_at > queued_at + self._late_interval_s:
             self._late_at = queued_at + self._late_delay_s()
         return urgent != 0 and self._urgent_entries >= self._batch_size
@@ -128,11 +128,11 @@ class Announcer:
     def _late_delay_s(self) -> float:
         jitter = LATE_JITTER
         if self.is_mesh:
-            jitter = RELAY_JITTER if self._has_children else LEAF_JITTER
+            jitter = RELAY_JITTER if self._has_pushed_to_children else LEAF_JITTER
         return self._rng.uniform(*jitter) * self._late_interval_s
 
     def _schedule_late(self) -> None:
-        oldest_at = self._queue.oldest()
+        oldest_at = self._queue.oldest_queued_at()
         self._late_at = inf if oldest_at is None else oldest_at + self._late_delay_s()
 
     def defer(
@@ -165,7 +165,7 @@ class Announcer:
         shortest, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
         links |= self._queue.links_queued_before(now - shortest * self._late_interval_s)
         frames = self._queue.pop(links)
-        self._has_children = False
+        self._has_pushed_to_children = False
         self._schedule_late()
         return frames
 

@@ -232,7 +232,7 @@ class MissingRanges:
         Returns whether the range was announced in a digest from `peer`.
         """
         from_digest = False
-        for gap in self._slice(key, first, last, peer):
+        for gap in self._split_out_announced(key, first, last, peer):
             if gap.grafted_peer != peer:
                 continue
             from_digest = from_digest or gap.announcers[peer] == DIGEST_HOP
@@ -249,10 +249,10 @@ class MissingRanges:
     ) -> list[Range]:
         """Handle a graft rejected as GONE (not held), and return the parts announced in digests."""
         from_digest: list[Range] = []
-        for gap in self._slice(key, first, last, peer):
+        for gap in self._split_out_announced(key, first, last, peer):
             if gap.announcers[peer] == DIGEST_HOP:
                 from_digest.append((gap.first, gap.last))
-            self._fail_over(gap, peer, now)
+            self._fail_over_from(gap, peer, now)
         return from_digest
 
     def discard_digest(self, peer: NodeId, now: float, key: StreamKey | None = None) -> None:
@@ -261,14 +261,14 @@ class MissingRanges:
         for gaps in streams:
             for gap in gaps:
                 if gap.announcers.get(peer) == DIGEST_HOP:
-                    self._fail_over(gap, peer, now)
+                    self._fail_over_from(gap, peer, now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
         """Remove `peer` as an announcer, and make its outstanding grafts due immediately."""
         for gaps in self.by_stream.values():
             for gap in gaps:
                 if peer in gap.announcers:
-                    self._fail_over(gap, peer, now)
+                    self._fail_over_from(gap, peer, now)
         self._announced_ids.pop(peer, None)
         self._digest_ranges.pop(peer, None)
         self._digest_ids.pop(peer, None)
@@ -334,7 +334,7 @@ class MissingRanges:
         elif hop is not None:
             self._announced_ids[peer] -= gap.last - gap.first + 1
 
-    def _fail_over(self, gap: MissingRange, peer: NodeId, now: float) -> None:
+    def _fail_over_from(self, gap: MissingRange, peer: NodeId, now: float) -> None:
         self._drop_announcer(gap, peer)
         if gap.grafted_peer == peer:
             gap.grafted_peer = None
@@ -365,7 +365,9 @@ class MissingRanges:
         if gap.grafted_peer is not None and gap.grafted_peer == served_by:
             self.schedule(gap, max(gap.due, now + self.timeout_s(gap)))
 
-    def _slice(self, key: StreamKey, first: int, last: int, peer: NodeId) -> list[MissingRange]:
+    def _split_out_announced(
+        self, key: StreamKey, first: int, last: int, peer: NodeId
+    ) -> list[MissingRange]:
         """Return the gaps that `peer` announced within a range, split at its boundaries."""
         gaps = self.by_stream.get(key, [])
         index = bisect_left(gaps, first, key=_LAST)

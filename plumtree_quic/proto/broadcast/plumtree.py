@@ -119,7 +119,9 @@ class Plumtree:
 
         A neighbor that knows of the outage requests a sync within about a second.
         """
-        if now - self.baseline.set_at < SYNC_GRACE_S or self.sync.is_first_sync_pending(now):
+        if now - self.baseline.established_at < SYNC_GRACE_S or self.sync.is_first_sync_pending(
+            now
+        ):
             return True
         # Only count pulls after a recent link-up: in a busy cluster, syncs always find differences.
         retention_s = max(self._config.message_cache_ttl, self._config.storage.retention)
@@ -229,7 +231,7 @@ class Plumtree:
             raise AssertionError("local sequence number reused")
         effects: list[Effect] = []
         self._mark_seen(stream, bundle, now)
-        self.trees.restart_if_idle(stream.origin, now, effects)
+        self.trees.reset_if_idle(stream.origin, now, effects)
         self._forward(stream, bundle, 0, None, 0, now, effects)
         return effects
 
@@ -314,7 +316,7 @@ class Plumtree:
         if not self._is_new(stream, bundle, link, effects, pushed=True):
             self._on_duplicate(stream, link, frame, now, effects)
             return
-        if not self._check_gap_limit(stream, bundle, link, now, effects):
+        if not self._enforce_gap_limit(stream, bundle, link, now, effects):
             return
         origin = stream.origin
         effects.append(self._make_delivery(stream, frame, link))
@@ -326,7 +328,7 @@ class Plumtree:
             if announcer is not None and announced_at is not None:
                 early_ihave = (announcer, now - announced_at)
         holders = self._mark_seen(stream, bundle, now)
-        self.trees.restart_if_idle(origin, now, effects)
+        self.trees.reset_if_idle(origin, now, effects)
         self.trees.on_new_push(origin, link, now, effects)
         if early_ihave is not None and origin.fast_ihaves_left and not self.links.is_mesh:
             self.trees.on_early_ihave(stream, *early_ihave, now, effects)
@@ -340,7 +342,7 @@ class Plumtree:
         if stream is None:
             self.counters.tree_stale += 1
         elif self._is_new(stream, bundle, link, effects, pushed=False):
-            if self._check_gap_limit(stream, bundle, link, now, effects):
+            if self._enforce_gap_limit(stream, bundle, link, now, effects):
                 self._accept_repair(stream, link, frame, now, effects)
         else:
             self.counters.tree_repairs_late += 1
@@ -358,7 +360,7 @@ class Plumtree:
         self._grafter.on_repaired(stream.key, bundle.first)
         self.puller.on_accepted(link.peer, stream.key, bundle.count, len(bundle.raw), now)
         holders = self._mark_seen(stream, bundle, now, served_by=link.peer)
-        self.trees.restart_if_idle(stream.origin, now, effects)
+        self.trees.reset_if_idle(stream.origin, now, effects)
         if not delivery.history:
             # History (messages from before the join) is not forwarded. Peers that want it find it
             # by anti-entropy.
@@ -406,7 +408,7 @@ class Plumtree:
         other = self._decode(cached.raw) if cached is not None else None
         effects.append(Equivocated(bundle, other))
 
-    def _check_gap_limit(
+    def _enforce_gap_limit(
         self, stream: Stream, bundle: Bundle, link: TreeLink, now: float, effects: list[Effect]
     ) -> bool:
         """Return whether `bundle` can be accepted without exceeding MAX_GAPS sequence gaps.
@@ -474,7 +476,7 @@ class Plumtree:
         announce_now = is_converging and origin.started
         should_relay = link is None or self.trees.is_relaying
         if should_relay and not origin.started:
-            self.trees.start(origin, link, holders, effects, repair=repair)
+            self.trees.choose_eager_links(origin, link, holders, effects, repair=repair)
         origin.active_at = origin.received_at = now
         origin.hops = hop
         self.counters.tree_delivered += 1
@@ -516,10 +518,10 @@ class Plumtree:
             is_pushed=push_links != 0,
             is_announced=is_announced,
         )
-        if (announce_now and self._allow_immediate_ihave(origin, now)) or is_batch_full:
+        if (announce_now and self._try_use_immediate_ihave(origin, now)) or is_batch_full:
             self._send_ihaves(self._announcer.pop_urgent(), effects)
 
-    def _allow_immediate_ihave(self, origin: Origin, now: float) -> bool:
+    def _try_use_immediate_ihave(self, origin: Origin, now: float) -> bool:
         """Allow a converging tree one immediate IHAVE per `ihave_interval`."""
         if now - origin.fast_ihave_at < self._config.ihave_interval:
             return False
@@ -639,11 +641,11 @@ class Plumtree:
             )
             self._lost.schedule(now)
         if self._lost.check_at <= now:
-            missed = self._lost.check(self.streams.by_key, self._repair_predicate(), now)
+            missed = self._lost.check(self.streams.by_key, self._make_repairable_predicate(), now)
             self.counters.tree_ids_missed += missed
         return effects
 
-    def _repair_predicate(self) -> Callable[[StreamKey], bool]:
+    def _make_repairable_predicate(self) -> Callable[[StreamKey], bool]:
         """Return a predicate for whether a stream may still be repaired; true when in doubt."""
         pending = self.puller.pending_streams()
         if pending is None or not self.links.by_peer:

@@ -37,7 +37,7 @@ MAX_GRAFT_REPLY_BYTES = 1 << 20
 # bytes, the graft costs only a fraction of a token: the share of the byte budget that it used. A
 # peer that sends many small grafts thus gets the same throughput as one that requests everything at
 # once.
-MIN_GRAFT_PAGE_BYTES = 16_384
+MIN_DISCOUNTED_REPLY_BYTES = 16_384
 
 
 def make_push_frame(hop: int, bundle: Bundle) -> Gossip | Chunk:
@@ -72,7 +72,7 @@ class RepairServer:
             return
         budget = MAX_GRAFT_REPLY_BYTES
         for entry in frame.entries:
-            if not self._trees.serves(entry.origin):
+            if not self._trees.serves_origin(entry.origin):
                 if entry.promote:
                     _reject(link, entry, (), GraftRefusedReason.FULL, effects)
                 if entry.ranges:
@@ -91,7 +91,7 @@ class RepairServer:
                 continue
             budget = self._serve(link, entry, stream, budget, effects)
         served = MAX_GRAFT_REPLY_BYTES - budget
-        if served >= MIN_GRAFT_PAGE_BYTES:
+        if served >= MIN_DISCOUNTED_REPLY_BYTES:
             link.graft_bucket.level += max(0.0, 1.0 - served / MAX_GRAFT_REPLY_BYTES)
 
     def _promote(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:

@@ -71,8 +71,8 @@ class Origin:
     key: MemberKey
     identity: MemberKey | None = None
     eager_links: int = 0
-    full_links: int = 0
-    full_at: float = -inf
+    child_limit_links: int = 0
+    child_limit_at: float = -inf
     started: bool = False
     parent: TreeLink | None = None
     challenger: TreeLink | None = None

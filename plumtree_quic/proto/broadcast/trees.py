@@ -74,7 +74,7 @@ class Trees:
                 self.clear_eager(origin, effects)
                 origin.started = False
 
-    def serves(self, origin: MemberKey) -> bool:
+    def serves_origin(self, origin: MemberKey) -> bool:
         """Return whether this node pushes and repairs the bundles of `origin`."""
         return self.is_relaying or origin == self._local_key
 
@@ -107,7 +107,7 @@ class Trees:
             or (link.cross_zone and not self._has_bridge(origin, link.zone))
         )
 
-    def start(
+    def choose_eager_links(
         self,
         origin: Origin,
         source: TreeLink | None,
@@ -160,14 +160,14 @@ class Trees:
         bridges = self._links.select(origin.eager_links & self._links.cross_zone)
         return any(link.zone == zone for link in bridges)
 
-    def restart_if_idle(self, origin: Origin, now: float, effects: list[Effect]) -> None:
+    def reset_if_idle(self, origin: Origin, now: float, effects: list[Effect]) -> None:
         """Reset the tree of an origin that has been idle for ORIGIN_IDLE_S."""
         if now - origin.active_at <= ORIGIN_IDLE_S:
             return
         self.clear_eager(origin, effects)
         origin.started = False
         origin.parent = origin.challenger = None
-        origin.full_links = 0
+        origin.child_limit_links = 0
         origin.fast_ihaves_left = CONVERGENCE_BUNDLES
         origin.pruned_at.clear()
 
@@ -240,7 +240,7 @@ class Trees:
             lead_s > LEAD_RTT_FRACTION * link.rtt_s
             and not link.demoted
             and not link.failures
-            and not origin.full_links & link.bit
+            and not origin.child_limit_links & link.bit
             # Never replace a same-zone parent with a cross-zone one, however fast it is.
             and (parent.cross_zone or not link.cross_zone)
         ):
@@ -264,7 +264,7 @@ class Trees:
             stream, link, entry.hop, entry.last
         ):
             may_promote = now - origin.promoted_at >= self._config.graft_timeout
-            if may_promote and not origin.full_links & link.bit:
+            if may_promote and not origin.child_limit_links & link.bit:
                 origin.promoted_at = now
                 self._send_graft(stream, link, effects)
                 self._switch_to_same_zone_parent(origin, link, now, effects)
@@ -277,7 +277,7 @@ class Trees:
             hops_saved > self._config.optimization_threshold
             and now - cached.received_at <= link.rtt_s
             and now - origin.promoted_at >= self._config.graft_timeout
-            and not origin.full_links & link.bit
+            and not origin.child_limit_links & link.bit
         ):
             self._swap_parent(stream, parent, link, now, effects)
 
@@ -359,7 +359,7 @@ class Trees:
         other_links = ~link.bit
         for origin in self._origins.values():
             origin.eager_links &= other_links
-            origin.full_links &= other_links
+            origin.child_limit_links &= other_links
             origin.targets_mask = 0
             origin.targets = ()
             origin.pruned_at.pop(link.peer, None)

@@ -125,7 +125,7 @@ class FlowController:
         self.lagging_seq = 0
         self._next_probe_at = inf
         self._is_probing = False
-        self.is_v1_2 = True
+        self.peers_speak_v1_2 = True
         self.slowest: set[bytes] = set()
         self.queries_sent = 0
         self.lagging_total = 0
@@ -133,7 +133,7 @@ class FlowController:
     def on_sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
         """Record a local bundle pushed on `lane`."""
         window = self._lanes[lane].window
-        if window.is_new:
+        if window.needs_start:
             window.start(self._max_rtt_s())
         window.on_sent(first, last, size, now)
 
@@ -190,7 +190,7 @@ class FlowController:
     def _make_query(self, lane: Lane, state: _LaneState, now: float) -> FlowQuery:
         window = state.window
         publishers = max(1, self._count_publishers(now))
-        self._next_query_at = now + publishers / QUERIES_PER_S[self.is_v1_2]
+        self._next_query_at = now + publishers / QUERIES_PER_S[self.peers_speak_v1_2]
         window.set_publisher_count(publishers)
         return FlowQuery(
             self,
@@ -248,7 +248,7 @@ class FlowController:
     def _persistent_outliers(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
         """Return the members that have been much slower than their zone's median for too long."""
         slow = self.receivers.find_outliers(query.elapsed_s, query.required)
-        if not self.is_v1_2:
+        if not self.peers_speak_v1_2:
             # A version 1.1 relay replies only after its whole subtree has, so its response time
             # says nothing about the relay itself.
             slow &= missing

@@ -37,10 +37,10 @@ QUERIES_BURST = 100.0
 # Limits on the key prefixes stored per query and in total (about 12 MB), so that a child cannot
 # exhaust memory. Both exceed the size of the largest known clusters.
 MAX_KEYS_PER_QUERY = 16_384
-MAX_KEYS = 131_072
+MAX_TOTAL_KEYS = 131_072
 # Number of finished queries to remember. A slow link can deliver a duplicate seconds later, and
 # forwarding that duplicate would make the query circulate forever.
-MAX_FINISHED = 4_096
+MAX_FINISHED_QUERIES = 4_096
 # Fraction of the timeout passed on to children, so that their replies arrive in time.
 CHILD_TIMEOUT_FRACTION = 0.75
 # Polling interval while this node is still waiting for the message itself.
@@ -207,7 +207,7 @@ class CoverageQueries:
         if query.collector is not None:
             query.collector.on_reply(prefixes, now)
         for prefix in prefixes:
-            if len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_KEYS:
+            if len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_TOTAL_KEYS:
                 break
             before = len(query.keys)
             query.keys[prefix] = None
@@ -277,7 +277,7 @@ class CoverageQueries:
         )
         is_done = now >= query.deadline or (collector is not None and collector.is_complete)
         if not is_done and (query.pending or not has_message):
-            self._wait(query, has_message, now, effects)
+            self._keep_waiting(query, has_message, now, effects)
             return
         if query.requester is not None:
             self._reply(query, has_message, effects, is_last=True)
@@ -287,7 +287,9 @@ class CoverageQueries:
         elif frame.origin == self._local_key:
             effects.append(Covered(frame.epoch, frame.seq, frame.round, tuple(query.keys)))
 
-    def _wait(self, query: _Query, has_message: bool, now: float, effects: list[Effect]) -> None:
+    def _keep_waiting(
+        self, query: _Query, has_message: bool, now: float, effects: list[Effect]
+    ) -> None:
         """Send a partial reply if one is due, and schedule the next check."""
         is_relay = query.requester is not None
         if is_relay and now >= query.flush_at:
@@ -318,6 +320,6 @@ class CoverageQueries:
 
     def _finish(self, query_id: _QueryId) -> None:
         self._key_count -= len(self._queries.pop(query_id).keys)
-        if len(self._finished) >= MAX_FINISHED:
+        if len(self._finished) >= MAX_FINISHED_QUERIES:
             del self._finished[next(iter(self._finished))]
         self._finished[query_id] = None

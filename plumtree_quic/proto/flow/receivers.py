@@ -83,7 +83,7 @@ class Receivers:
         self._epochs: dict[bytes, int] = {}
         self._joined_at: dict[bytes, float] = {}
 
-    def on_record(self, key: MemberKey, epoch: int, now: float, *, was_absent: bool) -> bool:
+    def on_member_update(self, key: MemberKey, epoch: int, now: float, *, was_absent: bool) -> bool:
         """Handle a membership update, and return whether the member has just joined or restarted.
 
         `was_absent` is true if the member was previously unknown or dead, or had left.

@@ -132,7 +132,7 @@ class PublishTracker:
         span = self.flow.in_flight()
         required = self.flow.receivers.refresh_required(now)
         recovering = self._plumtree.baseline.recovery.recovering_peers(now)
-        if not self.flow.is_v1_2:
+        if not self.flow.peers_speak_v1_2:
             # Nodes on wire version 1.1 never confirm messages that predate their join.
             recovering = []
         restarted = self.flow.receivers.filter_required(map(member_key, recovering))

@@ -67,7 +67,7 @@ class SendWindow:
         self._confirmed_at = -inf
         # Whether the window has filled up since the last confirmation.
         self.was_full = False
-        self.is_new = True
+        self.needs_start = True
         self._max_limit = MAX_WINDOW_BYTES
         self.unconfirmed_bytes = 0
         self.limit = INITIAL_BYTES
@@ -75,7 +75,7 @@ class SendWindow:
 
     def start(self, round_trip_s: float) -> None:
         """Size the initial window from the highest neighbor RTT (0 if unknown)."""
-        self.is_new = False
+        self.needs_start = False
         if round_trip_s:
             initial = int(INITIAL_BYTES_PER_RTT / round_trip_s * WINDOW_S)
             self.limit = min(max(initial, INITIAL_BYTES), MAX_INITIAL_BYTES)

@@ -37,10 +37,10 @@ class LegacyVisibility:
         if not self._local_record.is_legacy_compatible:
             self.incompatible_ids.add(self._local_record.node_id)
 
-    def member_alive(self, record: Record) -> bool:
+    def on_member_alive(self, record: Record) -> bool:
         """Track a live member, and return whether this node can link to it."""
         node_id = record.node_id
-        self.member_gone(node_id)
+        self.on_member_gone(node_id)
         if not record.is_legacy_compatible:
             self.incompatible_ids.add(node_id)
         if record.minor >= _FULL_ID_MINOR:
@@ -51,7 +51,7 @@ class LegacyVisibility:
         self.unaware_peers[member_key(node_id)] = node_id
         return False
 
-    def member_gone(self, node_id: NodeId) -> None:
+    def on_member_gone(self, node_id: NodeId) -> None:
         """Stop tracking a member that left or failed."""
         self.unaware_peers.pop(member_key(node_id), None)
         self._legacy_ids.discard(node_id)

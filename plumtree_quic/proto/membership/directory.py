@@ -75,7 +75,7 @@ class Directory:
         records = self.records.values()
         self.addresses = {record.node_id: record.addresses for record in records}
         self.zones = {record.node_id: record.zone for record in records if record.zone}
-        self.instances = tuple(record for record in records if record.node_id.instance)
+        self.instance_records = tuple(record for record in records if record.node_id.instance)
         self.address_counts: dict[str, int] = {}
         for addresses in self.addresses.values():
             for address in addresses:

@@ -75,7 +75,7 @@ class Disseminator:
         self._piggyback.add(update)
         self._timer.set(now if urgent else max(now, self._next_flush_at))
 
-    def offer(self, update: StateUpdate, now: float) -> None:
+    def offer_record(self, update: StateUpdate, now: float) -> None:
         """Tell the neighbors that this node has a changed record for the update's target."""
         self._offers[update.target] = update
         self._timer.set(max(now, self._next_flush_at))

@@ -25,7 +25,7 @@ class LocalHealth:
     def __init__(self, probe_interval_s: float, probe_timeout_s: float) -> None:
         self.score = 0
         self._interval_s = probe_interval_s
-        self._stall_s = probe_timeout_s / 2
+        self._stall_per_point_s = probe_timeout_s / 2
         self._next_decay_at = float("-inf")
         self._refuted_at = float("-inf")
 
@@ -36,7 +36,7 @@ class LocalHealth:
 
     def on_stall(self, seconds: float, now: float) -> bool:
         """Record a local stall, and return whether it was long enough to count."""
-        points = int(min(seconds / self._stall_s, MAX_SCORE))
+        points = int(min(seconds / self._stall_per_point_s, MAX_SCORE))
         self._increase(points, now)
         return points > 0
 

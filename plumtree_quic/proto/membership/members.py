@@ -103,7 +103,7 @@ class MemberTable:
             self._shared_records = directory.records
             self._shared_buckets = directory.buckets
             self._hashes = list(directory.hashes)
-            for record in directory.instances:
+            for record in directory.instance_records:
                 key = member_key(record.node_id)
                 self._instances.update(record.node_id, key, record.epoch, is_live=True)
         self._all_hashes: bytes | None = None
@@ -252,7 +252,7 @@ class MemberTable:
         """Raise a member's rank, which invalidates all votes against it."""
         member.epoch, member.incarnation = epoch, incarnation
         member.votes.clear()
-        self._count_instance(member)
+        self._track_instance(member)
         self._invalidate_hash(member.key)
 
     def set_state(self, member: MemberInfo, state: MemberState) -> None:
@@ -263,7 +263,7 @@ class MemberTable:
             self._tombstones[member.key] = None
         else:
             self._tombstones.pop(member.key, None)
-        self._count_instance(member)
+        self._track_instance(member)
         self._invalidate_hash(member.key)
 
     def remove(self, key: MemberKey) -> None:
@@ -288,10 +288,10 @@ class MemberTable:
         self._buckets.setdefault(member.key[0], {})[member.key] = member
         self._count += 1
         self._live_count += 1
-        self._count_instance(member)
+        self._track_instance(member)
         self._invalidate_hash(member.key)
 
-    def _count_instance(self, member: MemberInfo) -> None:
+    def _track_instance(self, member: MemberInfo) -> None:
         # Count this node under epoch 0, which sorts first, so that it never evicts itself.
         epoch = 0 if member is self.local_member else member.epoch
         self._instances.update(member.node_id, member.key, epoch, is_live=member.is_live)
@@ -312,19 +312,19 @@ class MemberTable:
         """
         if self._all_hashes is None:
             self._all_hashes = b"".join(
-                [cached or self._hash_of(bucket) for bucket, cached in enumerate(self._hashes)]
+                [cached or self._hash_bucket(bucket) for bucket, cached in enumerate(self._hashes)]
             )
         return self._all_hashes
 
-    def _hash_of(self, bucket: int) -> bytes:
+    def _hash_bucket(self, bucket: int) -> bytes:
         digest = new_bucket_hasher()
-        for member in self._bucket(bucket):
+        for member in self._bucket_members(bucket):
             if member.is_live:
                 digest.update(entry_bytes(member.key, *member.rank, member.state))
         self._hashes[bucket] = result = digest.digest()
         return result
 
-    def _bucket(self, bucket: int) -> list[MemberInfo]:
+    def _bucket_members(self, bucket: int) -> list[MemberInfo]:
         """Return a bucket's members sorted by key. Some may be temporary copies."""
         local = self._buckets.get(bucket, {})
         shared = self._shared_buckets[bucket]
@@ -349,7 +349,8 @@ class MemberTable:
     def entries(self, bucket: int) -> list[MemberEntry]:
         """Return a bucket's entries, including tombstones, sorted by key."""
         return [
-            MemberEntry(member.key, *member.rank, member.state) for member in self._bucket(bucket)
+            MemberEntry(member.key, *member.rank, member.state)
+            for member in self._bucket_members(bucket)
         ]
 
 

@@ -35,7 +35,7 @@ MAX_NONCES = 8
 PINGS_ACKED_PER_S = 100.0
 PINGS_ACKED_BURST = 200.0
 # How many probe intervals an expected link may be missing before the member is unresponsive.
-UNLINKED_INTERVALS = 3
+RECONNECT_TIMEOUT_INTERVALS = 3
 # If all links are silent for this many probe intervals, the fault is probably local.
 ISOLATED_INTERVALS = 2
 
@@ -97,9 +97,9 @@ class Prober:
         self._disseminator = disseminator
         self.links: dict[NodeId, ProbeState] = {}
         # Members whose expected link is missing, and when each becomes unresponsive.
-        self._unlinked: dict[MemberKey, float] = {}
+        self._reconnect_deadlines: dict[MemberKey, float] = {}
         self.grace_until = float("-inf")
-        self._reconnected_at = float("-inf")
+        self._redialed_all_at = float("-inf")
 
     # --- links ----------------------------------------------------------------------------------
 
@@ -107,7 +107,7 @@ class Prober:
         """Start monitoring a new link."""
         idle_s = self._random_idle_s()
         self.links[peer] = ProbeState(peer, key, now, self._timer.set(now + idle_s), idle_s)
-        self._unlinked.pop(key, None)
+        self._reconnect_deadlines.pop(key, None)
 
     def on_activity(self, peer: NodeId, now: float, silent_after_s: float) -> None:
         """Record a liveness signal from `peer`: a frame or a new QUIC acknowledgment.
@@ -151,8 +151,8 @@ class Prober:
         link = self.links.get(peer)
         if link is not None and link.waiting_since is not None:
             link.start_timeout(now)
-        if self._unlinked.pop(key, None) is not None:
-            self.watch_unlinked(key, now)
+        if self._reconnect_deadlines.pop(key, None) is not None:
+            self.start_reconnect_timeout(key, now)
 
     # --- members without a link -----------------------------------------------------------------
 
@@ -160,34 +160,34 @@ class Prober:
         """Whether this node has a link to any member other than `peer`."""
         return any(other != peer for other in self.links)
 
-    def watch_unlinked(self, key: MemberKey, now: float) -> None:
+    def start_reconnect_timeout(self, key: MemberKey, now: float) -> None:
         """Start the reconnect timeout for a live member whose expected link is missing."""
-        if key not in self._unlinked and self._table.is_live(key):
-            self._unlinked[key] = self._timer.set(now + self._unlinked_timeout_s())
+        if key not in self._reconnect_deadlines and self._table.is_live(key):
+            self._reconnect_deadlines[key] = self._timer.set(now + self._reconnect_timeout_s())
 
-    def unwatch(self, key: MemberKey) -> None:
+    def cancel_reconnect_timeout(self, key: MemberKey) -> None:
         """Stop expecting a link to this member."""
-        self._unlinked.pop(key, None)
+        self._reconnect_deadlines.pop(key, None)
 
-    def unwatch_all(self) -> None:
+    def cancel_reconnect_timeouts(self) -> None:
         """Stop expecting any links."""
-        self._unlinked.clear()
+        self._reconnect_deadlines.clear()
 
-    def pop_overdue_unlinked(self, now: float) -> list[MemberKey]:
+    def pop_expired_reconnect_timeouts(self, now: float) -> list[MemberKey]:
         """Pop the members that did not reconnect in time. A failed dial starts a new timeout."""
         unresponsive: list[MemberKey] = []
-        for key in [key for key, due in self._unlinked.items() if due <= now]:
+        for key in [key for key, due in self._reconnect_deadlines.items() if due <= now]:
             if self._table.is_live(key) and now < self.grace_until:
-                self._unlinked[key] = self.grace_until
+                self._reconnect_deadlines[key] = self.grace_until
                 continue
-            del self._unlinked[key]
+            del self._reconnect_deadlines[key]
             if self._table.is_live(key):
                 self._counters.probes_failed += 1
                 unresponsive.append(key)
         return unresponsive
 
-    def _unlinked_timeout_s(self) -> float:
-        return UNLINKED_INTERVALS * self._interval_s * self._health.multiplier
+    def _reconnect_timeout_s(self) -> float:
+        return RECONNECT_TIMEOUT_INTERVALS * self._interval_s * self._health.multiplier
 
     # --- probes ---------------------------------------------------------------------------------
 
@@ -221,7 +221,7 @@ class Prober:
                 return [*isolation_effects, self.ping(link)], False
             link.has_failed = True
             self._counters.probes_failed += 1
-            if self._backoff.may_reconnect(link.key, now):
+            if self._backoff.try_claim_reconnect(link.key, now):
                 self._counters.links_failed += 1
                 effects.append(Reconnect(link.peer))
         link.check_at = now + self._interval_s
@@ -261,11 +261,11 @@ class Prober:
         if now < last_active_at + ISOLATED_INTERVALS * self._interval_s:
             return []
         effects: list[Effect] = []
-        if self._reconnected_at < last_active_at:
-            self._reconnected_at = now
+        if self._redialed_all_at < last_active_at:
+            self._redialed_all_at = now
             self._counters.links_failed += 1 + len(others)
             effects += (Reconnect(silent.peer) for silent in (link, *others))
-        return effects if now < self._reconnected_at + self._unlinked_timeout_s() else None
+        return effects if now < self._redialed_all_at + self._reconnect_timeout_s() else None
 
     def _start_probe(self, link: ProbeState, now: float) -> SendDatagram:
         link.start_timeout(now)
@@ -310,16 +310,16 @@ class Prober:
         for link in self.links.values():
             if link.waiting_since is not None:
                 link.waiting_since += seconds
-        for key in self._unlinked:
-            self._unlinked[key] += seconds
+        for key in self._reconnect_deadlines:
+            self._reconnect_deadlines[key] += seconds
 
     def on_suspend(self, now: float) -> None:
         """Restart all timeouts after a possible system suspend."""
         for link in self.links.values():
             if link.waiting_since is not None:
                 link.start_timeout(now)
-        for key in self._unlinked:
-            self._unlinked[key] = now + self._unlinked_timeout_s()
+        for key in self._reconnect_deadlines:
+            self._reconnect_deadlines[key] = now + self._reconnect_timeout_s()
 
     def start_grace_period(self, now: float) -> None:
         """Defer probe failures for one probe timeout, since acks may be in the socket buffer.
@@ -332,7 +332,7 @@ class Prober:
 
     def deadlines(self) -> list[float]:
         """Return the times at which there is work to do."""
-        times = list(self._unlinked.values())
+        times = list(self._reconnect_deadlines.values())
         for link in self.links.values():
             probe_at = link.active_at + link.idle_s
             is_postponed = link.waiting_since is None and link.check_at < probe_at

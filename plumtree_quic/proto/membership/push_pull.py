@@ -213,7 +213,7 @@ class PushPull:
                 # Unknown members that are dead or have left are not worth fetching.
                 self._fetcher.on_unknown_member(peer, entry.key, now, offload=offload)
         if offload:
-            self._fetcher.fetch_neighbors(peer, now)
+            self._fetcher.fetch_neighbor_records(peer, now)
         effects = update_frames(peer, votes)
         if frame.wants_reply:
             # Deduplicate, since the peer may list a bucket more than once.

@@ -91,12 +91,12 @@ class RecordFetcher:
 
     # --- links ----------------------------------------------------------------------------------
 
-    def link_up(self, peer: NodeId, now: float, *, joining: bool) -> None:
+    def link_up(self, peer: NodeId, now: float, *, join_only: bool) -> None:
         """Add `peer` as a source of records."""
-        self._sources[peer] = _Source(peer, joining)
-        self._wake_for_new_neighbor(joining, now)
+        self._sources[peer] = _Source(peer, join_only)
+        self._wake_for_new_neighbor(join_only, now)
 
-    def set_joining(self, peer: NodeId, join_only: bool, now: float) -> bool:
+    def set_join_only(self, peer: NodeId, join_only: bool, now: float) -> bool:
         """Set whether the link to `peer` is used only for joining. Return whether that changed."""
         source = self._sources.get(peer)
         if source is None or source.is_join_link == join_only:
@@ -159,7 +159,7 @@ class RecordFetcher:
         elif len(self._unknown) < MAX_QUEUED and key not in self._in_flight:
             self._unknown.setdefault(key, peer)
 
-    def fetch_neighbors(self, peer: NodeId, now: float) -> None:
+    def fetch_neighbor_records(self, peer: NodeId, now: float) -> None:
         """Request from `peer` the records of unknown members that are likely neighbors."""
         if self._unknown:
             for key in self._pick_neighbors([*self._unknown, *self._in_flight]):
@@ -187,7 +187,7 @@ class RecordFetcher:
             self._timer.set(now)
         return True
 
-    def request_from_holder(self, peer: NodeId, key: MemberKey, now: float) -> bool:
+    def request_from_known_holder(self, peer: NodeId, key: MemberKey, now: float) -> bool:
         """Like `request`, for a peer known to have the record. Overrides a speculative request."""
         if key in self._speculative:
             del self._speculative[key]

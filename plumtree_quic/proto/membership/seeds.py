@@ -165,7 +165,7 @@ class Seeds:
             )
         self._dead: dict[NodeId, _DeadMember] = {}
         # The dead members that have an instance name, by identity.
-        self._instances: dict[NodeId, list[NodeId]] = {}
+        self._dead_instances: dict[NodeId, list[NodeId]] = {}
         self._redirects = _Redirects(rng, self._timer)
         # Rate limit: no redial before this time.
         self._next_dial_at = float("-inf")
@@ -260,7 +260,7 @@ class Seeds:
                 effects += self._dial_dead(dead, now)
         return effects
 
-    def member_alive(self, node_id: NodeId, addresses: Sequence[str]) -> None:
+    def on_member_alive(self, node_id: NodeId, addresses: Sequence[str]) -> None:
         """Record a live member's addresses, and stop dialing any seeds among them."""
         self._remove_dead(node_id)
         if self._live_addresses.get(node_id) == tuple(addresses):
@@ -281,7 +281,7 @@ class Seeds:
             if address in self._seeds:
                 self._seeds[address].rejected = False
 
-    def member_dead(self, node_id: NodeId, now: float) -> None:
+    def on_member_dead(self, node_id: NodeId, now: float) -> None:
         """Start redialing a dead member, which may come back at the same addresses."""
         addresses = self._live_addresses.get(node_id, ())
         self._remove_alive(node_id)
@@ -292,7 +292,7 @@ class Seeds:
             self._add_dead(node_id, addresses, now, now + wait_s)
         self._resume_seeds(now)
 
-    def member_left(self, node_id: NodeId, now: float) -> None:
+    def on_member_left(self, node_id: NodeId, now: float) -> None:
         """Stop tracking a member that left gracefully."""
         self._remove_alive(node_id)
         self._remove_dead(node_id)
@@ -372,7 +372,7 @@ class Seeds:
         self, node_id: NodeId, addresses: tuple[str, ...], now: float, due: float
     ) -> _DeadMember:
         if node_id.instance:
-            siblings = self._instances.setdefault(node_id.identity, [])
+            siblings = self._dead_instances.setdefault(node_id.identity, [])
             if len(siblings) >= MAX_DEAD_INSTANCES:
                 self._remove_dead(self._rng.choice(siblings))
             siblings.append(node_id)
@@ -382,7 +382,7 @@ class Seeds:
 
     def _remove_dead(self, node_id: NodeId) -> None:
         if self._dead.pop(node_id, None) is not None and node_id.instance:
-            self._instances[node_id.identity].remove(node_id)
+            self._dead_instances[node_id.identity].remove(node_id)
 
     def _on_dead_due(self, node_id: NodeId, now: float) -> list[DialSeed]:
         """Redial a dead member if this node is responsible for it; otherwise reschedule."""

@@ -35,7 +35,7 @@ from plumtree_quic.proto.membership.members import (
     MAX_INCARNATION_STEP,
     MemberInfo,
 )
-from plumtree_quic.proto.membership.probing import UNLINKED_INTERVALS, Prober
+from plumtree_quic.proto.membership.probing import RECONNECT_TIMEOUT_INTERVALS, Prober
 from plumtree_quic.proto.membership.record_fetch import RecordFetcher
 from plumtree_quic.proto.membership.refutation import LocalMember, UpdateFactory
 from plumtree_quic.proto.membership.suspicion import (
@@ -87,7 +87,7 @@ class StateMachine:
         self._local = local
         self._backoff = backoff
         self._make_update = make_update
-        self._is_monitor = may_suspect
+        self._may_suspect = may_suspect
         self._suspicions: dict[MemberKey, Suspicion] = {}
         self._report_delay = ReportDelay(context.config.probe_timeout, self._suspicion_s)
         # The latest update of each member whose record is pending, and the peer that sent it.
@@ -148,7 +148,10 @@ class StateMachine:
                 return []
             self._on_left(peer, member, update, now)
             return self.report(member)
-        if self._fetcher.request_from_holder(peer, update.target, now) and update.state is _ALIVE:
+        if (
+            self._fetcher.request_from_known_holder(peer, update.target, now)
+            and update.state is _ALIVE
+        ):
             self._buffered.pop(update.target, None)
             self._buffered[update.target] = (update, peer)
             if len(self._buffered) > MAX_BUFFERED_UPDATES:
@@ -180,7 +183,7 @@ class StateMachine:
         if (
             signer is None
             or not signer.is_live
-            or not self._is_monitor(signer.node_id, member.node_id)
+            or not self._may_suspect(signer.node_id, member.node_id)
         ):
             self._counters.facts_refused += 1
             return []
@@ -222,14 +225,14 @@ class StateMachine:
         if member.relayed_rank < rank and (is_newer or not pulled):
             member.relayed_rank = rank
             self._disseminator.add(update, peer, now, urgent=refutes)
-        self._offer(member, now)
+        self._offer_record(member, now)
 
-    def _offer(self, member: MemberInfo, now: float) -> None:
+    def _offer_record(self, member: MemberInfo, now: float) -> None:
         """Tell the neighbors about a changed record, once the matching update has also arrived."""
         update = member.self_update
         if member.needs_offer and update is not None and _rank(update) >= member.record.rank:
             member.needs_offer = False
-            self._disseminator.offer(update, now)
+            self._disseminator.offer_record(update, now)
 
     # --- records --------------------------------------------------------------------------------
 
@@ -291,7 +294,7 @@ class StateMachine:
         elif record.rank > member.record.rank:
             has_changed = _reported_fields(record) != _reported_fields(member.record)
             member.needs_offer |= _app_fields(record) != _app_fields(member.record)
-            self._renew(member, record, now)
+            self._replace_record(member, record, now)
         if member.record.rank == member.rank:
             self._fetcher.clear_stale(key)
         effects = self._apply_pulled(peer, member, updates, now)
@@ -300,10 +303,10 @@ class StateMachine:
             update, source = buffered
             if update.incarnation >= member.incarnation:
                 self._on_alive(source, member, update, now, pulled=False)
-        self._offer(member, now)
-        return effects + self.report(member, renewed=has_changed)
+        self._offer_record(member, now)
+        return effects + self.report(member, has_changed=has_changed)
 
-    def _renew(self, member: MemberInfo, record: Record, now: float) -> None:
+    def _replace_record(self, member: MemberInfo, record: Record, now: float) -> None:
         is_newer = record.rank > member.rank
         if record.epoch > member.epoch:
             member.self_update = None
@@ -333,7 +336,7 @@ class StateMachine:
         member = self._table.get(key)
         if member is None or not member.is_live or self._table.local_key in member.votes:
             return []
-        if not self._is_monitor(self._table.local_record.node_id, member.node_id):
+        if not self._may_suspect(self._table.local_record.node_id, member.node_id):
             # Other nodes would ignore the vote. The member's monitors probe it themselves.
             return []
         if self._backoff.is_backing_off(key, now):
@@ -439,23 +442,25 @@ class StateMachine:
 
     # --- state transitions ------------------------------------------------------------------------
 
-    def report(self, member: MemberInfo, *, renewed: bool = False) -> list[Effect]:
+    def report(self, member: MemberInfo, *, has_changed: bool = False) -> list[Effect]:
         """Return the event for a member whose state differs from the one last reported.
 
-        Failures and leaves are reported only for members that were reported as joined. `renewed`
-        means that the member restarted or changed its addresses, zone or metadata.
+        Failures and leaves are reported only for members that were reported as joined.
+        `has_changed` means that the member restarted or changed its addresses, zone or metadata.
 
         If the member's identity now has too many instances, the newest one is evicted.
         """
         excess = self._table.excess_instance(member.node_id)
         if excess is None:
-            return self._report(member, renewed=renewed)
+            return self._report(member, has_changed=has_changed)
         self._set_state(excess, _LEFT)
         effects = self._report(excess)
         self._table.remove(excess.key)
-        return effects if excess is member else effects + self._report(member, renewed=renewed)
+        return (
+            effects if excess is member else effects + self._report(member, has_changed=has_changed)
+        )
 
-    def _report(self, member: MemberInfo, *, renewed: bool = False) -> list[Effect]:
+    def _report(self, member: MemberInfo, *, has_changed: bool = False) -> list[Effect]:
         reported, state = member.reported_state, member.state
         was_live = reported in (_ALIVE, _SUSPECT)
         match state:
@@ -463,7 +468,7 @@ class StateMachine:
                 member.reported_state = _ALIVE
                 if not was_live:
                     return [MemberJoined(member.record)]
-                return [MemberUpdated(member.record)] if renewed or reported is _SUSPECT else []
+                return [MemberUpdated(member.record)] if has_changed or reported is _SUSPECT else []
             case MemberState.SUSPECT if reported is _ALIVE and not self._is_report_delayed(member):
                 member.reported_state = _SUSPECT
                 return [MemberSuspected(member.node_id)]
@@ -501,7 +506,7 @@ class StateMachine:
     def _set_state(self, member: MemberInfo, state: MemberState) -> None:
         self._suspicions.pop(member.key, None)
         if state is not _ALIVE:
-            self._prober.unwatch(member.key)
+            self._prober.cancel_reconnect_timeout(member.key)
         if state is _LEFT:
             # A member that has left needs no newer record.
             self._fetcher.clear_stale(member.key)
@@ -522,7 +527,7 @@ class StateMachine:
 
     def on_suspend(self, now: float) -> None:
         """After a possible system suspend, give each suspect enough time to reconnect."""
-        earliest_deadline = now + UNLINKED_INTERVALS * self._interval_s
+        earliest_deadline = now + RECONNECT_TIMEOUT_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
             suspicion.extend(max(0.0, earliest_deadline - suspicion.deadline))
 

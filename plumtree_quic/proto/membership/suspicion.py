@@ -152,7 +152,7 @@ class SuspicionBackoff:
         backoff = self._backoffs.get(key)
         return backoff is not None and now < backoff.until
 
-    def may_reconnect(self, key: MemberKey, now: float) -> bool:
+    def try_claim_reconnect(self, key: MemberKey, now: float) -> bool:
         """Whether to redial an unresponsive member instead of suspecting it.
 
         This returns True at most once per backoff, because repeated handshakes do not help a member

@@ -111,7 +111,7 @@ class Swim:
         now: float,
         *,
         initiate: bool | None = None,
-        joining: bool = False,
+        join_only: bool = False,
     ) -> list[Effect]:
         """Handle a new link: apply the peer's record, announce this node, start a push-pull.
 
@@ -120,7 +120,7 @@ class Swim:
         key = member_key(peer)
         is_known = self._table.is_live(key)
         self._prober.link_up(peer, key, now)
-        self.fetcher.link_up(peer, now, joining=joining)
+        self.fetcher.link_up(peer, now, join_only=join_only)
         effects = self.on_hello(peer, hello, now)
         self_update = self._table.local_member.self_update
         updates = [] if self_update is None else [self_update]
@@ -141,24 +141,24 @@ class Swim:
         self.fetcher.link_down(peer, now)
         self._push_pull.link_down(peer)
         if expect_reconnect and not self._local.has_left:
-            self._prober.watch_unlinked(member_key(peer), now)
+            self._prober.start_reconnect_timeout(member_key(peer), now)
 
-    def unreachable(self, peer: NodeId, now: float) -> None:
+    def on_unreachable(self, peer: NodeId, now: float) -> None:
         """Handle a failed dial to a member that this node should have a link to."""
         if peer not in self._prober.links and not self._local.has_left:
-            self._prober.watch_unlinked(member_key(peer), now)
+            self._prober.start_reconnect_timeout(member_key(peer), now)
 
-    def unwatch(self, peer: NodeId) -> None:
+    def cancel_reconnect_timeout(self, peer: NodeId) -> None:
         """Stop expecting a link to this member."""
-        self._prober.unwatch(member_key(peer))
+        self._prober.cancel_reconnect_timeout(member_key(peer))
 
-    def set_joining(self, peer: NodeId, join_only: bool, now: float) -> None:
+    def set_join_only(self, peer: NodeId, join_only: bool, now: float) -> None:
         """Set whether the link to `peer` is used only for joining, rather than between neighbors.
 
         State updates are not relayed over join-only links. A joining node gets them from its own
         neighbors.
         """
-        if self.fetcher.set_joining(peer, join_only, now) and not join_only:
+        if self.fetcher.set_join_only(peer, join_only, now) and not join_only:
             self._push_pull.catch_up(peer, now)
 
     def has_synced(self) -> bool:
@@ -225,7 +225,7 @@ class Swim:
             self._prober.on_suspend(now)
             self._states.on_suspend(now)
 
-    def renew(self, now: float) -> None:
+    def renew_record(self, now: float) -> None:
         """Announce a new record after the signing key or the record's contents have changed."""
         if not self._local.has_left:
             self._local.renew(now)
@@ -235,7 +235,7 @@ class Swim:
         if self._local.has_left:
             return []
         self._states.leave()
-        self._prober.unwatch_all()
+        self._prober.cancel_reconnect_timeouts()
         self._local.leave(now)
         return self._flush(now)
 
@@ -259,7 +259,7 @@ class Swim:
                 if link.check_at <= now:
                     effects += self._check_link(link, now)
             effects += self._states.advance(now)
-            for key in self._prober.pop_overdue_unlinked(now):
+            for key in self._prober.pop_expired_reconnect_timeouts(now):
                 effects += self._states.suspect(key, now)
             effects += self._push_pull.advance(now)
             self._local.advance(now)

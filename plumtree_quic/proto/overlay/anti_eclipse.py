@@ -64,7 +64,9 @@ class RandomPeers:
     def _is_eligible(self, node_id: NodeId, members: Collection[NodeId]) -> bool:
         return node_id in members and self._rings.is_available(node_id)
 
-    def choose(self, neighbors: Collection[NodeId], members: Collection[NodeId]) -> list[NodeId]:
+    def select_peers(
+        self, neighbors: Collection[NodeId], members: Collection[NodeId]
+    ) -> list[NodeId]:
         """Return the members to link to in addition to `neighbors`."""
         self._has_new_candidate = False
         dominant = self._dominant = dominant_identity(self._local_id, neighbors)

@@ -108,7 +108,7 @@ class Overlay:
         self.rings.set_partial(size_estimate > 0)
         return self._reconcile(now)
 
-    def member_alive(
+    def on_member_alive(
         self, node_id: NodeId, addresses: Sequence[str], now: float, *, zone: str = ""
     ) -> list[Effect]:
         """Handle a member that joined, changed its addresses or zone, or refuted a suspicion."""
@@ -130,14 +130,14 @@ class Overlay:
         self._random_peers.on_candidate(node_id)
         return effects + self._reconcile(now)
 
-    def member_suspect(self, node_id: NodeId, now: float) -> list[Effect]:
+    def on_member_suspect(self, node_id: NodeId, now: float) -> list[Effect]:
         """Find substitutes for a suspected member, but keep its link."""
         if node_id not in self._addresses:
             return []
         self.rings.mark(self.rings.suspects, node_id)
         return self._reconcile(now)
 
-    def member_gone(self, node_id: NodeId, now: float) -> list[Effect]:
+    def on_member_gone(self, node_id: NodeId, now: float) -> list[Effect]:
         """Remove a member that is dead or has left."""
         if node_id not in self._addresses or node_id == self.local_id:
             return []
@@ -168,7 +168,7 @@ class Overlay:
             self._hello_deadlines[peer] = now + HELLO_TIMEOUT_S
         return self._reconcile(now)
 
-    def unreachable(self, peer: NodeId, now: float) -> list[Effect]:
+    def on_unreachable(self, peer: NodeId, now: float) -> list[Effect]:
         """Handle a failed dial: keep trying the member, and dial a substitute as well."""
         if peer not in self._addresses or peer in self._linked:
             return []
@@ -179,7 +179,7 @@ class Overlay:
     def on_shed(self, peer: NodeId, now: float) -> list[Effect]:
         """Treat a member as unreachable after its link was closed for lack of capacity."""
         self._linked.pop(peer, None)
-        return self.unreachable(peer, now)
+        return self.on_unreachable(peer, now)
 
     def drop_surplus(self) -> list[Effect]:
         """Drop the oldest surplus link, to get back under the link limit."""
@@ -266,7 +266,7 @@ class Overlay:
         config = self._config
         if not (config.use_hash_ring and config.protect_ring_neighbors):
             return ()
-        return tuple(self.rings.nearest()[: config.max_protected_neighbors])
+        return tuple(self.rings.first_ring_neighbors()[: config.max_protected_neighbors])
 
     # --- reconciliation ---------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ class Overlay:
         if self._is_mesh:
             return {peer: None for peer in self._addresses if peer != self.local_id}
         neighbors = self._find_neighbors(self._max_neighbors)
-        random_peers = self._random_peers.choose(neighbors, self._addresses)
+        random_peers = self._random_peers.select_peers(neighbors, self._addresses)
         if not random_peers:
             return neighbors
         limit = min(self._max_neighbors, self._max_desired - len(random_peers))

@@ -26,7 +26,7 @@ from plumtree_quic.proto.membership.directory import (
     ring_positions,
 )
 
-MAX_SPARE_DIALS = 2
+MAX_UNREACHABLE_DIALS = 2
 """How many unreachable members to keep dialing in each direction, alongside their substitutes."""
 # Heuristic: a longer run of unreachable members indicates a partition, which dialing cannot heal.
 MAX_WALK_STEPS = 32
@@ -279,7 +279,7 @@ class Rings:
                 if member in current_peers:
                     skipped.append(member)
             elif member in self.unreachable:
-                if unreachable_count < MAX_SPARE_DIALS:
+                if unreachable_count < MAX_UNREACHABLE_DIALS:
                     skipped.append(member)
                     unreachable_count += 1
             else:
@@ -297,7 +297,7 @@ class Rings:
                     if distance < len(side):
                         yield from side[distance]
 
-    def nearest(self) -> list[NodeId]:
+    def first_ring_neighbors(self) -> list[NodeId]:
         """Return the neighbors on the first ring, at offsets +1, -1, +2 and -2."""
         ring = self._rings[0]
         neighbors = dict.fromkeys(

@@ -25,7 +25,7 @@ from plumtree_quic.sim.scenarios.bootstrap import bootstrap
 
 WARM_UP_MESSAGES = 20
 MEASURED_MESSAGES = 50
-ORIGINS = 100
+CONCURRENT_ORIGINS = 100
 PAYLOAD = bytes(64)
 # The garbage collector's threshold, in allocations.
 GC_THRESHOLD = 200_000
@@ -142,7 +142,7 @@ class ScenarioRun:
         self.on_cluster(self.cluster)
         return self.cluster
 
-    def converged(self) -> Cluster:
+    def create_converged_cluster(self) -> Cluster:
         """Create a cluster with converged membership and stable links."""
         cluster = self.create_cluster()
         cluster.start_converged(self.nodes)
@@ -156,7 +156,7 @@ class ScenarioRun:
 
 def stable(run: ScenarioRun) -> ScenarioResult:
     """One origin, no faults: 20 warm-up and 50 measured messages, one per second."""
-    cluster = run.converged()
+    cluster = run.create_converged_cluster()
     host = next(iter(cluster.hosts.values()))
     run.origin = host.name
     result = ScenarioResult()
@@ -198,8 +198,8 @@ def stable(run: ScenarioRun) -> ScenarioResult:
 
 def origins(run: ScenarioRun) -> ScenarioResult:
     """100 concurrent origins, no faults. Each origin's first bundle is not counted."""
-    cluster = run.converged()
-    hosts = list(cluster.hosts.values())[: min(ORIGINS, run.nodes)]
+    cluster = run.create_converged_cluster()
+    hosts = list(cluster.hosts.values())[: min(CONCURRENT_ORIGINS, run.nodes)]
     for host in hosts:
         host.publish(PAYLOAD)
         cluster.run(0.01)
@@ -226,7 +226,7 @@ def origins(run: ScenarioRun) -> ScenarioResult:
 
 def crash(run: ScenarioRun) -> ScenarioResult:
     """A fraction of the nodes crashes at once while the others keep publishing."""
-    cluster = run.converged()
+    cluster = run.create_converged_cluster()
     rng = Random(f"crash {run.seed}")
     names = list(cluster.hosts)
     # Leave at least two survivors: a publisher and a receiver.
@@ -275,7 +275,7 @@ def crash(run: ScenarioRun) -> ScenarioResult:
 
 def partition(run: ScenarioRun) -> ScenarioResult:
     """The cluster is split in half for a minute. Both halves publish after it heals."""
-    cluster = run.converged()
+    cluster = run.create_converged_cluster()
     names = list(cluster.hosts)
     half = len(names) // 2
     left, right = cluster.hosts[names[0]], cluster.hosts[names[-1]]
@@ -304,7 +304,7 @@ def partition(run: ScenarioRun) -> ScenarioResult:
 
 def churn(run: ScenarioRun) -> ScenarioResult:
     """Every minute for ten minutes, a tenth of the nodes crash and restart."""
-    cluster = run.converged()
+    cluster = run.create_converged_cluster()
     rng = Random(f"churn {run.seed}")
     names = list(cluster.hosts)
     steady = names[: max(2, len(names) // 2)]
@@ -379,7 +379,7 @@ def crashes(run: ScenarioRun) -> ScenarioResult:
 def borders(run: ScenarioRun) -> ScenarioResult:
     """200 broadcasts across 4 zones, then one zone loses all its bridges."""
     result = zones.measure_crossings(run.nodes, config=run.config(), seed=run.seed)
-    recovery_s = result.healed_s if result.healed_s is not None else float("inf")
+    recovery_s = result.recovery_s if result.recovery_s is not None else float("inf")
     metrics = [
         # The bound is twice the minimum for four zones.
         Metric("border crossings, median", median(result.crossed), bound=6.0),

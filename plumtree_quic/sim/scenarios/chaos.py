@@ -19,7 +19,7 @@ from random import Random
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.message import Gap, Message, open_messages
+from plumtree_quic.api.message import Gap, Message, decode_messages
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
@@ -27,7 +27,7 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.node.pubsub.delivery import release_held
-from plumtree_quic.node.pubsub.stored_signers import StoredSigners
+from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import Fault, FaultKind, FaultSchedule, NetworkConditions
@@ -39,13 +39,13 @@ from plumtree_quic.store.contract import StoredBundle
 
 CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
 """50 to 150 ms of latency between any two nodes, and 20% packet loss."""
-CHAOS_S = 60.0
+CHAOS_DURATION_S = 60.0
 # In the constants below, a pair is a range from which a value is drawn at random.
 PARTITION_S = (1.0, 30.0)
 DOWN_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
 # Long enough to reach every stage of quota enforcement: a peer is disconnected after 15 s.
-QUOTA_S = (5.0, 40.0)
+QUOTA_ABUSE_S = (5.0, 40.0)
 SLOW_LINKS_S = (5.0, 20.0)
 SLOW_BYTES_PER_S = (20e3, 200e3)
 # The probability that a publish is followed by a large message.
@@ -65,7 +65,7 @@ GAP_TIMEOUT_S = 100.0
 QUIET_S = 2.0
 # A consumer's processing time per message, and its delay before acknowledging.
 PROCESSING_S = (0.0, 0.01)
-ACK_S = (0.0, 0.5)
+ACK_DELAY_S = (0.0, 0.5)
 TICK_INTERVAL_S = 0.25
 
 _MessageId = tuple[MemberKey, int, int]  # origin, epoch (its start time), sequence number
@@ -116,7 +116,7 @@ class _Consumer:
             host.id,
             self,
             ChunkBuffer(host.config.max_message_size, host.config.storage.retention),
-            StoredSigners(host.driver.keys.check_stored, host.driver.penalties),
+            StoredSignerValidator(host.driver.keys.check_stored_signer, host.driver.penalties),
         )
         host.consumer = self._on_durable
         host.loop.create_task(self._read())
@@ -126,7 +126,7 @@ class _Consumer:
         return self._host.now()
 
     def decode_stored(self, stored: StoredBundle) -> list[Message]:
-        return open_messages(stored.bundle, stored.origin, stored.hop, 0.0)
+        return decode_messages(stored.bundle, stored.origin, stored.hop, 0.0)
 
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         first, origin = chunks[0].bundle, chunks[0].origin
@@ -185,7 +185,7 @@ class _Consumer:
                 raise Violation(f"again: {name} got {message.id} after acknowledging it")
 
     async def _acknowledge(self, message: Message, key: _MessageId) -> None:
-        await asyncio.sleep(self._rng.uniform(*ACK_S))
+        await asyncio.sleep(self._rng.uniform(*ACK_DELAY_S))
         await message.ack()
         self._log.acked.add(key)
 
@@ -227,30 +227,30 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
     """Generate random crashes, partitions, disk faults, slow links and quota abuse."""
     faults: list[Fault] = []
     time = 0.0
-    while (time := time + rng.expovariate(1 / 8)) < CHAOS_S:
+    while (time := time + rng.expovariate(1 / 8)) < CHAOS_DURATION_S:
         for name in rng.sample(names, rng.choice((1, 1, 1, 2, len(names)))):
             faults.append(Fault(time, "crash", (name,), rng.uniform(*DOWN_S)))
     time = 0.0
-    while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
+    while (time := time + rng.expovariate(1 / 20)) < CHAOS_DURATION_S:
         side = tuple(rng.sample(names, rng.randrange(1, len(names))))
         faults.append(Fault(time, "partition", side, rng.uniform(*PARTITION_S)))
     time = 0.0
-    while (time := time + rng.expovariate(1 / 15)) < CHAOS_S:
+    while (time := time + rng.expovariate(1 / 15)) < CHAOS_DURATION_S:
         kind: FaultKind = rng.choice(("full_disk", "busy_disk"))
         faults.append(Fault(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
     time = 0.0
-    while (time := time + rng.expovariate(1 / 10)) < CHAOS_S:
+    while (time := time + rng.expovariate(1 / 10)) < CHAOS_DURATION_S:
         # Both kinds put one node over its quota at another; see `Fault`.
         kind = rng.choice(("flood", "debt"))
-        faults.append(Fault(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
+        faults.append(Fault(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_ABUSE_S)))
     time = 0.0
-    while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
+    while (time := time + rng.expovariate(1 / 20)) < CHAOS_DURATION_S:
         slow = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
         faults.append(Fault(time, "conditions", conditions=slow))
         time += rng.uniform(*SLOW_LINKS_S)
-        if time < CHAOS_S:  # the network is restored at the end anyway
+        if time < CHAOS_DURATION_S:  # the network is restored at the end anyway
             faults.append(Fault(time, "conditions", conditions=CHAOS_CONDITIONS))
-    return FaultSchedule(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
+    return FaultSchedule(CHAOS_DURATION_S, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
 def run_chaos(seed: int) -> RunResult:
@@ -286,7 +286,7 @@ def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
     names = tuple(cluster.hosts)
     cluster.inject(random_chaos_schedule(rng, names))
     rate = rng.choice((2.0, 10.0))
-    end = cluster.time.now + CHAOS_S
+    end = cluster.time.now + CHAOS_DURATION_S
     while cluster.time.now < end:
         cluster.run(rng.expovariate(rate))
         host = cluster.hosts.get(rng.choice(names))

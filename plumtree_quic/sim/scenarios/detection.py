@@ -31,11 +31,11 @@ Packets are dropped outbound (silent), inbound (deaf), in both directions (cut),
 """
 BAD_PATH_PEERS = 3
 """The number of peers affected by a bad path."""
-FLAP_S = 1.0
+FLAP_INTERVAL_S = 1.0
 LOSSY_FRACTION = 0.3
 # How often a lossy path decides anew whether to drop packets. This is shorter than any timeout, so
 # that retransmissions can get through.
-LOSSY_S = 0.02
+LOSSY_INTERVAL_S = 0.02
 # The deadline for all nodes to detect a crash.
 DETECTION_TIMEOUT_S = 120.0
 # The recovery time after a fault.
@@ -125,7 +125,7 @@ def bad_paths(
     target, others = hosts[0].name, [host.name for host in hosts[1 : 1 + BAD_PATH_PEERS]]
     outbound, inbound = [(target, other) for other in others], [(other, target) for other in others]
     directions = {"silent": outbound, "deaf": inbound}.get(kind, outbound + inbound)
-    step_s = {"flapping": FLAP_S, "lossy": LOSSY_S}.get(kind, seconds)
+    step_s = {"flapping": FLAP_INTERVAL_S, "lossy": LOSSY_INTERVAL_S}.get(kind, seconds)
     ends_at = cluster.time.now + seconds
 
     def toggle(blocked: bool) -> None:

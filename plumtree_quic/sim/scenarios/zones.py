@@ -39,12 +39,12 @@ class Crossings:
     crossed: tuple[int, ...]
     lost: int
     bridges: int
-    healed_s: float | None
+    recovery_s: float | None
     crossed_after: tuple[int, ...]
     lost_after: int
 
 
-def zones_by_number(zones: int) -> Callable[[str], str]:
+def round_robin_zones(zones: int) -> Callable[[str], str]:
     """Return a function that assigns the nodes n000, n001, ... to zones round-robin."""
     return lambda name: f"z{int(name.lstrip('n')) % zones}"
 
@@ -74,7 +74,7 @@ def measure_crossings(
 
     The zones are of equal size, and `origins` nodes take turns sending the `broadcasts`.
     """
-    zone_of = zones_by_number(zones)
+    zone_of = round_robin_zones(zones)
     config = config or PlumtreeConfig.large_cluster()
     cluster = Cluster(config=config, conditions=conditions, seed=seed, zone_of=zone_of)
     cluster.start_converged(nodes)
@@ -106,7 +106,7 @@ def measure_crossings(
         crossed=crossed,
         lost=lost,
         bridges=len(victims),
-        healed_s=healed_s,
+        recovery_s=healed_s,
         crossed_after=tuple(cluster.journal.crossings(first_after_recovery)),
         lost_after=cluster.report(first_after_kill).lost,
     )

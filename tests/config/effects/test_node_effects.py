@@ -182,7 +182,7 @@ async def test_sign_controls_signatures_and_must_match_across_the_cluster(pki):
             await b.join([a.address], timeout=0.1)
         # The handshake continues in the background, and the next join reports its result.
         await until(lambda: "`sign`" in str(inside.dialer(b).last_seed_error))
-        with pytest.raises(JoinError, match="give all nodes the same `sign`"):
+        with pytest.raises(JoinError, match="use the same `sign` setting on all nodes"):
             await b.join([a.address], timeout=0.1)
 
 

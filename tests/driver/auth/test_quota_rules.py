@@ -52,7 +52,7 @@ def test_frames_are_accepted_up_to_the_burst_and_rate(kind):
         limiter.charge(message, 0.0) is QuotaAction.ACCEPT for _ in range(int(burst) + 500)
     )
     assert accepted == burst
-    assert limiter.exceeded == f"{kind.__name__} frames"
+    assert limiter.exceeded_limit == f"{kind.__name__} frames"
     accepted = sum(
         limiter.charge(message, 1.0) is QuotaAction.ACCEPT for _ in range(int(rate) + 500)
     )
@@ -93,7 +93,7 @@ def test_announcements_are_counted_as_well_as_their_frames():
     many = IHave((Announcement(KEY_A, 1, 1, 1, 0),) * 4_096)
     accepted = sum(limiter.charge(many, 0.0) is QuotaAction.ACCEPT for _ in range(1_000))
     assert accepted * 4_096 <= quota.ANNOUNCEMENTS_PER_S[1] + 4_096
-    assert limiter.exceeded == "announcements"
+    assert limiter.exceeded_limit == "announcements"
 
 
 def test_bundle_bytes_per_second_are_limited(monkeypatch):
@@ -105,7 +105,7 @@ def test_bundle_bytes_per_second_are_limited(monkeypatch):
             sum(limiter.charge(Gossip(1, BUNDLE), now) is QuotaAction.ACCEPT for _ in range(99))
             == expected
         )
-    assert limiter.exceeded == "bytes on gossip"
+    assert limiter.exceeded_limit == "bytes on gossip"
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_excess_direct_frames_pause_the_lane_until_tokens_refill(message, rate, 
     assert actions == [QuotaAction.ACCEPT] * int(burst) + [QuotaAction.PAUSE] * int(rate / 2)
     assert limiter.paused_until == pytest.approx(0.5)
     assert limiter.charge(message, 0.51) is QuotaAction.ACCEPT
-    assert limiter.dropped == 0
+    assert limiter.dropped_frames == 0
 
 
 def test_peer_that_ignores_a_pause_is_throttled_and_disconnected(monkeypatch):
@@ -144,7 +144,7 @@ def test_excess_signature_checks_throttle_signed_frames():
     assert limiter.charge(UPDATES, 0.0) is QuotaAction.ACCEPT
     limiter.charge_signatures(int(rate) + 1, 0.0)
     assert limiter.charge(UPDATES, 0.0) is QuotaAction.THROTTLE
-    assert limiter.exceeded == "signature checks"
+    assert limiter.exceeded_limit == "signature checks"
     # Unsigned frames are unaffected.
     assert limiter.charge(BucketHashes(b""), 0.0) is QuotaAction.ACCEPT
     assert limiter.charge(UPDATES, 0.9) is QuotaAction.THROTTLE

@@ -94,8 +94,8 @@ def test_publisher_waits_once_most_links_are_congested(endpoint, backpressure):
 
 
 def test_all_peers_are_paused_while_the_disk_is_full(endpoint, backpressure):
-    backpressure.set_disk_full(True)
+    backpressure.set_store_backlogged(True)
     held = dict.fromkeys((Lane.GOSSIP, Lane.BULK, Lane.SYNC), True) | {Lane.DIRECT: False}
     assert [each.held for each in endpoint.links()] == [held] * 3
-    backpressure.set_disk_full(False)
+    backpressure.set_store_backlogged(False)
     assert [any(each.held.values()) for each in endpoint.links()] == [True, False, False]

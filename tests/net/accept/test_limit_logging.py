@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.net.rejections import LINES_PER_MINUTE
+from plumtree_quic.net.rejections import MAX_LOG_LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs.virtual_net import Net
 
@@ -61,7 +61,7 @@ def test_limit_flood_is_counted_and_logged_ten_times_per_minute():
     b = net.node("b", settings=attrs.evolve(UNLIMITED, max_links=0))
     dial_from_one_host(net, b, 12)
     assert b.endpoint.counters.over_budget >= 12
-    assert len(b.security("limit.hit")) == LINES_PER_MINUTE
+    assert len(b.security("limit.hit")) == MAX_LOG_LINES_PER_MINUTE
 
 
 def test_per_address_limit_does_not_apply_on_loopback():

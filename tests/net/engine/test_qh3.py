@@ -40,7 +40,7 @@ def engine_names(a, b):
 
 
 def test_installed_qh3_passes_the_self_test():
-    assert selftest.find_fault() == ""
+    assert selftest.run_self_test() == ""
 
 
 def test_auto_selects_qh3_if_available():
@@ -75,7 +75,7 @@ def test_changed_core_fails_the_self_test_without_raising(monkeypatch, name, res
             return result if attribute == name else getattr(self._core, attribute)
 
     monkeypatch.setattr(core, "QuicConnectionCore", Changed)
-    assert selftest.find_fault()
+    assert selftest.run_self_test()
 
 
 def test_rust_panic_fails_one_connection_and_ctrl_c_propagates():
@@ -119,7 +119,7 @@ def test_auto_leaves_long_paths_and_other_zones_to_aioquic():
     selector = EngineSelector("auto", loopback=False, packet_bytes=1_452)
 
     def uses_qh3(rtt_s, same_zone):
-        path_settings = selector.choose(
+        path_settings = selector.select_for_link(
             "b", rtt_s=rtt_s, same_zone=same_zone, small_packets=False, now=0.0
         )
         return path_settings.engine == "qh3"
@@ -134,7 +134,7 @@ def test_loopback_starts_with_large_packets_if_the_peer_supports_them():
     selector = EngineSelector("qh3", loopback=True, packet_bytes=16_000)
     for is_new, size in ((True, 16_000), (False, 1_200)):
         options = {"rtt_s": 0.0, "same_zone": True, "small_packets": False, "now": 0.0}
-        assert selector.choose("b", speaks_wire_1_2=is_new, **options) == PathSettings(
+        assert selector.select_for_link("b", speaks_wire_1_2=is_new, **options) == PathSettings(
             "qh3", size, 16_000
         )
 

@@ -256,12 +256,12 @@ def test_buffer_reports_the_ranges_of_partial_messages(chunks):
     assert not chunks.has_incomplete(A, 8)
     assert not chunks.has_incomplete(B, 7)
     # Seen through 6, but complete only through 4.
-    assert chunks.clip(A, 7, 1, 6) == 4
-    assert chunks.clip(A, 7, 5, 6) == 4
-    assert chunks.clip(A, 7, 6, 6) == 5
-    assert chunks.clip(A, 7, 1, 3) == 3
-    assert chunks.clip(A, 7, 8, 9) == 9
-    assert chunks.clip(B, 7, 1, 6) == 6
+    assert chunks.end_before_incomplete(A, 7, 1, 6) == 4
+    assert chunks.end_before_incomplete(A, 7, 5, 6) == 4
+    assert chunks.end_before_incomplete(A, 7, 6, 6) == 5
+    assert chunks.end_before_incomplete(A, 7, 1, 3) == 3
+    assert chunks.end_before_incomplete(A, 7, 8, 9) == 9
+    assert chunks.end_before_incomplete(B, 7, 1, 6) == 6
     assert [chunks.start_seq(A, 7, seq) for seq in (1, 5, 6, 7, 8, 9)] == [1, 5, 5, 5, 5, 9]
     assert [each.first for each in chunks.all_chunks()] == [5, 6]
 

@@ -173,7 +173,7 @@ def test_confirmed_messages_are_not_queried_again_with_a_v1_1_peer():
                 await successor.ready()
                 tracker, is_done = inside.core(first).tracker, []
                 for is_current in (True, False):
-                    tracker.flow.is_v1_2 = is_current
+                    tracker.flow.peers_speak_v1_2 = is_current
                     is_done.append(tracker.query_all(0.5, time.monotonic())[0].is_done)
         return is_done
 

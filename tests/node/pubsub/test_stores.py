@@ -367,7 +367,7 @@ async def test_store_backed_fifo_does_not_wait_for_a_rejected_message(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
         await publish(a, 1)
         await until(lambda: b.stats()["messages_delivered"] == 1)
-        bundles = {each.bundle.first: each for each in store._order}
+        bundles = {each.bundle.first: each for each in store._fifo}
         assert list(bundles) == [1]
         async with b.subscribe(order="fifo", when_full="wait", gap_timeout=60.0) as messages:
             # Simulate message 2 being rejected: it is seen but never delivered, so 3 is next.
@@ -406,7 +406,7 @@ async def test_slow_disk_applies_backpressure_to_links_and_broadcasts(pki, tmp_p
         monkeypatch.setattr(store, "failing", "")
         with pytest.raises(TimeoutError, match="nothing was sent"):
             await b.broadcast(b"x", timeout=0.01)
-        monkeypatch.setattr(inside.backpressure(b), "is_disk_full", False)
+        monkeypatch.setattr(inside.backpressure(b), "is_store_backlogged", False)
         with pytest.raises(TimeoutError, match="message 1 is being sent but is not yet stored"):
             await b.broadcast(b"1", timeout=0.01)
         broken.clear()

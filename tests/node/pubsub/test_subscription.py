@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from plumtree_quic import Message, NodeId, wire
-from plumtree_quic.api.message import open_messages, with_ack
+from plumtree_quic.api.message import decode_messages, with_ack
 from plumtree_quic.ids import member_key
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription, close_durable
 from plumtree_quic.store.contract import StoredBundle
@@ -22,7 +22,7 @@ def bundle(*messages):
 
 
 def opened(*messages):
-    return open_messages(bundle(*messages), ORIGIN, 2, 1.5)
+    return decode_messages(bundle(*messages), ORIGIN, 2, 1.5)
 
 
 def test_delivered_message_behaves_like_a_constructed_one():

@@ -53,7 +53,7 @@ async def test_closed_or_collected_subscription_is_unregistered(pki):
         dropped = a.subscribe(["a.*", "b"], order="fifo")
         del dropped
         gc.collect()
-        assert not inside.subscriptions(a).has_name(
+        assert not inside.subscriptions(a).is_durable_open(
             ""
         )  # Also closes garbage-collected subscriptions.
         registry = inside.subscriptions(a)

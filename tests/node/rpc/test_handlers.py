@@ -68,7 +68,9 @@ def call(seq, payload=b"", name="price", remaining_s=10.0):
 
 
 def large_call(seq, size=70_000):
-    offer = wire.pack_large(size, wire.pack_call(wire.CallPayload("price", 10.0, b"", b"")))
+    offer = wire.pack_large_announcement(
+        size, wire.pack_call(wire.CallPayload("price", 10.0, b"", b""))
+    )
     return Direct(DirectKind.LARGE_CALL, seq, offer)
 
 

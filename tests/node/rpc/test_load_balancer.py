@@ -14,7 +14,7 @@ def make_balancer():
 
 
 def chosen(balancer, members, now=0.0, times=300):
-    return Counter(balancer.choose(members, "price", now) for _ in range(times))
+    return Counter(balancer.choose_member(members, "price", now) for _ in range(times))
 
 
 def complete(balancer, member, took_s, now, *, failed=False):
@@ -42,7 +42,7 @@ def test_burst_is_shared_with_a_member_that_has_not_replied_yet():
     balancer, asked = make_balancer(), Counter()
     complete(balancer, NEAR, 1.0, 1.0)
     for _ in range(10):
-        member = balancer.choose([NEAR, OTHER], "price", 1.0)
+        member = balancer.choose_member([NEAR, OTHER], "price", 1.0)
         balancer.on_request_start(member, "price")
         asked[member] += 1
     assert asked == {NEAR: 5, OTHER: 5}

@@ -267,7 +267,7 @@ def test_queries_over_the_rate_or_open_limit_get_empty_replies():
 
 def test_keys_are_limited_per_query_and_in_total(monkeypatch):
     monkeypatch.setattr(coverage, "MAX_KEYS_PER_QUERY", 3)
-    monkeypatch.setattr(coverage, "MAX_KEYS", 5)
+    monkeypatch.setattr(coverage, "MAX_TOTAL_KEYS", 5)
     rig = Rig()
     for number in (1, 2):
         rig.query(number=number)
@@ -279,7 +279,7 @@ def test_keys_are_limited_per_query_and_in_total(monkeypatch):
 
 
 def test_finished_queries_release_their_keys(monkeypatch):
-    monkeypatch.setattr(coverage, "MAX_KEYS", 2)
+    monkeypatch.setattr(coverage, "MAX_TOTAL_KEYS", 2)
     rig = Rig()
     rig.query("c")
     rig.reply("a", "x", "y")

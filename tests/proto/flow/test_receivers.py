@@ -40,7 +40,7 @@ def test_publisher_waits_for_all_live_unsuspected_members():
 def test_new_member_is_required_only_after_the_join_grace_period():
     rig = Rig("a")
     rig.members["b"] = LiveMember(key("b"), node("b"), 1, "", False)
-    rig.receivers.on_record(key("b"), 1, 50.0, was_absent=True)
+    rig.receivers.on_member_update(key("b"), 1, 50.0, was_absent=True)
     assert rig.required(50.0 + JOIN_GRACE_S - 0.1) == {"a"}
     assert rig.required(50.0 + JOIN_GRACE_S) == {"a", "b"}
 
@@ -48,10 +48,10 @@ def test_new_member_is_required_only_after_the_join_grace_period():
 def test_restart_counts_as_a_join_but_an_address_change_does_not():
     rig = Rig("a", "b")
     for name in "ab":
-        rig.receivers.on_record(key(name), 1, 1.0, was_absent=True)
+        rig.receivers.on_member_update(key(name), 1, 1.0, was_absent=True)
     rig.required()
-    rig.receivers.on_record(key("a"), 1, 50.0, was_absent=False)
-    rig.receivers.on_record(key("b"), 2, 50.0, was_absent=False)
+    rig.receivers.on_member_update(key("a"), 1, 50.0, was_absent=False)
+    rig.receivers.on_member_update(key("b"), 2, 50.0, was_absent=False)
     rig.members["b"] = LiveMember(key("b"), node("b"), 2, "", False)
     assert rig.required(49.0) == {"a"}
 

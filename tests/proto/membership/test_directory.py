@@ -83,7 +83,7 @@ def test_overlay_with_a_directory_selects_the_same_neighbors(records):
     ours.start(0.0)
     theirs = Overlay(node_id("n00"), config, Random(1))
     for each in records:
-        theirs.member_alive(each.node_id, each.addresses, 0.0)
+        theirs.on_member_alive(each.node_id, each.addresses, 0.0)
     for each in records:
         # It learned of the members one by one, and drops the links that it no longer needs.
         theirs.link_up(each.node_id, 0.0)
@@ -98,9 +98,9 @@ def test_overlay_changes_do_not_modify_the_directory(records):
     before = copy.deepcopy((directory.ring_members(5), directory.addresses, directory.zones))
     overlay = Overlay(node_id("n00"), config, Random(1), directory)
     overlay.start(0.0)
-    overlay.member_gone(node_id("n03"), 1.0)
-    overlay.member_alive(node_id("new"), ("new:1",), 2.0, zone="elsewhere")
-    overlay.member_alive(node_id("n05"), ("n05:1",), 3.0, zone="elsewhere")
+    overlay.on_member_gone(node_id("n03"), 1.0)
+    overlay.on_member_alive(node_id("new"), ("new:1",), 2.0, zone="elsewhere")
+    overlay.on_member_alive(node_id("n05"), ("n05:1",), 3.0, zone="elsewhere")
     assert (directory.ring_members(5), directory.addresses, directory.zones) == before
     assert not overlay.wants(node_id("n03"))
 
@@ -112,7 +112,7 @@ def test_overlay_reads_zones_from_the_directory(records):
     ours.start(0.0)
     theirs = Overlay(node_id("n00"), config, Random(1))
     for each in zoned:
-        theirs.member_alive(each.node_id, each.addresses, 0.0, zone=each.zone)
+        theirs.on_member_alive(each.node_id, each.addresses, 0.0, zone=each.zone)
     assert ours.rings.zone_size() == theirs.rings.zone_size() == 14
     assert set(ours._desired) == set(theirs._desired)
     for watcher in NAMES:

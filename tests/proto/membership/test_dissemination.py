@@ -33,10 +33,10 @@ def test_first_join_is_relayed_immediately_and_later_ones_are_batched():
 def test_join_link_gets_no_updates_and_catches_up_by_push_pull():
     rig = Rig("a", "b")
     rig.introduce("x")
-    rig.swim.set_joining(node_id("b"), True, rig.now)
+    rig.swim.set_join_only(node_id("b"), True, rig.now)
     rig.updates("a", state_update("x", ALIVE))
     assert not sent(rig.flush(), StateUpdates, "b")
-    rig.swim.set_joining(node_id("b"), False, rig.now)
+    rig.swim.set_join_only(node_id("b"), False, rig.now)
     effects = rig.run(push_pull.INITIATOR_TIMEOUT_S + 0.05, alive="ab")
     assert sent(effects, BucketHashes, "b")
 

@@ -40,7 +40,7 @@ def run_degraded(rig, seconds, alive):
 def test_unwatched_neighbor_is_not_suspected_for_a_missing_link():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now)
-    rig.swim.unwatch(node_id("a"))
+    rig.swim.cancel_reconnect_timeout(node_id("a"))
     effects = rig.run(10.0, alive="b")
     assert of(effects, MemberSuspected) == []
     rig.link("a")
@@ -377,9 +377,9 @@ def test_closing_an_unwanted_link_causes_no_suspicion():
 def test_unreachable_member_is_suspected_like_a_silent_one():
     rig = Rig("a")
     rig.introduce("x")
-    rig.swim.unreachable(node_id("x"), rig.now)
+    rig.swim.on_unreachable(node_id("x"), rig.now)
     rig.run(1.0, alive=("a",))
-    rig.swim.unreachable(node_id("x"), rig.now)
+    rig.swim.on_unreachable(node_id("x"), rig.now)
     effects = rig.run(2.1 + REPORT_DELAY_S, alive=("a",))
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("x"))]
 

@@ -12,7 +12,9 @@ def joiner(*names, near):
     rig = Rig(near=near)
     rig.swim.fetcher.start_join()
     rig.collect(
-        rig.swim.link_up(node_id("s"), hello(of=record("s")), rig.now, initiate=True, joining=True)
+        rig.swim.link_up(
+            node_id("s"), hello(of=record("s")), rig.now, initiate=True, join_only=True
+        )
     )
     rig.receive("s", member_entries(*names))
     return rig
@@ -91,7 +93,9 @@ def test_joiner_falls_back_to_its_seeds_only_if_neighbors_time_out():
     rig.link("a")
     # Both seeds now list more members.
     rig.collect(
-        rig.swim.link_up(node_id("t"), hello(of=record("t")), rig.now, initiate=True, joining=True)
+        rig.swim.link_up(
+            node_id("t"), hello(of=record("t")), rig.now, initiate=True, join_only=True
+        )
     )
     for seed in ("s", "t"):
         rig.receive(seed, member_entries("x", "y", "z"))

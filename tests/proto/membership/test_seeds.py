@@ -67,7 +67,7 @@ def test_connected_seed_is_not_redialed():
     dialer = seeds()
     dialer.add(["a:1"], 0.0)
     dialer.on_connected("a:1", 0.1)
-    dialer.member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_alive(node_id("a"), ("a:1",))
     assert dialer.count_reached(["a:1", "b:1"]) == 1
     assert run_timers(dialer, 3_600.0) == []
 
@@ -82,7 +82,7 @@ def test_seed_is_counted_once_however_often_it_connects():
 
 def test_seed_at_a_live_members_address_is_reached_without_a_dial():
     dialer = seeds()
-    dialer.member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_alive(node_id("a"), ("a:1",))
     assert dialer.count_reached(["a:1", "b:1"]) == 1
     assert dialer.add(["a:1", "b:1"], 0.0) == [DialSeed("b:1")]
 
@@ -93,7 +93,7 @@ def test_live_member_counts_as_accepted_unless_its_handshake_was_rejected():
     dialer.on_failed("silent:1", 0.1)
     dialer.on_rejected("rejects:1")
     for address in addresses:
-        dialer.member_alive(node_id(address[:-2]), (address,))
+        dialer.on_member_alive(node_id(address[:-2]), (address,))
     assert dialer.count_reached(addresses) == 3
     assert dialer.count_accepted([*addresses, "own:1"]) == 2
     assert [each.address for each in dialer.add(addresses, 0.3)] == ["rejects:1"]
@@ -106,9 +106,9 @@ def test_seed_is_redialed_when_the_member_at_its_address_leaves():
     dialer = seeds()
     dialer.add(["a:1"], 0.0)
     dialer.on_connected("a:1", 0.1)
-    dialer.member_alive(node_id("a"), ("a:1",))
-    dialer.member_alive(node_id("b"), ("b:1",))
-    dialer.member_left(node_id("a"), 10.0)
+    dialer.on_member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_alive(node_id("b"), ("b:1",))
+    dialer.on_member_left(node_id("a"), 10.0)
     assert run_timers(dialer, 13.0, now=10.0)[0][1] == "a:1"
 
 
@@ -116,11 +116,11 @@ def test_hostname_seed_is_redialed_early_once_the_node_is_alone():
     dialer = seeds()
     dialer.add(["seed.example:1"], 0.0)
     dialer.on_connected("seed.example:1", 0.1)
-    dialer.member_alive(node_id("a"), ("10.0.0.1:1",))
-    dialer.member_alive(node_id("b"), ("10.0.0.2:1",))
-    dialer.member_left(node_id("a"), 10.0)
+    dialer.on_member_alive(node_id("a"), ("10.0.0.1:1",))
+    dialer.on_member_alive(node_id("b"), ("10.0.0.2:1",))
+    dialer.on_member_left(node_id("a"), 10.0)
     assert run_timers(dialer, 100.0) == []
-    dialer.member_left(node_id("b"), 100.0)
+    dialer.on_member_left(node_id("b"), 100.0)
     assert run_timers(dialer, 103.0, now=100.0)[0][1] == "seed.example:1"
 
 
@@ -128,7 +128,7 @@ def test_hostname_seed_is_resolved_at_least_every_five_minutes():
     dialer = seeds()
     dialer.add(["seed.example:1"], 0.0)
     dialer.on_connected("seed.example:1", 0.1)
-    dialer.member_alive(node_id("a"), ("10.0.0.1:1",))
+    dialer.on_member_alive(node_id("a"), ("10.0.0.1:1",))
     now = 0.1
     for _ in range(20):
         effects = []
@@ -145,7 +145,7 @@ def test_dead_seed_is_retried_less_often_in_a_large_cluster():
     dialer = seeds()
     dialer.add(["a:1"], 0.0)
     for number in range(100):
-        dialer.member_alive(node_id(f"n{number}"), (f"n{number}:1",))
+        dialer.on_member_alive(node_id(f"n{number}"), (f"n{number}:1",))
     dialer.on_failed("a:1", 0.0)
     times = [when for when, _ in run_timers(dialer, 36_000.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
@@ -156,8 +156,8 @@ def test_dead_seed_is_retried_less_often_in_a_large_cluster():
 def test_many_dead_targets_share_one_dial_per_second_without_starvation():
     dialer = seeds()
     for i in range(40):
-        dialer.member_alive(node_id(f"n{i}"), (f"n{i}:1",))
-        dialer.member_dead(node_id(f"n{i}"), 0.0)
+        dialer.on_member_alive(node_id(f"n{i}"), (f"n{i}:1",))
+        dialer.on_member_dead(node_id(f"n{i}"), 0.0)
     dialer.add([f"s{i}:1" for i in range(40)], 0.0)
     for i in range(40):
         dialer.on_failed(f"s{i}:1", 0.0)
@@ -169,8 +169,8 @@ def test_many_dead_targets_share_one_dial_per_second_without_starvation():
 def test_dead_non_neighbor_is_redialed_once_an_hour():
     dialer = Seeds(("me:1",), Random(1), None, lambda each: each == node_id("near"))
     for name in ("near", "far"):
-        dialer.member_alive(node_id(name), (f"{name}:1",))
-        dialer.member_dead(node_id(name), 0.0)
+        dialer.on_member_alive(node_id(name), (f"{name}:1",))
+        dialer.on_member_dead(node_id(name), 0.0)
     dials = run_timers(dialer, 10 * DEAD_BACKOFF_NON_NEIGHBOR_S)
     far = [when for when, address in dials if address == "far:1"]
     assert 10 <= len(far) <= 21
@@ -191,20 +191,20 @@ def test_known_peers_are_dialed_in_a_burst_then_one_per_second():
 
 def test_known_peer_that_is_alive_or_left_is_not_dialed():
     dialer = seeds("me:1")
-    dialer.member_alive(node_id("known"), ("k:1",))
+    dialer.on_member_alive(node_id("known"), ("k:1",))
     peers = [(node_id(name), (f"{name}:1",)) for name in ("known", "a", "b", "me", "nowhere")]
     peers[-1] = (node_id("nowhere"), ())
     dials = dialer.add_known_peers(peers, 0.0)
     assert {each.address for each in dials} <= {"a:1", "b:1"}
-    dialer.member_alive(node_id("a"), ("a:2",))
-    dialer.member_left(node_id("b"), 0.1)
+    dialer.on_member_alive(node_id("a"), ("a:2",))
+    dialer.on_member_left(node_id("b"), 0.1)
     assert run_timers(dialer, 3_600.0) == []
 
 
 def test_dead_member_is_redialed_with_backoff_up_to_five_minutes():
     dialer = seeds()
-    dialer.member_alive(node_id("a"), ("a:1",))
-    dialer.member_dead(node_id("a"), 0.0)
+    dialer.on_member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_dead(node_id("a"), 0.0)
     times = [when for when, _ in run_timers(dialer, 7_200.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert times[0] <= 5.0
@@ -214,33 +214,33 @@ def test_dead_member_is_redialed_with_backoff_up_to_five_minutes():
 
 def test_dead_member_is_dialed_at_its_addresses_round_robin():
     dialer = seeds()
-    dialer.member_alive(node_id("a"), ("a:1", "a:2"))
-    dialer.member_dead(node_id("a"), 0.0)
+    dialer.on_member_alive(node_id("a"), ("a:1", "a:2"))
+    dialer.on_member_dead(node_id("a"), 0.0)
     assert [where for _, where in run_timers(dialer, 120.0)][:3] == ["a:1", "a:2", "a:1"]
 
 
 def test_member_that_left_or_recovered_is_not_redialed():
     dialer = seeds()
     for name in ("a", "b"):
-        dialer.member_alive(node_id(name), (f"{name}:1",))
-    dialer.member_left(node_id("a"), 1.0)
-    dialer.member_dead(node_id("b"), 1.0)
-    dialer.member_alive(node_id("b"), ("b:2",))
+        dialer.on_member_alive(node_id(name), (f"{name}:1",))
+    dialer.on_member_left(node_id("a"), 1.0)
+    dialer.on_member_dead(node_id("b"), 1.0)
+    dialer.on_member_alive(node_id("b"), ("b:2",))
     assert run_timers(dialer, 3_600.0) == []
 
 
 def test_address_reused_by_another_member_is_not_redialed():
     dialer = seeds()
-    dialer.member_alive(node_id("a"), ("a:1",))
-    dialer.member_dead(node_id("a"), 0.0)
-    dialer.member_alive(node_id("b"), ("a:1",))
+    dialer.on_member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_dead(node_id("a"), 0.0)
+    dialer.on_member_alive(node_id("b"), ("a:1",))
     assert run_timers(dialer, 3_600.0) == []
 
 
 def test_dead_members_expire_after_a_day():
     dialer = seeds()
-    dialer.member_alive(node_id("a"), ("a:1",))
-    dialer.member_dead(node_id("a"), 0.0)
+    dialer.on_member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_dead(node_id("a"), 0.0)
     times = [when for when, _ in run_timers(dialer, 3 * DEAD_TTL_S)]
     assert max(times) <= DEAD_TTL_S + MAX_DEAD_BACKOFF_S
     assert dialer.wake_at is None
@@ -248,9 +248,9 @@ def test_dead_members_expire_after_a_day():
 
 def kill(dialer, *names):
     for name in names:
-        dialer.member_alive(node_id(name), (f"{name}:1",))
+        dialer.on_member_alive(node_id(name), (f"{name}:1",))
     for name in names:
-        dialer.member_dead(node_id(name), 0.0)
+        dialer.on_member_dead(node_id(name), 0.0)
 
 
 def test_at_most_eight_dead_instances_per_identity_are_redialed():
@@ -273,8 +273,8 @@ def test_nodes_track_different_dead_instances():
 def test_recovered_instance_frees_its_slot():
     dialer = seeds()
     kill(dialer, *(f"api#{number}" for number in range(MAX_DEAD_INSTANCES)))
-    dialer.member_alive(node_id("api#0"), ("api#0:1",))
-    dialer.member_left(node_id("api#1"), 0.0)
+    dialer.on_member_alive(node_id("api#0"), ("api#0:1",))
+    dialer.on_member_left(node_id("api#1"), 0.0)
     kill(dialer, "api#8", "api#9")
     found = {address for _, address in run_timers(dialer, 900.0)}
     assert found == {f"api#{number}:1" for number in range(2, 10)}
@@ -294,7 +294,7 @@ def test_seed_that_rejected_the_certificate_is_not_dialed_for_30_s():
 
 def test_shed_joiner_tries_all_addresses_with_backoff():
     dialer = seeds()
-    dialer.member_alive(node_id("s"), ("s:1",))
+    dialer.on_member_alive(node_id("s"), ("s:1",))
     dialer.on_redirect("s:1", ("a:1", "b:1", "me:1"), 0.0)
     dials = run_timers(dialer, 120.0)
     assert {address for _, address in dials[:4]} == {"s:1", "a:1", "b:1"}

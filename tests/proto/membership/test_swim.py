@@ -32,7 +32,7 @@ def test_leave_is_sent_on_every_link():
 
 def test_leave_is_sent_on_join_links_too():
     rig = Rig("a", "b")
-    rig.swim.set_joining(node_id("b"), True, rig.now)
+    rig.swim.set_join_only(node_id("b"), True, rig.now)
     effects = rig.collect(rig.swim.leave(rig.now))
     assert updates_to(effects, "a") == updates_to(effects, "b") == [(key("m"), LEFT, 0)]
 

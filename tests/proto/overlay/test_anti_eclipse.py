@@ -23,7 +23,9 @@ def attackers():
 
 def join(overlay, members):
     """Add members. Every requested link comes up immediately."""
-    perform(overlay, [each for one in members for each in overlay.member_alive(one, ("x:1",), 0.0)])
+    perform(
+        overlay, [each for one in members for each in overlay.on_member_alive(one, ("x:1",), 0.0)]
+    )
 
 
 def perform(overlay, effects):
@@ -58,10 +60,10 @@ def test_random_peers_are_kept_until_they_depart(eclipsed, attackers):
     first, second = desired(eclipsed)
     late = [node_id(f"late{number}") for number in range(50)]
     join(eclipsed, late)
-    perform(eclipsed, eclipsed.member_gone(attackers[0], 0.0))
+    perform(eclipsed, eclipsed.on_member_gone(attackers[0], 0.0))
     converge(eclipsed)
     assert desired(eclipsed) == [first, second]
-    perform(eclipsed, eclipsed.member_gone(first, 0.0))
+    perform(eclipsed, eclipsed.on_member_gone(first, 0.0))
     converge(eclipsed)
     kept = desired(eclipsed, [*OTHERS, *late])
     assert len(kept) == 2
@@ -71,7 +73,7 @@ def test_random_peers_are_kept_until_they_depart(eclipsed, attackers):
 def test_unreachable_random_peer_is_replaced(eclipsed):
     first, second = desired(eclipsed)
     perform(eclipsed, eclipsed.link_down(first, 0.0))
-    perform(eclipsed, eclipsed.unreachable(first, 0.0))
+    perform(eclipsed, eclipsed.on_unreachable(first, 0.0))
     converge(eclipsed)
     assert first not in desired(eclipsed)
     assert second in desired(eclipsed)
@@ -80,7 +82,7 @@ def test_unreachable_random_peer_is_replaced(eclipsed):
 
 def test_random_peers_are_dropped_when_the_eclipse_ends(eclipsed, attackers):
     for each in attackers:
-        perform(eclipsed, eclipsed.member_gone(each, 0.0))
+        perform(eclipsed, eclipsed.on_member_gone(each, 0.0))
     converge(eclipsed)
     baseline = Overlay(ME, PlumtreeConfig(), Random(2))
     join(baseline, OTHERS)

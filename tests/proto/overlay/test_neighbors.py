@@ -25,7 +25,7 @@ def overlay_of(count, *, me="me", config=None, link=True, now=0.0):
     """Return an overlay that knows `count` other members. Requested links come up immediately."""
     overlay = Overlay(node_id(me), config or PlumtreeConfig(), Random(1))
     for name in names(count):
-        feed(overlay, overlay.member_alive(node_id(name), (f"{name}:1",), now), now, link)
+        feed(overlay, overlay.on_member_alive(node_id(name), (f"{name}:1",), now), now, link)
     return overlay
 
 
@@ -87,9 +87,9 @@ def test_neighbors_do_not_depend_on_join_and_leave_order():
     for order in (members, members[::-1], members[40:] + members[:40]):
         overlay = Overlay(node_id("me"), PlumtreeConfig(), Random(1))
         for name in order:
-            feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 0.0), 0.0)
+            feed(overlay, overlay.on_member_alive(node_id(name), ("x:1",), 0.0), 0.0)
         for name in members[::3]:
-            feed(overlay, overlay.member_gone(node_id(name), 0.0), 0.0)
+            feed(overlay, overlay.on_member_gone(node_id(name), 0.0), 0.0)
         converge(overlay)
         left = [name for name in members if name not in members[::3]]
         assert desired(overlay, 80) == neighbors([*left, "me"], "me")
@@ -101,7 +101,7 @@ def test_neighbor_selection_is_symmetric():
     for me in members:
         overlay = overlays[me] = Overlay(node_id(me), PlumtreeConfig(), Random(1))
         for name in members:
-            feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 0.0), 0.0)
+            feed(overlay, overlay.on_member_alive(node_id(name), ("x:1",), 0.0), 0.0)
         converge(overlay)
     for a in members:
         for b in desired(overlays[a], 40):
@@ -127,7 +127,7 @@ def test_mesh_returns_only_below_12_members():
     alive = names(20)
     while len(alive) + 1 >= 12:
         assert not overlay.is_mesh()
-        feed(overlay, overlay.member_gone(node_id(alive.pop()), 0.0), 0.0)
+        feed(overlay, overlay.on_member_gone(node_id(alive.pop()), 0.0), 0.0)
     assert overlay.is_mesh()
     assert desired(overlay, 20) == set(alive)
 
@@ -175,7 +175,7 @@ def test_link_is_not_closed_before_its_replacement_is_up():
     for name in names(16):
         overlay.link_up(node_id(name), 0.0)
     surplus = [n for n in names(16) if n not in neighbors([*names(60), "me"], "me")]
-    feed(overlay, overlay.member_alive(node_id("extra"), ("x:1",), 0.0), 0.0, link=False)
+    feed(overlay, overlay.on_member_alive(node_id("extra"), ("x:1",), 0.0), 0.0, link=False)
     dropped = [each.peer.name for _, each in converge(overlay, until=0.9, link=False)]
     assert not set(dropped) & set(surplus)
 
@@ -185,12 +185,12 @@ def test_suspect_gets_substitutes_and_keeps_its_link():
     converge(overlay)
     before = desired(overlay, 60)
     successor = ring_order(0, [*names(60), "me"], "me")[0]
-    effects = feed(overlay, overlay.member_suspect(node_id(successor), 5.0), 5.0)
+    effects = feed(overlay, overlay.on_member_suspect(node_id(successor), 5.0), 5.0)
     assert not [each for each in effects if isinstance(each, Disconnect)]
     assert overlay.wants(node_id(successor))
     assert desired(overlay, 60) > before
     # After it refutes, the substitutes are dropped, one per second.
-    feed(overlay, overlay.member_alive(node_id(successor), (f"{successor}:1",), 6.0), 6.0)
+    feed(overlay, overlay.on_member_alive(node_id(successor), (f"{successor}:1",), 6.0), 6.0)
     converge(overlay, 6.0)
     assert desired(overlay, 60) == before
 
@@ -199,7 +199,7 @@ def test_dead_member_is_disconnected_and_replaced_immediately():
     overlay = overlay_of(60)
     converge(overlay)
     victim = sorted(desired(overlay, 60))[0]
-    effects = feed(overlay, overlay.member_gone(node_id(victim), 5.0), 5.0)
+    effects = feed(overlay, overlay.on_member_gone(node_id(victim), 5.0), 5.0)
     assert Disconnect(node_id(victim)) in effects
     rest = [name for name in names(60) if name != victim]
     assert desired(overlay, 60) >= neighbors([*rest, "me"], "me")
@@ -210,7 +210,7 @@ def test_unreachable_neighbor_stays_desired_and_gets_a_substitute():
     converge(overlay)
     order = ring_order(0, [*names(60), "me"], "me")
     feed(overlay, overlay.link_down(node_id(order[0]), 5.0), 5.0, link=False)
-    feed(overlay, overlay.unreachable(node_id(order[0]), 5.1), 5.1)
+    feed(overlay, overlay.on_unreachable(node_id(order[0]), 5.1), 5.1)
     assert overlay.wants(node_id(order[0]))
     assert overlay.wants(node_id(order[2]))
 
@@ -222,10 +222,10 @@ def test_unreachable_member_is_missing_in_a_mesh_but_replaced_on_rings():
         gone = node_id("n000" if count == 5 else ring_order(0, [*names(60), "me"], "me")[0])
         feed(overlay, overlay.link_down(gone, 5.0), 5.0, link=False)
         assert overlay.missing_neighbors() == [gone]
-        feed(overlay, overlay.unreachable(gone, 5.1), 5.1)
+        feed(overlay, overlay.on_unreachable(gone, 5.1), 5.1)
         assert overlay.missing_neighbors() == missing
         # Suspects are reported separately.
-        feed(overlay, overlay.member_suspect(gone, 5.2), 5.2)
+        feed(overlay, overlay.on_member_suspect(gone, 5.2), 5.2)
         assert overlay.missing_neighbors() == []
 
 
@@ -253,23 +253,23 @@ def test_at_most_three_candidates_are_dialed_per_slot():
 
 def test_new_addresses_of_a_neighbor_are_dialed():
     overlay = overlay_of(5)
-    assert overlay.member_alive(node_id("n001"), ("moved:1",), 1.0) == [
+    assert overlay.on_member_alive(node_id("n001"), ("moved:1",), 1.0) == [
         Connect(node_id("n001"), ("moved:1",))
     ]
-    assert overlay.member_alive(node_id("n001"), ("moved:1",), 2.0) == []
+    assert overlay.on_member_alive(node_id("n001"), ("moved:1",), 2.0) == []
 
 
 def test_node_never_links_with_itself():
     overlay = overlay_of(5)
-    assert overlay.member_alive(node_id("me"), ("me:1",), 0.0) == []
+    assert overlay.on_member_alive(node_id("me"), ("me:1",), 0.0) == []
     assert not overlay.wants(node_id("me"))
 
 
 def test_events_about_unknown_members_are_ignored():
     overlay = overlay_of(5)
-    assert overlay.member_suspect(node_id("x"), 0.0) == []
-    assert overlay.member_gone(node_id("x"), 0.0) == []
-    assert overlay.unreachable(node_id("x"), 0.0) == []
+    assert overlay.on_member_suspect(node_id("x"), 0.0) == []
+    assert overlay.on_member_gone(node_id("x"), 0.0) == []
+    assert overlay.on_unreachable(node_id("x"), 0.0) == []
     assert overlay.link_up(node_id("x"), 0.0) == []
 
 
@@ -292,7 +292,7 @@ def test_ring_neighbors_are_protected_only_if_configured():
 def test_protection_moves_on_when_a_neighbor_is_suspected():
     overlay = overlay_of(60, config=PlumtreeConfig(use_hash_ring=True))
     order = ring_order(0, [*names(60), "me"], "me")
-    overlay.member_suspect(node_id(order[0]), 1.0)
+    overlay.on_member_suspect(node_id(order[0]), 1.0)
     assert overlay.protected_neighbors()[0] == node_id(order[1])
 
 
@@ -355,7 +355,7 @@ def test_joiner_of_a_small_cluster_chooses_all_members():
 def test_joiner_defers_links_and_skips_the_mesh_in_a_large_cluster():
     overlay = Overlay(node_id("me"), PlumtreeConfig(), Random(1))
     overlay.pause()
-    assert [e for n in names(5) for e in overlay.member_alive(node_id(n), ("x:1",), 0.0)] == []
+    assert [e for n in names(5) for e in overlay.on_member_alive(node_id(n), ("x:1",), 0.0)] == []
     assert not overlay.is_connected()
     effects = overlay.resume(100, 1.0)
     assert {type(each) for each in effects} == {Connect}
@@ -403,8 +403,8 @@ def test_large_link_surplus_closes_faster_than_one_per_second():
     overlay = overlay_of(MAX_MESH_MEMBERS - 1, config=PlumtreeConfig(eager_fanout=1, lazy_fanout=1))
     for name in names(40):
         overlay.link_up(node_id(name), 0.0)
-    feed(overlay, overlay.member_alive(node_id("n038"), ("n038:1",), 0.0), 0.0)
-    feed(overlay, overlay.member_alive(node_id("n039"), ("n039:1",), 0.0), 0.0)
+    feed(overlay, overlay.on_member_alive(node_id("n038"), ("n038:1",), 0.0), 0.0)
+    feed(overlay, overlay.on_member_alive(node_id("n039"), ("n039:1",), 0.0), 0.0)
     assert not overlay.is_mesh()
     times = [at for at, each in converge(overlay) if isinstance(each, Disconnect)]
     assert times.count(1.0) > 5
@@ -416,9 +416,9 @@ def test_would_be_neighbor_matches_the_actual_selection():
     for name in names[:20]:
         overlay = Overlay(node_id(name), PlumtreeConfig.lan(), Random(1))
         for other in names:
-            overlay.member_alive(node_id(other), (f"{other}:1",), 0.0)
+            overlay.on_member_alive(node_id(other), (f"{other}:1",), 0.0)
         would = overlay.would_be_neighbor(lost)
-        overlay.member_alive(lost, ("lost:1",), 1.0)
+        overlay.on_member_alive(lost, ("lost:1",), 1.0)
         assert overlay.wants(lost) == would
 
 
@@ -435,7 +435,7 @@ def zoned(zone_of, *, me="me", config=None, now=0.0):
     config = attrs.evolve(config or PlumtreeConfig(), zone=zone_of[me])
     overlay = Overlay(node_id(me), config, Random(1))
     for name, zone in zone_of.items():
-        feed(overlay, overlay.member_alive(node_id(name), (f"{name}:1",), now, zone=zone), now)
+        feed(overlay, overlay.on_member_alive(node_id(name), (f"{name}:1",), now, zone=zone), now)
     converge(overlay)
     return overlay
 
@@ -477,11 +477,13 @@ def test_zoned_neighbors_do_not_depend_on_membership_history():
     overlay = Overlay(node_id("me"), PlumtreeConfig(zone=zone_of["me"]), Random(1))
     for name in members[::-1]:
         # Every member starts in another zone and then moves.
-        feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 0.0, zone="z9"), 0.0)
+        feed(overlay, overlay.on_member_alive(node_id(name), ("x:1",), 0.0, zone="z9"), 0.0)
     for name in members:
-        feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 0.0, zone=zone_of[name]), 0.0)
+        feed(
+            overlay, overlay.on_member_alive(node_id(name), ("x:1",), 0.0, zone=zone_of[name]), 0.0
+        )
     for name in names(120)[::3]:
-        feed(overlay, overlay.member_gone(node_id(name), 0.0), 0.0)
+        feed(overlay, overlay.on_member_gone(node_id(name), 0.0), 0.0)
         del zone_of[name]
     converge(overlay)
     assert desired_among(overlay, zone_of) == zoned_neighbors(zone_of, "me")
@@ -575,7 +577,7 @@ def test_suspect_is_replaced_by_a_member_of_the_same_zone():
     overlay = zoned(zone_of)
     own = [name for name in zone_of if zone_of[name] == zone_of["me"]]
     order = ring_order(1, own, "me")
-    feed(overlay, overlay.member_suspect(node_id(order[0]), 5.0), 5.0)
+    feed(overlay, overlay.on_member_suspect(node_id(order[0]), 5.0), 5.0)
     assert overlay.wants(node_id(order[1]))
 
 
@@ -589,7 +591,7 @@ def test_member_that_changes_zone_leaves_the_old_zone_rings():
         if name not in zoned_neighbors(zone_of | {name: "away"}, "me")
     )
     assert overlay.wants(node_id(mover))
-    overlay.member_alive(node_id(mover), (f"{mover}:1",), 5.0, zone="away")
+    overlay.on_member_alive(node_id(mover), (f"{mover}:1",), 5.0, zone="away")
     converge(overlay, 5.0)
     assert not overlay.wants(node_id(mover))
     assert desired_among(overlay, zone_of) == zoned_neighbors(zone_of | {mover: "away"}, "me")
@@ -602,7 +604,7 @@ def test_joiner_uses_zoned_rings_only_once_all_members_are_known():
     overlay.pause()
     some = names(200)[::9]
     for name in some:
-        overlay.member_alive(node_id(name), (f"{name}:1",), 0.0, zone=zone_of[name])
+        overlay.on_member_alive(node_id(name), (f"{name}:1",), 0.0, zone=zone_of[name])
     feed(overlay, overlay.resume(201, 1.0), 1.0)
     known = {name: zone_of[name] for name in (*some, "me")}
     expected = set()
@@ -613,7 +615,9 @@ def test_joiner_uses_zoned_rings_only_once_all_members_are_known():
             expected |= {order[1], order[-2]}
     assert desired_among(overlay, known) == expected
     for name in names(200):
-        feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 1.1, zone=zone_of[name]), 1.1)
+        feed(
+            overlay, overlay.on_member_alive(node_id(name), ("x:1",), 1.1, zone=zone_of[name]), 1.1
+        )
     feed(overlay, overlay.set_size_estimate(0, 1.2), 1.2)
     converge(overlay, 1.2)
     assert desired_among(overlay, zone_of) == zoned_neighbors(zone_of, "me")
@@ -623,6 +627,6 @@ def test_joiner_in_a_single_zone_uses_all_rings_immediately():
     overlay = Overlay(node_id("me"), PlumtreeConfig(zone="z"), Random(1))
     overlay.pause()
     for name in names(40):
-        overlay.member_alive(node_id(name), (f"{name}:1",), 0.0, zone="z")
+        overlay.on_member_alive(node_id(name), (f"{name}:1",), 0.0, zone="z")
     feed(overlay, overlay.resume(200, 1.0), 1.0)
     assert desired(overlay, 40) == neighbors([*names(40), "me"], "me")

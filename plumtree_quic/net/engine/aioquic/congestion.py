@@ -108,7 +108,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         size = packet.sent_bytes
         self.bytes_in_flight -= size
         self._acked_bytes += size
-        if self.ssthresh is None and self._is_window_used():
+        if self.ssthresh is None and self._is_cwnd_limited():
             self.congestion_window += size
         if packet.sent_time >= self._round_start:
             self._end_round(now)
@@ -148,9 +148,9 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             return
         if self._has_queue:
             self._reductions += 1
-            self._reduce(now)
+            self._reduce_window(now)
         elif self._lost_bytes > self._random_loss_threshold():
-            self._reduce(now)
+            self._reduce_window(now)
 
     def on_persistent_congestion(self) -> None:
         """Return to slow start, since nothing was acknowledged for several probe timeouts."""
@@ -181,7 +181,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         """The recent minimum RTT, excluding the peer's ACK delay."""
         return min(self._min_rtts_s)
 
-    def _is_window_used(self) -> bool:
+    def _is_cwnd_limited(self) -> bool:
         # Pacing and delayed ACKs always leave part of the window unused.
         return 2 * self._peak_in_flight >= self.congestion_window
 
@@ -200,7 +200,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             return max(threshold, SLOW_START_LOSS_FRACTION * self.congestion_window)
         return threshold
 
-    def _reduce(self, now: float) -> None:
+    def _reduce_window(self, now: float) -> None:
         beta = SLOW_START_BETA if self.ssthresh is None else BETA
         self._window_at_congestion = self.congestion_window
         self._set_window(self.congestion_window * beta)
@@ -240,11 +240,11 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             now - self._queue_since > STANDING_QUEUE_S or self._reductions >= MAX_REDUCTIONS
         ):
             self._start_drain(min_rtt_s / self._round_min_rtt_s)
-        elif self.ssthresh is not None and self._is_window_used():
-            self._grow()
+        elif self.ssthresh is not None and self._is_cwnd_limited():
+            self._grow_window()
         self._start_round(now)
 
-    def _grow(self) -> None:
+    def _grow_window(self) -> None:
         """Grow the window like NewReno, accelerating once it passes the last congestion point."""
         if self.congestion_window < self._window_at_congestion:
             self._packets_to_add = PACKETS_PER_ROUND

@@ -59,7 +59,7 @@ _END_STATES = tuple(quic.END_STATES)
 _SILENT = logging.Logger("silent", logging.CRITICAL + 1)
 
 
-def silence(connection: quic.QuicConnection) -> None:
+def disable_logging(connection: quic.QuicConnection) -> None:
     """Disable aioquic's per-packet logging, which includes peer-supplied text."""
     connection._logger = _SILENT  # type: ignore[assignment]
 
@@ -85,7 +85,7 @@ class GuardedConnection(quic.QuicConnection):
         self._settings = settings
         self.lanes: list[Any] = []
         self._crypto_bytes: dict[tls.Epoch, int] = {}
-        self._moved_at: list[float] = []
+        self._address_change_times: list[float] = []
         self.address_changes = 0
         self._known_addresses: list[Address] = []
         self._received = 0
@@ -94,7 +94,7 @@ class GuardedConnection(quic.QuicConnection):
         self.last_ack_at = 0.0
         self.tls: Any = None
         super().__init__(configuration=configuration, **kwargs)
-        silence(self)
+        disable_logging(self)
         self._local_max_streams_bidi.value = self._local_max_streams_bidi.sent = 0
         self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.max_streams
 
@@ -203,7 +203,7 @@ class GuardedConnection(quic.QuicConnection):
         # aioquic accepts duplicate parameters and reset tokens of any length, contrary to RFC 9000,
         # sections 7.4 and 18.2.
         data = dict(extensions).get(tls.ExtensionType.QUIC_TRANSPORT_PARAMETERS, b"")
-        reason = _check_parameters(data)
+        reason = _find_parameter_error(data)
         if not reason:
             parameters = super()._parse_transport_parameters(extensions, from_session_ticket)
             if (parameters.max_ack_delay or 0) > MAX_PEER_ACK_DELAY_MS:
@@ -263,9 +263,11 @@ class GuardedConnection(quic.QuicConnection):
         if previous:
             new = [addr for addr in self._known_addresses if addr not in previous]
             moved = bool(new) or self._known_addresses[0] != previous[0]
-            self._moved_at += [now] * max(len(new), moved)
-        self._moved_at = [time for time in self._moved_at if time > now - 60.0]
-        self.address_changes = len(self._moved_at)
+            self._address_change_times += [now] * max(len(new), moved)
+        self._address_change_times = [
+            time for time in self._address_change_times if time > now - 60.0
+        ]
+        self.address_changes = len(self._address_change_times)
         if self.address_changes > MAX_ADDRESS_CHANGES_PER_MINUTE:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many address changes")
 
@@ -352,7 +354,7 @@ class GuardedConnection(quic.QuicConnection):
         return total
 
 
-def _check_parameters(data: bytes) -> str:
+def _find_parameter_error(data: bytes) -> str:
     """Return why these transport parameters must be rejected, or an empty string."""
     seen: set[int] = set()
     buf = Buffer(data=data)

@@ -63,7 +63,7 @@ _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 _STREAM_ID = attrgetter("stream_id")
 
 # The attributes that survive `release`.
-_RETAINED = (
+_RETAINED_ATTRIBUTES = (
     "_close_event",
     "_close_pending",
     "_handshake_complete",
@@ -458,7 +458,9 @@ class AioquicEngine(GuardedConnection):
         """See `Engine`. Breaks the reference cycles between the connection's components."""
         path, unacknowledged = self.path(), self.unacknowledged_bytes()
         acknowledged = {stream: self.acknowledged_bytes(stream) for stream in self._streams}
-        retained = {name: value for name, value in vars(self).items() if name in _RETAINED}
+        retained = {
+            name: value for name, value in vars(self).items() if name in _RETAINED_ATTRIBUTES
+        }
         context = None if self.tls is None else TlsSummary.from_context(self.tls)
         for space in self._spaces.values():
             # Each packet's callbacks refer back to the space.

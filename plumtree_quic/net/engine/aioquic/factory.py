@@ -22,14 +22,14 @@ from plumtree_quic.security.credentials import Credentials
 
 
 def dial(
-    policy: HandshakePolicy, *, settings: EngineSettings, choose: SelectEngine | None = None
+    policy: HandshakePolicy, *, settings: EngineSettings, select_engine: SelectEngine | None = None
 ) -> AioquicEngine:
     """Create the client side of a connection. Call `connect` on it next.
 
     `select_engine` is called when the handshake completes. Without it, aioquic is used.
     """
     configuration = _configuration(policy.credentials, settings, is_client=True)
-    return _create(choose, configuration=configuration, settings=settings, policy=policy)
+    return _create(select_engine, configuration=configuration, settings=settings, policy=policy)
 
 
 def accept(
@@ -38,11 +38,11 @@ def accept(
     settings: EngineSettings,
     original_destination_cid: bytes,
     retry_source_cid: bytes | None,
-    choose: SelectEngine | None = None,
+    select_engine: SelectEngine | None = None,
 ) -> AioquicEngine:
     """Create the server side of a connection, after a Retry has validated the client's address."""
     return _create(
-        choose,
+        select_engine,
         configuration=_configuration(policy.credentials, settings, is_client=False),
         settings=settings,
         policy=policy,
@@ -55,7 +55,7 @@ def _create(select_engine: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
     return (
         AioquicEngine(**kwargs)
         if select_engine is None
-        else Handshake(choose=select_engine, **kwargs)
+        else Handshake(select_engine=select_engine, **kwargs)
     )
 
 

@@ -15,7 +15,7 @@ from plumtree_quic.net.engine import StreamDataReceived
 _ACK = 0x02
 # STREAM frames are 0x08 to 0x0F (RFC 9000, section 19.8).
 _STREAM_BITS, _STREAM = 0xF8, 0x08
-_STREAM_WITH_OFFSET_AND_LENGTH, _HEADER = 0x0E, struct.Struct(">BBIH")
+_STREAM_WITH_OFFSET_AND_LENGTH, _COMMON_STREAM_HEADER = 0x0E, struct.Struct(">BBIH")
 _HAS_OFFSET, _HAS_LENGTH, _FIN = 0x04, 0x02, 0x01
 
 
@@ -74,11 +74,11 @@ def read_frames(connection: Any, payload: bytes, now: float) -> tuple[int, bool]
 
 def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_type: int) -> int:
     """Process a STREAM frame. Return its end offset, or `start` to leave it to aioquic."""
-    if frame_type == _STREAM_WITH_OFFSET_AND_LENGTH and end - start > _HEADER.size:
-        _, stream_id, offset, size = _HEADER.unpack_from(payload, start)
+    if frame_type == _STREAM_WITH_OFFSET_AND_LENGTH and end - start > _COMMON_STREAM_HEADER.size:
+        _, stream_id, offset, size = _COMMON_STREAM_HEADER.unpack_from(payload, start)
         if stream_id < 0x40 and offset >> 30 == 2 and size >> 14 == 1:
             # The common encoding: a 1-byte stream ID, a 4-byte offset and a 2-byte length.
-            position = start + _HEADER.size
+            position = start + _COMMON_STREAM_HEADER.size
             offset, size = offset & 0x3FFF_FFFF, size & 0x3FFF
             return _deliver(connection, payload, start, position, stream_id, offset, size)
     offset = 0

@@ -21,14 +21,14 @@ from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 
 _LONG_HEADER, _FIXED_BIT = 0x80, 0x40
 # The UDP payload of a 1,400-byte IPv6 packet, which fits through tunnels and cloud overlays.
-FIRST_PACKET_BYTES = 1_352
+PADDED_INITIAL_BYTES = 1_352
 
 
 class Handshake(AioquicEngine):
     """A connection during its handshake. `select_engine` picks the engine that then takes over."""
 
-    def __init__(self, *, choose: SelectEngine, **kwargs: Any) -> None:
-        self._choose = choose
+    def __init__(self, *, select_engine: SelectEngine, **kwargs: Any) -> None:
+        self._select_engine = select_engine
         self._secrets: dict[tls.Direction, bytes] = {}
         self._cipher_suite: tls.CipherSuite | None = None
         self._flight_sent_at = 0.0
@@ -47,7 +47,7 @@ class Handshake(AioquicEngine):
         """
         sent = super().datagrams_to_send(now)
         if sent and self._is_client and not self._flights and not self._handshake_complete:
-            sent = [(data.ljust(FIRST_PACKET_BYTES, b"\0"), addr) for data, addr in sent]
+            sent = [(data.ljust(PADDED_INITIAL_BYTES, b"\0"), addr) for data, addr in sent]
         if sent:
             self._flights += 1
             self._flight_sent_at = now
@@ -72,7 +72,7 @@ class Handshake(AioquicEngine):
         if self._retry_count > retries:
             self._retry_rtt_s = now - self._flight_sent_at
             if self._flights == 1:
-                self._confirmed_bytes = FIRST_PACKET_BYTES
+                self._confirmed_bytes = PADDED_INITIAL_BYTES
 
     def _update_traffic_key(
         self, direction: Any, epoch: Any, cipher_suite: Any, secret: bytes
@@ -103,7 +103,7 @@ class Handshake(AioquicEngine):
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
         rtt_s, packet_bytes = self._retry_rtt_s, self._confirmed_bytes
-        path_settings = self._choose(peer, rtt_s, packet_bytes, self.speaks_wire_1_2)
+        path_settings = self._select_engine(peer, rtt_s, packet_bytes, self.speaks_wire_1_2)
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,

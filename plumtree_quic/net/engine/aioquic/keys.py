@@ -29,7 +29,7 @@ _SHORT_FORM, _PROTECTED_BITS = 0x40, 0x1F
 # the packet number.
 _PACKET_NUMBER_BYTES, _SAMPLE_BYTES = 2, 16
 _SAMPLE = slice(4 - _PACKET_NUMBER_BYTES, 4 - _PACKET_NUMBER_BYTES + _SAMPLE_BYTES)
-_BYTES = tuple(bytes((value,)) for value in range(256))
+_SINGLE_BYTES = tuple(bytes((value,)) for value in range(256))
 
 
 class PacketKeys(CryptoPair):
@@ -103,7 +103,7 @@ class PacketKeys(CryptoPair):
         else:
             masked = int.from_bytes(packet[offset:end], "big")
             truncated = masked ^ int.from_bytes(mask[1 : 1 + size], "big")
-        header = _BYTES[first] + packet[1:offset] + truncated.to_bytes(size, "big")
+        header = _SINGLE_BYTES[first] + packet[1:offset] + truncated.to_bytes(size, "big")
         number = expected_packet_number
         if truncated != number & 0xFFFF or size != _PACKET_NUMBER_BYTES:
             number = decode_packet_number(truncated, 8 * size, number)
@@ -147,7 +147,7 @@ class PacketKeys(CryptoPair):
         datagrams, offset = [], 0
         for number, ciphertext in enumerate(ciphertexts, first_number):
             masked_number = int.from_bytes(masks[offset + 1 : offset + 3], "big") ^ number & 0xFFFF
-            masked_first = _BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
+            masked_first = _SINGLE_BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
             number_bytes = masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big")
             datagrams.append(b"".join((masked_first, peer_cid, number_bytes, ciphertext)))
             offset += _SAMPLE_BYTES

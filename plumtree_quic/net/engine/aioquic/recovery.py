@@ -25,7 +25,7 @@ MIN_PACING_RTT_S = 0.005
 REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
 # The reordering window shrinks by an eighth of an RTT after this many real losses in a row. It has
 # to shrink because it can grow too large: a packet also seems reordered if its first ACK is lost.
-LOSSES_PER_EIGHTH = 32
+LOSSES_BEFORE_SHRINKING = 32
 # How many recently lost packets are remembered, to detect spurious losses.
 MAX_RECENT_LOSSES = 32
 
@@ -201,7 +201,7 @@ class Recovery(QuicPacketRecovery):
             if expires_at < now:
                 del self._recent_losses[number]
                 self._consecutive_losses += 1
-                if self._consecutive_losses >= LOSSES_PER_EIGHTH:
+                if self._consecutive_losses >= LOSSES_BEFORE_SHRINKING:
                     self._consecutive_losses = 0
                     self._reorder_eighths = max(REORDER_EIGHTHS, self._reorder_eighths - 1)
             elif number in ack_rangeset:

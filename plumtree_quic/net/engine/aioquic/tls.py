@@ -127,7 +127,7 @@ class MutualTlsContext(tls.Context):
         except CheckFailed as failed:
             self._fail(failed)
         except tls.Alert as alert:
-            self._fail(self._from_alert(int(alert.description)))
+            self._fail(self._failure_from_alert(int(alert.description)))
         except QuicConnectionError as error:
             # Transport parameter errors have their own close codes.
             self.record_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
@@ -143,7 +143,7 @@ class MutualTlsContext(tls.Context):
             raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "wrong encryption level")
         super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
-    def _from_alert(self, description: int) -> CheckFailed:
+    def _failure_from_alert(self, description: int) -> CheckFailed:
         """Map an alert raised by aioquic to a failed step, without exposing the alert's text."""
         if description == Alert.NO_APPLICATION_PROTOCOL:
             return CheckFailed(2, description, "ALPN mismatch")
@@ -224,7 +224,7 @@ class MutualTlsContext(tls.Context):
 
     def _check_certificate_verify_signature(self, verify: tls.CertificateVerify) -> None:
         leaf = cast(x509.Certificate, self._peer_certificate)
-        if verify.algorithm not in _schemes_for(public_key_of(leaf)):
+        if verify.algorithm not in _signature_schemes_for(public_key_of(leaf)):
             raise CheckFailed(6, Alert.ILLEGAL_PARAMETER, "signature scheme/key mismatch")
         self._mark_passed(6)
         try:
@@ -325,7 +325,7 @@ class TlsSummary:
         )
 
 
-def _schemes_for(key: object) -> tuple[int, ...]:
+def _signature_schemes_for(key: object) -> tuple[int, ...]:
     match key:
         case ec.EllipticCurvePublicKey():
             return _SCHEMES_BY_CURVE.get(key.curve.name, ())

@@ -22,7 +22,7 @@ def unavailable_reason() -> str:
         return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL_COMMAND})"
     from plumtree_quic.net.engine.qh3 import selftest
 
-    fault = selftest.find_fault()
+    fault = selftest.run_self_test()
     return f"qh3 {installed} failed its self-test: {fault}" if fault else ""
 
 

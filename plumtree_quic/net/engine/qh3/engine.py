@@ -49,7 +49,7 @@ CORE_ACK_DELAY_S = 0.001_001
 MAX_ACK_ONLY_BYTES = 100
 # Packets sent between size checks of the core's table of sent packets.
 TABLE_CHECK_INTERVAL = 1_024
-CLOSING_PTOS = 3
+CLOSING_PERIOD_PTOS = 3
 MAX_ADDRESS_CHANGES = 2
 # After a loss, wait this long before checking whether everything has been acknowledged.
 RECHECK_DELAY_S = 0.001
@@ -210,7 +210,7 @@ class Qh3Engine:
             case "peer_migration":
                 self._on_peer_migration()
             case "path_validated":
-                self._peer_address = self._address(self._core.active_path[2])
+                self._peer_address = self._to_socket_address(self._core.active_path[2])
             case "crypto_data":
                 # No post-handshake TLS messages are allowed: neither tickets nor new certificates.
                 unexpected = QuicErrorCode.CRYPTO_ERROR + tls.AlertDescription.unexpected_message
@@ -272,7 +272,7 @@ class Qh3Engine:
                 self._must_poll
                 or send_queue.queued
                 or send_queue.datagrams
-                or self._is_response_due(now)
+                or self._is_transmit_due(now)
             ):
                 self._transmit(now, out)
         except BaseException as error:
@@ -281,11 +281,11 @@ class Qh3Engine:
 
     def _send_close(self, now: float, out: list[tuple[bytes, Address]]) -> None:
         if self._ends_at is None:
-            self._ends_at = now + CLOSING_PTOS * self.path().pto_s
+            self._ends_at = now + CLOSING_PERIOD_PTOS * self.path().pto_s
         self._poll(now, out)
         self.close_pending = False
 
-    def _is_response_due(self, now: float) -> bool:
+    def _is_transmit_due(self, now: float) -> bool:
         if not self._unacked_packets:
             return False
         return (
@@ -333,9 +333,11 @@ class Qh3Engine:
             if datagram is None:
                 return
             destination = datagram[1]
-            out.append((datagram[0], peer if destination == peer else self._address(destination)))
+            out.append(
+                (datagram[0], peer if destination == peer else self._to_socket_address(destination))
+            )
 
-    def _address(self, core_address: Any) -> Address:
+    def _to_socket_address(self, core_address: Any) -> Address:
         """Map an address from the core back to the socket's, which may be a ReturnAddress."""
         address = (core_address[0], core_address[1])
         return self._new_address if address == self._new_address else address

@@ -29,7 +29,7 @@ _MAX_ROUNDS = 3_000
 _CLOSE_CODE = 0x15
 
 
-def find_fault() -> str:
+def run_self_test() -> str:
     """Run the self-test, which takes a few milliseconds. Return what failed, or an empty string."""
     try:
         return _SelfTest().run()
@@ -47,13 +47,13 @@ class _SelfTest:
         def select_engine(*_: object) -> PathSettings:
             return PathSettings("qh3", 1_200, 1_452)
 
-        self._dialer: Any = dial(dialer_policy, settings=settings, choose=select_engine)
+        self._dialer: Any = dial(dialer_policy, settings=settings, select_engine=select_engine)
         self._accept: Callable[[bytes], Any] = lambda cid: accept(
             acceptor_policy,
             settings=settings,
             original_destination_cid=cid,
             retry_source_cid=None,
-            choose=select_engine,
+            select_engine=select_engine,
         )
         self._acceptor: Any = None
         self._now = 0.0
@@ -101,9 +101,9 @@ class _SelfTest:
             self._now += 0.001
             self._step(self._dialer, _DIALER)
             if self._acceptor is not None:
-                self._acceptor = self._collect(self._acceptor)
+                self._acceptor = self._process_events(self._acceptor)
                 self._step(self._acceptor, _ACCEPTOR)
-                self._dialer = self._collect(self._dialer)
+                self._dialer = self._process_events(self._dialer)
         return False
 
     def _step(self, engine: Any, address: tuple[str, int]) -> None:
@@ -120,7 +120,7 @@ class _SelfTest:
             other = self._acceptor if engine is self._dialer else self._dialer
             other.receive_datagram(data, address, self._now)
 
-    def _collect(self, engine: Any) -> Any:
+    def _process_events(self, engine: Any) -> Any:
         """Process one side's events and return its current engine."""
         while (event := engine.next_event()) is not None:
             if isinstance(event, StreamDataReceived):

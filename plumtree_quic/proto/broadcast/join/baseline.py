@@ -52,7 +52,7 @@ class JoinBaseline:
     _puller: Puller
     _pull: Callable[[TreeLink, float, list[Effect]], None]
     _counters: Counters
-    set_at: float = attrs.field(default=-inf, init=False)
+    established_at: float = attrs.field(default=-inf, init=False)
     _first_sync: FirstSync = attrs.field(factory=FirstSync, init=False)
     # Whether the application requested history, and until when subscriptions wait for it.
     _history_requested: bool = attrs.field(default=False, init=False)
@@ -75,9 +75,9 @@ class JoinBaseline:
         self._sync.link_up(peer, now, supports_cutoff=supports_cutoff)
         self._puller.link_up(peer)
         if self._first_sync.is_done:
-            self._sync.start_first_sync(peer, now, effects, joins=False)
+            self._sync.start_first_sync(peer, now, effects, is_joining=False)
         elif self._first_sync.link_up(peer, now):
-            self._sync.start_first_sync(peer, now, effects, joins=True)
+            self._sync.start_first_sync(peer, now, effects, is_joining=True)
 
     def link_down(self, peer: NodeId, now: float, effects: list[Effect], *, joined: bool) -> None:
         """Handle a closed link. `joined` is true once some member has admitted this node."""
@@ -124,7 +124,7 @@ class JoinBaseline:
             # set.
             effects.append(BaselineSet())
             for other in self._first_sync.on_joiner(peer, self._links.by_peer, now):
-                self._sync.start_first_sync(other, now, effects, joins=True)
+                self._sync.start_first_sync(other, now, effects, is_joining=True)
         if frame.is_joining:
             self._sync.on_peer_restarted(peer, self.recovery.on_returned(peer, now))
         elif (synced_until := self.recovery.on_returned_elsewhere(peer, now)) is not None:
@@ -179,7 +179,7 @@ class JoinBaseline:
 
         `from_member` is true if an established member supplied the baseline.
         """
-        self.set_at = now
+        self.established_at = now
         self._sync.has_baseline = True
         baseline_pages, buffered = self._first_sync.finish(from_member=from_member)
         for page in baseline_pages:
@@ -217,7 +217,7 @@ class JoinBaseline:
                 # past this peer's newest message, it includes messages not yet sent.
                 end = entry.held[-1][1] + MAX_AHEAD_IDS
                 if stream.baseline.highest > end:
-                    self._retract(stream, end + 1, stream.baseline.highest, effects)
+                    self._remove_from_baseline(stream, end + 1, stream.baseline.highest, effects)
             self._puller.add(link.peer, entry, now)
         self._pull(link, now, effects)
 
@@ -229,7 +229,7 @@ class JoinBaseline:
             stream = self._streams.by_key.get((entry.origin, entry.epoch))
             for span in entry.held:
                 if stream is not None and len(stream.seen) < MAX_GAPS:
-                    self._retract(stream, *span, effects)
+                    self._remove_from_baseline(stream, *span, effects)
         self._sync.schedule(link.peer, now, 0.0)
 
     def was_supplied_by(self, stream: Stream, peer: NodeId, first: int, last: int) -> bool:
@@ -250,10 +250,12 @@ class JoinBaseline:
             end = min(span[0] - 1, start + budget - 1)
             if start <= end and len(stream.seen) < MAX_GAPS:
                 budget -= end - start + 1
-                self._retract(stream, start, end, effects)
+                self._remove_from_baseline(stream, start, end, effects)
             start = span[1] + 1
 
-    def _retract(self, stream: Stream, first: int, last: int, effects: list[Effect]) -> None:
+    def _remove_from_baseline(
+        self, stream: Stream, first: int, last: int, effects: list[Effect]
+    ) -> None:
         """Mark the baseline messages in a range as unseen again."""
         for span in stream.baseline.within(first, last):
             stream.seen.remove(*span)
@@ -275,7 +277,7 @@ class JoinBaseline:
             if stream.baseline:
                 for span in stream.baseline.ranges():
                     stream.history.add(*span)
-                self._retract(stream, 1, stream.baseline.highest, effects)
+                self._remove_from_baseline(stream, 1, stream.baseline.highest, effects)
         for peer in self._links.by_peer:
             self._sync.schedule(peer, now, 0.0)
 

@@ -35,20 +35,20 @@ class RestartRecovery:
     ttl_s: float
     detection_s: float
     # Ordered from the oldest outage to the newest.
-    _by_peer: dict[NodeId, _Outage] = attrs.field(factory=dict)
+    _outages: dict[NodeId, _Outage] = attrs.field(factory=dict)
     # The last two members to start, and when this node learned of each. Two are enough to find the
     # latest one other than a given peer.
-    _started: dict[NodeId, float] = attrs.field(factory=dict)
+    _started_at: dict[NodeId, float] = attrs.field(factory=dict)
     # When each recently restarted peer returned.
     _returned_at: dict[NodeId, float] = attrs.field(factory=dict)
 
     def has_outage(self, peer: NodeId) -> bool:
         """Return whether `peer` stopped recently."""
-        return peer in self._by_peer
+        return peer in self._outages
 
     def synced_until(self, peer: NodeId) -> float:
         """Return the time up to which the stopped `peer` had all messages, or inf if unknown."""
-        outage = self._by_peer.get(peer)
+        outage = self._outages.get(peer)
         return inf if outage is None else outage.synced_until
 
     def on_stopped(self, peer: NodeId, synced_until: float, now: float) -> None:
@@ -57,20 +57,20 @@ class RestartRecovery:
 
     def on_failed(self, peer: NodeId, now: float) -> None:
         """Record that `peer` failed without notice, estimating the time if it is not yet known."""
-        outage = self._by_peer.get(peer)
+        outage = self._outages.get(peer)
         if outage is None or self._is_expired(outage, now):
             self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
 
     def on_started(self, peer: NodeId, now: float) -> None:
         """Record that `peer` joined or restarted, and so knows nothing of earlier outages."""
-        self._started.pop(peer, None)
-        self._started[peer] = now
-        if len(self._started) > 2:
-            del self._started[next(iter(self._started))]
+        self._started_at.pop(peer, None)
+        self._started_at[peer] = now
+        if len(self._started_at) > 2:
+            del self._started_at[next(iter(self._started_at))]
 
     def on_returned(self, peer: NodeId, now: float) -> float | None:
         """End the outage of `peer`, and return its `synced_until` if known."""
-        outage = self._by_peer.pop(peer, None)
+        outage = self._outages.pop(peer, None)
         if outage is None or self._is_expired(outage, now):
             return None
         self._returned_at = {**self._recently_returned(now), peer: now}
@@ -78,7 +78,7 @@ class RestartRecovery:
 
     def recovering_peers(self, now: float) -> list[NodeId]:
         """Return the peers that may be missing messages: those offline or recently restarted."""
-        outages = self._by_peer.items()
+        outages = self._outages.items()
         offline = [peer for peer, outage in outages if not self._is_expired(outage, now)]
         return [*offline, *self._recently_returned(now)]
 
@@ -92,20 +92,22 @@ class RestartRecovery:
         `synced_until` is not an estimate and some member started during the outage. That member
         does not know of the outage, and may be the one that supplied the baseline.
         """
-        outage = self._by_peer.get(peer)
+        outage = self._outages.get(peer)
         synced_until = self.on_returned(peer, now)
         if outage is None or synced_until is None or outage.is_estimate:
             return None
-        start_times = [started_at for member, started_at in self._started.items() if member != peer]
+        start_times = [
+            started_at for member, started_at in self._started_at.items() if member != peer
+        ]
         return synced_until if max(start_times, default=-inf) >= synced_until else None
 
     def _add(self, peer: NodeId, outage: _Outage, now: float) -> None:
-        self._by_peer.pop(peer, None)
-        self._by_peer[peer] = outage
-        while (oldest := next(iter(self._by_peer))) != peer:
-            if not self._is_expired(self._by_peer[oldest], now):
+        self._outages.pop(peer, None)
+        self._outages[peer] = outage
+        while (oldest := next(iter(self._outages))) != peer:
+            if not self._is_expired(self._outages[oldest], now):
                 break
-            del self._by_peer[oldest]
+            del self._outages[oldest]
 
     def _is_expired(self, outage: _Outage, now: float) -> bool:
         return outage.synced_until + self.ttl_s <= now

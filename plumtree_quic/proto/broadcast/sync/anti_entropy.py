@@ -102,12 +102,12 @@ class _SyncLink:
     requested_at: float = -inf
     backoff_s: float = SYNC_DELAY_S
     made_progress: bool = False
-    request_reverse: bool = False
+    wants_peer_hashes: bool = False
     first_sync_started: bool = False
     reply_round: int = 0
     buckets: list[int] = attrs.field(factory=list)
     cursor: StreamKey | None = None
-    include_past: bool = False
+    include_seen_only: bool = False
     is_replying: bool = False
     next_page_at: float = -inf
     compared_at: float = -inf
@@ -165,18 +165,18 @@ class AntiEntropy:
         self._deferred.pop(peer, None)
 
     def start_first_sync(
-        self, peer: NodeId, now: float, effects: list[Effect], *, joins: bool
+        self, peer: NodeId, now: float, effects: list[Effect], *, is_joining: bool
     ) -> None:
         """Send a link's first request, once. Set `is_joining` if this node needs a baseline."""
         link = self._links[peer]
         if not link.first_sync_started:
             link.first_sync_started = True
-            self._send_hashes(link, now, effects, joins=joins)
+            self._send_hashes(link, now, effects, is_joining=is_joining)
 
     def start_first_syncs(self, now: float, effects: list[Effect]) -> None:
         """Send the first request on every link that has not had one."""
         for peer in self._links:
-            self.start_first_sync(peer, now, effects, joins=False)
+            self.start_first_sync(peer, now, effects, is_joining=False)
 
     def on_digest_complete(self, peer: NodeId) -> None:
         """Record that `peer` has sent the last page of a digest."""
@@ -252,7 +252,7 @@ class AntiEntropy:
         if frame.wants_reply and differing:
             self._send_hashes(link, now, effects)
         link.reply_round = frame.round
-        link.buckets, link.cursor, link.include_past = differing, None, frame.is_joining
+        link.buckets, link.cursor, link.include_seen_only = differing, None, frame.is_joining
         if frame.is_joining:
             link.joined_at = now
             if not differing and not self.has_baseline:
@@ -276,7 +276,7 @@ class AntiEntropy:
             if link.is_replying:
                 self._replying[peer] = None
             elif link.synced_until < inf:
-                link.synced_until, link.request_reverse = inf, True
+                link.synced_until, link.wants_peer_hashes = inf, True
                 self.schedule(peer, now, 0.0)
 
     def _send_page(self, link: _SyncLink, effects: list[Effect]) -> int:
@@ -338,7 +338,7 @@ class AntiEntropy:
         start = (link.reply_round - 1) % parts * MAX_DIGEST_RANGES_PER_ENTRY
         listed = offered[start : start + MAX_DIGEST_RANGES_PER_ENTRY]
         entry = DigestEntry(key[0], key[1], tuple(listed)) if listed else None
-        if not link.include_past:
+        if not link.include_seen_only:
             return entry, None
         # `history` is older than this node's join, and so also older than the peer's.
         known = Intervals.of(stream.seen.ranges() + stream.history.ranges())
@@ -376,20 +376,20 @@ class AntiEntropy:
         now: float,
         effects: list[Effect],
         *,
-        answer: bool = False,
-        joins: bool = False,
+        wants_reply: bool = False,
+        is_joining: bool = False,
     ) -> None:
         link.round = link.round % MAX_DIGEST_ROUND + 1
         link.requested_at = now
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
-        if link.supports_cutoff and not joins:
+        if link.supports_cutoff and not is_joining:
             # A peer with a shorter retention may have expired more origins, so use its cutoff,
             # advanced by the elapsed time, if that is later than ours.
             elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
             oldest_ms = max(self.oldest_ms, floor_to_minute(link.oldest_ms + elapsed_ms))
         hashes = self._hashes.encode(oldest_ms)
-        frame = DigestHashes(hashes, link.round, answer, joins, oldest_ms)
+        frame = DigestHashes(hashes, link.round, wants_reply, is_joining, oldest_ms)
         effects.append(Send(link.peer, frame))
 
     def _start_scheduled(self, now: float, delay_s: float, effects: list[Effect]) -> None:
@@ -404,8 +404,8 @@ class AntiEntropy:
             factor = 1 if link.made_progress else 2
             link.backoff_s = min(MAX_SYNC_DELAY_S, factor * link.backoff_s)
             link.made_progress = False
-            self._send_hashes(link, now, effects, answer=link.request_reverse)
-            link.request_reverse = False
+            self._send_hashes(link, now, effects, wants_reply=link.wants_peer_hashes)
+            link.wants_peer_hashes = False
 
     def _schedule_periodic(self, now: float) -> None:
         if self._config.enabled:
@@ -454,7 +454,7 @@ class AntiEntropy:
             self._schedule_periodic(now)
             if self._links:
                 link = self._rng.choice(list(self._links.values()))
-                self._send_hashes(link, now, effects, answer=True)
+                self._send_hashes(link, now, effects, wants_reply=True)
 
 
 def _subtract(ranges: list[Range], others: list[Range]) -> list[Range]:

@@ -20,7 +20,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 _HASH_KEY = b"plumtree-quic/1 stream rows"
 # Hashes are cached for this many `oldest_ms` cutoffs (see `SeenHashes`), which can differ by peer.
 MAX_CUTOFFS = 16
-_EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
+_EMPTY_BUCKET_HASH = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 
 
 class _Origin(Protocol):
@@ -93,7 +93,7 @@ class SeenHashes:
 
     def _hash_bucket(self, bucket: int, oldest_ms: int) -> bytes:
         if not self._buckets[bucket]:
-            return _EMPTY
+            return _EMPTY_BUCKET_HASH
         digest = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
         for key in self.streams_in_bucket(bucket, None, oldest_ms):
             ranges = self._streams[key].seen.ranges()

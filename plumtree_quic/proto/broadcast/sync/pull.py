@@ -222,7 +222,7 @@ class Puller:
         ranges = [span for span in entry.held if stream is None or not stream.seen.covers(*span)]
         if state is not None and state.gone:
             ranges = [span for span in ranges if not state.gone.covers(*span)]
-        received_at = self._drop(link, key)
+        received_at = self._drop_stream_backlog(link, key)
         capacity = MAX_BACKLOG_RANGES - link.backlog_ranges
         if capacity < len(ranges):
             link.truncated = True
@@ -232,7 +232,7 @@ class Puller:
             link.backlog[key] = (ranges, now if received_at is None else received_at)
             link.backlog_ranges += len(ranges)
 
-    def _drop(self, link: _PullLink, key: StreamKey) -> float | None:
+    def _drop_stream_backlog(self, link: _PullLink, key: StreamKey) -> float | None:
         ranges, received_at = link.backlog.pop(key, ([], None))
         link.backlog_ranges -= len(ranges)
         return received_at
@@ -292,7 +292,7 @@ class Puller:
             key = next(iter(link.backlog))
             ranges, received_at = link.backlog[key]
             remaining: list[Range] = []
-            for span in self._unseen(link, key, ranges):
+            for span in self._requestable_ranges(link, key, ranges):
                 if range_budget <= 0 or id_budget <= 0:
                     remaining.append(span)
                     continue
@@ -310,7 +310,9 @@ class Puller:
                 del link.backlog[key]
         return requests, id_budget
 
-    def _unseen(self, link: _PullLink, key: StreamKey, ranges: list[Range]) -> list[Range]:
+    def _requestable_ranges(
+        self, link: _PullLink, key: StreamKey, ranges: list[Range]
+    ) -> list[Range]:
         """Return the parts of `ranges` that are unseen, still held and within MAX_AHEAD_IDS."""
         stream, state = self._streams.get(key), link.entries.get(key)
         end = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
@@ -384,7 +386,7 @@ class Puller:
                 self._drop_backlog(link, now)
         elif self._entry_state(link, key).backoff.record_failure(now, debounce_s):
             self._counters.rows_disbelieved += 1
-            self._drop(link, key)
+            self._drop_stream_backlog(link, key)
             self._missing.discard_digest(peer, now, key)
 
     def _drop_backlog(self, link: _PullLink, now: float) -> None:

@@ -26,7 +26,7 @@ def test_members_that_never_return_are_evicted():
     recovery = RestartRecovery(30.0, 4.0)
     for number in range(100):
         recovery.on_stopped(node(str(number)), synced_until=number, now=number)
-    assert len(recovery._by_peer) <= 31
+    assert len(recovery._outages) <= 31
 
 
 def join_after_ten_messages(peer, *, ended_at=None):
