@@ -220,7 +220,7 @@ NOT_A_CERTIFICATE = {  # name: (file contents, phrases that the error message mu
     "a CSR, DER": (make_csr(A.key).public_bytes(Encoding.DER), "signing request", "have your"),
     "the key": (A.key_pem, "a private key but no certificate", "swapped"),
     "the key, DER": (KEYS["PKCS#8, DER"](A.key), "a private key but no certificate", "swapped"),
-    "a public key": (public(A.key), "a public key but no certificate", "belong"),
+    "a public key": (public(A.key), "a public key but no certificate", "use the matching"),
     "a CRL": (make_crl().public_bytes(Encoding.PEM), "a CRL", "crl_path"),
     "a Java keystore": (b"\xfe\xed\xfe\xed\0\0\0\x02" + bytes(99), "Java", "keytool"),
     "a web page": (b"\n<!DOCTYPE html><p>404", "a web page", "right URL"),
