@@ -354,13 +354,13 @@ async def test_shutdown_waits_for_the_handler_that_spawned_it():
         await stopping[0]
 
 
-@in_virtual_time
 async def test_shutdown_waits_for_the_thread_that_spawned_it():
+    """Runs in real time, because the virtual clock does not wait for a thread that has a task."""
     loop, published = asyncio.get_running_loop(), []
 
     def stop(_):
         asyncio.run_coroutine_threadsafe(directly(shop), loop)
-        time.sleep(0.3)
+        time.sleep(0.1)
         published.append(shop.blocking.broadcast(b""))
 
     async with pair() as (_, office, shop):
