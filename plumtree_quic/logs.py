@@ -30,9 +30,9 @@ __all__ = [
     "log_uncaught",
 ]
 
-# The maximum number of lines per event type in each window, in total and per peer. The values are
-# estimates: starting a 100-node cluster stays below them, and they limit an endlessly repeating
-# event to 50 MB a day, at 300 bytes per line.
+# The maximum number of lines per event type in each window, in total and per peer. Not tuned:
+# starting a 100-node cluster stays below these limits, and they cap an endlessly repeating event at
+# 50 MB a day, assuming 300 bytes per line.
 MAX_LINES = 120
 MAX_LINES_PER_PEER = 10
 WINDOW_S = 60.0
@@ -76,9 +76,9 @@ class TextLines(logging.Formatter):
         return _escape(text)
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line and its traceback, which is indented and escaped: it may quote a peer."""
-        first, *rest = super().format(record).split("\n")
-        return "\n".join((first, *(f"  {_escape(line)}" for line in rest)))
+        """Return the line and its indented traceback, both escaped: they may contain peer input."""
+        first_line, *traceback_lines = super().format(record).split("\n")
+        return "\n".join((first_line, *(f"  {_escape(line)}" for line in traceback_lines)))
 
 
 class LogLines(TextLines):
@@ -138,10 +138,10 @@ class _Window:
 class Limit(logging.Filter):
     """Rate-limits log records by event type.
 
-    In each window of WINDOW_S seconds, it lets through at most MAX_LINES records per event, and at
-    most MAX_LINES_PER_PEER of those for any one peer. The next record that it lets through has the
-    number of dropped records in its `suppressed` attribute. Records without an event are grouped by
-    source line.
+    In each window of WINDOW_S seconds, at most MAX_LINES records pass per event type, and at most
+    MAX_LINES_PER_PEER of those for any one peer. The next record of that type to pass carries the
+    number of dropped records in its `suppressed` attribute. Records without an `event` attribute
+    are grouped by the source line that logged them.
 
     Args:
         clock: returns monotonic time in seconds.
@@ -154,9 +154,9 @@ class Limit(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log this record."""
-        kind = getattr(record, "event", f"{record.pathname}:{record.lineno}")
+        event_type = getattr(record, "event", f"{record.pathname}:{record.lineno}")
         now = self._clock()
-        window = self._windows.setdefault(kind, _Window(now + WINDOW_S))
+        window = self._windows.setdefault(event_type, _Window(now + WINDOW_S))
         if now >= window.ends_at:
             window.ends_at = now + WINDOW_S
             window.logged = 0
@@ -179,7 +179,7 @@ def _format_time(record: logging.LogRecord) -> str:
 
 
 def _event_name(record: logging.LogRecord) -> str:
-    """Return the record's event name, or its logger name if it comes from another package."""
+    """Return the record's event name, or its logger name if it has none (other packages)."""
     return str(getattr(record, "event", record.name))
 
 

@@ -1,8 +1,8 @@
 """Frame types of the node-to-node protocol. `wire` encodes and decodes them.
 
-A link is one mutually authenticated QUIC connection between two nodes. The peer's certificate
-identifies it, so **no frame has a sender field**. Each side opens one unidirectional stream per
-lane (priority class) and keeps it open for the lifetime of the link::
+A link is one mutually authenticated QUIC connection between two nodes. The certificate identifies
+the peer, so **no frame has a sender field**. Each side opens one unidirectional stream per lane
+(priority class) and keeps it open for the lifetime of the link::
 
     dialer                                    acceptor
       | ---- TLS 1.3, both certificates ------> |
@@ -10,10 +10,10 @@ lane (priority class) and keeps it open for the lifetime of the link::
       | <---- control: Hello ------------------ |   the link is up for the dialer
       | <==== lanes, DATAGRAM frames =========> |
 
-In wire version 1.1, the acceptor sends its Hello first.
+In wire version 1.1, the order is reversed: the acceptor sends its Hello first.
 
 Broadcast (Plumtree, Leitao et al. 2007) has one tree per publishing node, called the origin. A
-bundle is a batch of one origin's messages::
+bundle is a batch of one origin's messages, and `hop` is its hop count::
 
     A --- Gossip(bundle, hop) ---> B            eager push along the tree
     A --- IHave(first..last, hop) -> C          lazy push on all other links, batched
@@ -21,18 +21,18 @@ bundle is a batch of one origin's messages::
     A --- Repair(bundle, hop) -----> C          the retransmission, on the sync lane
     C --- Prune(origin) -----------> B          B sent a duplicate and must stop pushing
     A --- Chunk(bundle, hop) ------> B          part of a large message, at lowest priority
-    A --- DigestHashes ------------> B          anti-entropy: 256 hashes of what A has seen
-    B --- Digest(entries) ---------> A          what B holds in the buckets that differ
+    A --- DigestHashes ------------> B          anti-entropy: 256 hashes of the messages A has seen
+    B --- Digest(entries) ---------> A          B's messages in the hash buckets that differ
 
 Membership (SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018)::
 
     A ~~~ Ping(nonce, updates) ~~~~~~~~~~> B    a DATAGRAM, sent only on an idle link
     A <~~ Ack(nonce, updates) ~~~~~~~~~~~~ B
-    A --- StateUpdates(suspect B) -------> all  no ack from B; its neighbors probe it too
-    B --- StateUpdates(alive B, inc+1) --> all  B refutes
+    A --- StateUpdates(suspect B) -------> all  no ack from B; B's neighbors probe it too
+    B --- StateUpdates(alive B, inc+1) --> all  B refutes with a higher incarnation
 
 Bundles, state updates and member records are signed, and carry a 16-byte ID of the signer's
-certificate. A receiver that lacks the certificate requests it from the peer that sent the frame::
+certificate. A receiver that lacks that certificate requests it from the peer that sent the frame::
 
     A --- Gossip(bundle) --------> B            signed with a certificate unknown to B
     B --- CertificatesRequest ---> A            B buffers the bundle
@@ -154,4 +154,4 @@ MIN_VERSION: dict[type | DirectKind, tuple[int, int]] = {
     DirectKind.REFUSAL: (1, 2),
     Piece: (1, 2),
 }
-"""The minimum wire version of each frame type and `DirectKind` added after 1.1."""
+"""The minimum wire version of each frame type and `DirectKind` that version 1.1 lacks."""

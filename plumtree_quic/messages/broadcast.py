@@ -1,6 +1,6 @@
 """Frames of Plumtree, anti-entropy and end-to-end flow control.
 
-The origin is the node that published a message, and the epoch identifies one run of that node.
+The origin is the node that published a message, and the epoch is that node's start time.
 """
 
 from enum import IntEnum
@@ -27,14 +27,14 @@ class GraftEntry:
 
 @attrs.frozen
 class Graft:
-    """Requests messages that were announced but never arrived, from one or more origins."""
+    """Requests messages, from one or more origins, that were announced but never arrived."""
 
     entries: tuple[GraftEntry, ...]
 
 
 @attrs.frozen
 class Prune:
-    """Asks the receiver to stop eager push for these origins. Affects this direction only."""
+    """Asks the receiver to stop eager push for these origins. The other direction is unaffected."""
 
     origins: tuple[MemberKey, ...]
 
@@ -52,7 +52,7 @@ class GraftRefusedReason(IntEnum):
 
 @attrs.frozen
 class GraftRefused:
-    """Refuses all or part of a graft. The receiver tries another peer that sent an IHave."""
+    """Refuses all or part of a graft. The requester then tries another peer that sent an IHave."""
 
     origin: MemberKey
     epoch: int
@@ -62,13 +62,13 @@ class GraftRefused:
 
 @attrs.frozen
 class CoverageQuery:
-    """Queries which members have received messages `seq` to `last` of (origin, epoch).
+    """Asks which members have received messages `seq` to `last` (the messages' coverage).
 
     The receiver forwards the query to its own neighbors and replies within `timeout_s` seconds.
 
     Attributes:
-        round: distinguishes repeated queries about the same message.
-        all_links: forward on all links, not only to the eager peers for this origin.
+        round: a counter that distinguishes repeated queries about the same messages.
+        all_links: whether to forward on all links, not only to the eager peers for this origin.
         start_seq: if nonzero, the range starts here instead of at `seq`. Version 1.1 ignores it.
     """
 
@@ -89,7 +89,7 @@ class CoverageQuery:
 
 @attrs.frozen
 class CoverageReply:
-    """The reply to a CoverageQuery: the members known to have the message.
+    """The reply to a CoverageQuery: the members known to have the queried messages.
 
     The reply is unsigned, so a malicious relay can list any member.
 
@@ -111,11 +111,10 @@ class Behind:
     """Lists the lagging members that the origin has stopped waiting for. Since version 1.2.
 
     Those members have missed messages up to `seq`, and each notifies its application. The frame is
-    unsigned. Every receiver forwards it once, both to the listed members and down the origin's
-    tree.
+    unsigned. Every receiver forwards it once, to the listed members and down the origin's tree.
 
     Attributes:
-        round: distinguishes notices from the same origin.
+        round: a counter that distinguishes successive Behind frames from the same origin.
         keys: the concatenated 8-byte prefixes of the members' keys.
     """
 
@@ -128,7 +127,7 @@ class Behind:
 
 @attrs.frozen
 class Announcement:
-    """Announces that the sender has messages `first` to `last`, which took `hop` hops to arrive."""
+    """Announces that the sender has messages `first` to `last`, and their hop count (`hop`)."""
 
     origin: MemberKey
     epoch: int
@@ -146,10 +145,10 @@ class IHave:
 
 @attrs.frozen
 class Gossip:
-    """Eager push of a bundle down the origin's tree. `hop` counts links, including this one.
+    """Eager push of a bundle down the origin's tree. `hop` is the hop count, including this link.
 
     The receiver delivers the first copy and forwards it with hop + 1. A duplicate triggers a Prune,
-    unless it comes from the receiver's parent.
+    unless it comes from the receiver's parent in the tree.
     """
 
     hop: int
@@ -177,7 +176,7 @@ class Repair:
 
 BUCKETS = 256
 HASH_BYTES = 8
-"""Anti-entropy and push-pull compare BUCKETS hashes of HASH_BYTES bytes each."""
+"""Anti-entropy and membership push-pull compare BUCKETS hashes of HASH_BYTES bytes each."""
 
 MAX_DIGEST_ROUND = 31
 """Anti-entropy rounds on a link are numbered from 1 to this value, then wrap around."""
@@ -188,16 +187,16 @@ class DigestHashes:
     """Starts anti-entropy: hashes of the messages the sender has **seen**, bucketed by origin.
 
     Sent on every new link and periodically afterward. The receiver replies with a Digest of the
-    buckets that differ, or with an empty Digest if none do. This frame is sent on the graft lane,
-    so the reply also tells a version 1.1 node that its earlier grafts have been processed.
+    buckets that differ, or with an empty Digest if none do. This frame shares the graft lane, which
+    is ordered, so the reply also tells a version 1.1 sender that its earlier grafts were processed.
 
     Attributes:
-        round: echoed in the reply.
+        round: numbers this exchange on the link. Echoed in the reply.
         wants_reply: asks the receiver to send its own hashes back if they differ.
         is_joining: the sender has just joined. It also needs the ranges that the receiver has seen
             but no longer holds, so that it knows which messages predate its join.
-        oldest_ms: if nonzero, a cutoff time. One side rejects messages signed before it, so origins
-            with no newer messages are left out. Since version 1.2.
+        oldest_ms: if nonzero, a cutoff time. At least one of the two nodes rejects messages signed
+            earlier, so both omit origins with no newer messages. Since version 1.2.
     """
 
     hashes: bytes
@@ -209,7 +208,7 @@ class DigestHashes:
 
 @attrs.frozen
 class DigestEntry:
-    """The ascending, disjoint ranges of (origin, epoch) that the sender can retransmit."""
+    """`held` lists the ascending, disjoint message ranges that the sender can retransmit."""
 
     origin: MemberKey
     epoch: int

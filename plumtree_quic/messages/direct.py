@@ -19,9 +19,9 @@ class DirectKind(IntEnum):
     CANCEL = 5
     """Cancels the CALL with this `seq`. Since version 1.2."""
     REFUSAL = 6
-    """Rejects a CALL or REQUEST before its handler ran, with a `RejectReason`. Since 1.2."""
+    """Rejects a CALL or REQUEST before its handler runs, with a `RejectReason`. Since 1.2."""
     LARGE_CALL = 7
-    """A CALL that carries only the size of its payload.
+    """Announces a large CALL. The frame carries the payload's size instead of the payload.
 
     The receiver requests the pieces when it has capacity. Kinds 7 to 10 require `Feature.PIECES`.
     """
@@ -56,7 +56,7 @@ class RejectReason(IntEnum):
 class Direct:
     """A point-to-point message, request or reply.
 
-    Each direction has its own `seq` counter. Replies and CANCEL carry the `seq` of the request.
+    Each side numbers its own messages with `seq`. A reply or CANCEL carries the request's `seq`.
     """
 
     kind: DirectKind

@@ -26,7 +26,7 @@ class Feature(IntFlag):
     """Feature flags advertised in Hello. Unknown bits are ignored."""
 
     UNSIGNED = 1
-    """The node neither signs nor verifies. Both ends of a link must agree on this."""
+    """Message signing and verification are off. Both ends of a link must have the same setting."""
     PIECES = 2
     """The node accepts large calls and replies, sent as `Piece` frames. Since version 1.2."""
     AUTHORIZATION = 8
@@ -39,7 +39,7 @@ class Feature(IntFlag):
 class Versions:
     """The wire versions that a node supports.
 
-    Major versions are consecutive from `lowest`. `minors` holds the highest minor version of each.
+    Major versions count up from `lowest`. `minors[i]` is the highest minor of major `lowest + i`.
     """
 
     lowest: int
@@ -47,17 +47,17 @@ class Versions:
 
     def common(self, other: "Versions") -> tuple[int, int] | None:
         """Return the highest common major version, with the older of the two minor versions."""
-        highest = min(self.lowest + len(self.minors), other.lowest + len(other.minors)) - 1
-        if highest < max(self.lowest, other.lowest):
+        major = min(self.lowest + len(self.minors), other.lowest + len(other.minors)) - 1
+        if major < max(self.lowest, other.lowest):
             return None
-        return highest, min(side.minors[highest - side.lowest] for side in (self, other))
+        return major, min(side.minors[major - side.lowest] for side in (self, other))
 
     def __str__(self) -> str:
-        """Return "1.0", or "1.4 to 3.0" for several major versions."""
-        first = f"{self.lowest}.{self.minors[0]}"
+        """Return a version such as "1.0", or a range such as "1.4 to 3.0"."""
+        lowest_version = f"{self.lowest}.{self.minors[0]}"
         if len(self.minors) == 1:
-            return first
-        return f"{first} to {self.lowest + len(self.minors) - 1}.{self.minors[-1]}"
+            return lowest_version
+        return f"{lowest_version} to {self.lowest + len(self.minors) - 1}.{self.minors[-1]}"
 
 
 @attrs.frozen
@@ -73,10 +73,10 @@ class Hello:
         record: the sender's signed description of itself.
         max_datagram_bytes: the largest UDP payload that the sender accepts.
         link_id: 16 random bytes that identify this link.
-        replaces: the `link_id` of an older link between the same nodes, or empty.
+        replaces: the `link_id` of the older link that this link replaces, or empty.
         wanted: whether the sender has chosen the receiver as a neighbor.
-        receiver_record: the sender's latest copy of the receiver's record. It tells a node that has
-            lost its state which epochs (start times) it has already used.
+        receiver_record: the sender's latest copy of the receiver's record. If the receiver has lost
+            its state, this tells it which epochs (start times) it has already used.
     """
 
     major: int
@@ -101,8 +101,8 @@ class Hello:
 class Credit:
     """Flow-control credit: the total bytes that the sender has consumed on each lane.
 
-    The peer may send up to one window beyond each of these totals. The window is `lane_window`, or
-    136 KiB on the GRAFT and IHAVE lanes.
+    The peer may send up to one window beyond each of these totals. The window is 136 KiB on the
+    GRAFT and IHAVE lanes, and the `lane_window` setting on the others.
     """
 
     consumed: tuple[tuple[Lane, int], ...]
@@ -125,10 +125,10 @@ class Goodbye:
 
 @attrs.frozen
 class CertificatesRequest:
-    """Requests the signers' certificates for objects that the receiver has forwarded.
+    """Requests the signers' certificates for signed objects that the peer has forwarded.
 
-    The receiver needed those certificates to verify the objects, and replies with the ones that are
-    still in its cache. `key_ids` holds up to 64 certificate IDs of 16 bytes each.
+    The peer verified those objects itself, so it had the certificates, and replies with those that
+    it still has cached. `key_ids` holds up to 64 certificate IDs of 16 bytes each.
     """
 
     key_ids: tuple[bytes, ...]
@@ -138,7 +138,7 @@ class CertificatesRequest:
 class Certificates:
     """The requested certificate chains, DER-encoded, leaf first.
 
-    The receiver validates each chain as it would a peer's, and ignores unsolicited ones.
+    The receiver validates each chain as it would in a handshake, and ignores unsolicited chains.
     """
 
     chains: tuple[tuple[bytes, ...], ...]

@@ -35,9 +35,9 @@ class MemberEntry:
 
 @attrs.frozen
 class MemberEntries:
-    """The sender's entries in `buckets`. The receiver fetches newer ones with RecordsRequest.
+    """The sender's entries in `buckets`. If `wants_reply` is set, the receiver sends its own too.
 
-    If `wants_reply` is set, the receiver replies with its own entries for these buckets.
+    For entries that are newer than its own, the receiver fetches the records with RecordsRequest.
     """
 
     buckets: tuple[int, ...]
@@ -56,8 +56,8 @@ class RecordsRequest:
 class Records:
     """The requested records and state updates. The receiver verifies each one before use.
 
-    A node that is too busy to keep the link sets `busy_addresses` to redirect the peer. These are
-    the addresses of other members to try instead.
+    A node that is too busy to keep the link redirects the peer: `busy_addresses` then lists the
+    addresses of other members to try instead.
     """
 
     records: tuple[Record, ...]
@@ -69,8 +69,8 @@ class Records:
 class Ping:
     """A SWIM probe with piggybacked `updates`.
 
-    The receiver replies immediately with an Ack that echoes the 8-byte `nonce`. If it has no
-    updates to piggyback, it relies on the QUIC acknowledgment instead.
+    The receiver replies immediately with an Ack that echoes the 8-byte `nonce`. If that Ack would
+    carry no updates, the receiver sends only an immediate QUIC acknowledgment instead.
     """
 
     nonce: bytes

@@ -36,7 +36,7 @@ class SignatureAlgorithm(IntEnum):
 class MemberState(IntEnum):
     """The SWIM state of a member."""
 
-    # DEAD is a local decision and is never sent in a StateUpdate.
+    # DEAD is each node's local decision, and is never sent in a StateUpdate.
     ALIVE = 0
     SUSPECT = 1
     DEAD = 2
@@ -47,13 +47,14 @@ class MemberState(IntEnum):
 class Record:
     """A member's signed description of itself, which expires at `valid_until`.
 
-    Receivers keep the newest record by (epoch, incarnation) and dial `addresses` when the overlay
-    needs a link. They forward `raw` unchanged, so unknown fields survive.
+    Receivers keep the newest record by (epoch, incarnation), and dial `addresses` when they need a
+    link to the member. They forward `raw`, the wire encoding, unchanged, so unknown fields survive.
 
     Attributes:
-        minor: the member's highest minor version of wire version 1. Absent before 1.2.
+        minor: the member's highest supported wire version is 1.`minor`. Not sent before 1.2.
         handlers: the names of the member's RPC handlers.
         meta: application metadata.
+        chain, key_id: the member's certificate chain, and the ID of its certificate.
         signed_span: the (start, end) offsets of the signed bytes within `raw`.
         policy_digest: a hash of the policy and CRLs that the member claims to use, or empty.
     """
@@ -103,10 +104,9 @@ class StateUpdate:
     """A signed claim about the state of member `target` at (epoch, incarnation).
 
     ALIVE and LEFT must be signed by the target. SUSPECT counts as one vote by the signer. A
-    receiver applies a new update and forwards `raw` to the peers it has not received it from.
+    receiver applies a new update and forwards its encoding, `raw`, to peers that did not send it.
 
-    `signer` is the signer's member key, derived from its certificate's identity and from
-    `instance`, its instance name.
+    `signer` is a member key, derived from the signer's certificate identity and `instance` name.
     """
 
     target: MemberKey
@@ -130,7 +130,7 @@ class StateUpdate:
 
 
 UNCHUNKED = (0, 1, 0)
-"""The value of `Extras.chunk` for a bundle that is not a chunk of a large message."""
+"""The `Extras.chunk` (index, count, message size) of a bundle that is not a chunk."""
 
 
 @attrs.frozen
@@ -151,8 +151,8 @@ NO_EXTRAS = Extras()
 class Bundle:
     """A signed batch of messages from one origin (publisher): the unit of push, caching and repair.
 
-    `raw` is the wire encoding, which relays forward unchanged. Its body starts at `body_offset` and
-    holds messages `first` to `last` of (origin, epoch). Only subscribers need to decode it.
+    `raw` is the wire encoding, which relays forward unchanged. The body starts at `body_offset` and
+    holds messages `first` to `last` of (origin, epoch). Only subscribers need to decode the body.
 
     Caches hold many small bundles for a long time. To save memory, derived values are properties
     and rarely used fields are in `extras`.
@@ -180,9 +180,9 @@ class Bundle:
 
     @property
     def previous(self) -> tuple[int, int] | None:
-        """The origin's previous (epoch, last sequence number), set in an epoch's first bundle.
+        """In an epoch's first bundle, the previous epoch and its last sequence number.
 
-        Ordered subscriptions use it to detect that the previous epoch is complete.
+        Ordered subscriptions use this to detect that the previous epoch is complete.
         """
         return self.extras.previous
 
@@ -198,7 +198,7 @@ class Bundle:
 
     @property
     def has_headers(self) -> bool:
-        """Whether any message has headers; `wire.headers_of` reads them from `raw`."""
+        """Whether any message has application headers, which `wire.headers_of` reads from `raw`."""
         return self.extras.has_headers
 
     @property
@@ -213,7 +213,7 @@ class Bundle:
 
     @property
     def chunk_bytes(self) -> int:
-        """The payload size of the whole message, or 0 if this bundle is not a chunk."""
+        """The payload size of the whole message (not of this chunk), or 0 if it is not chunked."""
         return self.extras.chunk[2]
 
     @property
@@ -272,10 +272,10 @@ MAX_PARTIALS_PER_NODE = 4
 
 
 def chunk_span(index: int, count: int, total: int) -> tuple[int, int] | None:
-    """Return the half-open byte range of chunk `index`, for `total` bytes in `count` chunks.
+    """Return the half-open byte range of chunk `index` when `total` bytes form `count` chunks.
 
     Return None if the split is invalid because the last chunk would be empty.
     """
-    size = -(-total // count)
-    start = index * size
-    return (start, min(start + size, total)) if (count - 1) * size < total else None
+    chunk_size = -(-total // count)
+    start = index * chunk_size
+    return (start, min(start + chunk_size, total)) if (count - 1) * chunk_size < total else None

@@ -1,8 +1,8 @@
 """MTU black hole recovery: replaces a link whose large packets no longer arrive.
 
 qh3, one of the QUIC implementations, cannot reduce the packet size of an existing link (a QUIC
-connection), so a second link is dialed with small packets. A stalled or unreachable peer looks the
-same as a black hole, so the original, stuck link is probed once more before it is closed.
+connection), so a replacement link is dialed with small packets. A stalled or unreachable peer looks
+like a black hole too, so the original ("stuck") link is probed once more before it is closed.
 """
 
 from collections.abc import Callable
@@ -37,8 +37,8 @@ class BlackHoleDetector:
         """Dial a replacement for `stuck` that uses small packets. `dial` is `Endpoint.dial`."""
         if now >= self._redial_at.get(stuck, now):
             self._redial_at[stuck] = now + REDIAL_INTERVAL_S
-            link = dial(stuck.address, stuck.peer, now, small_packets=True)
-            self._stuck_by_replacement[link] = stuck
+            replacement = dial(stuck.address, stuck.peer, now, small_packets=True)
+            self._stuck_by_replacement[replacement] = stuck
 
     def may_continue_setup(
         self, link: Link, close_link: Callable[[Link, int, str, float], None], now: float
@@ -46,9 +46,9 @@ class BlackHoleDetector:
         """Return whether a new link may continue its setup. Only replacements are held back.
 
         A replacement's handshake proves that the peer is reachable, so the stuck link is probed
-        once more. The caller must call this method again at `link.resume_hello_at`. If the probe is
-        still unacknowledged by then, the stuck link is closed with `close_link` and its queued data
-        is lost.
+        once more. The caller must call this method again at time `link.resume_hello_at`. If the
+        probe was acknowledged, the replacement is closed. Otherwise the stuck link is closed with
+        `close_link`, and its queued data is lost.
         """
         stuck = self._stuck_by_replacement.get(link)
         if stuck is None:

@@ -15,7 +15,7 @@ from plumtree_quic.net.settings import NetSettings
 class Connector:
     """Creates the links of one endpoint.
 
-    `make_policy` returns the handshake policy for an expected peer, or for any peer if given None.
+    `make_policy` takes the expected peer (None for any peer) and returns the handshake policy.
     """
 
     def __init__(
@@ -27,8 +27,8 @@ class Connector:
         self._settings, self._make_policy, self._delegate = settings, make_policy, delegate
         self._engine_settings = EngineSettings(
             idle_timeout_s=settings.idle_s,
-            # The QUIC stream window is 1.5 times our own credit window (`lane_window`). QUIC raises
-            # its limit only in steps of half a window, and must not block a sender that has credit.
+            # The QUIC stream window is 1.5 times our own credit window (`lane_window`): QUIC raises
+            # its limit only in half-window steps, and must not block a sender that has credit.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             connection_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             inspect_only=settings.inspect_only,
@@ -88,7 +88,7 @@ class Connector:
         rtt_s: float = 0.0,
         packet_bytes: int = 0,
     ) -> SelectEngine | None:
-        """Return the callback that selects the engine after the handshake, or None for aioquic.
+        """Return a callback that selects the engine after the handshake; None if it is aioquic.
 
         `rtt_s` and `packet_bytes` are measurements from the Retry exchange, or 0 if unknown.
         """

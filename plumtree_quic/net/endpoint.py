@@ -1,10 +1,10 @@
 """The QUIC endpoint: all the links of one node, multiplexed on one UDP address.
 
-A link is a QUIC connection to one peer, and starts with an exchange of Hello frames. The endpoint
-is sans-I/O: its caller, the driver, supplies packets and the current time, and collects packets and
-events. An exception in a connection drops that connection and does not propagate. `PeerLinks`
-chooses among a peer's links, `Reconnector` schedules dials, and `Revalidator` rechecks
-certificates.
+A link is a QUIC connection to one peer. It starts with an exchange of Hello frames, and has one
+stream per lane (priority class). The endpoint is sans-I/O: its caller, the driver, supplies packets
+and the time, and collects packets and events. An exception drops only the connection that raised
+it, and does not propagate. `PeerLinks` chooses the active link among a peer's links, `Reconnector`
+schedules dials, and `Revalidator` rechecks certificates.
 """
 
 import datetime
@@ -47,8 +47,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # Internal errors beyond this number are counted but not logged.
 MAX_TRACEBACKS = 10
-# A link's events are held until `PeerLinks` has chosen between it and an older link. If more than
-# this many accumulate, they are passed to the driver early.
+# A new link's events are held back while `PeerLinks` chooses between that link and an older one. If
+# more than this many accumulate, they are passed to the driver without waiting.
 MAX_HELD_EVENTS = 64
 _PAYLOAD = itemgetter(0)
 
@@ -83,8 +83,7 @@ class Endpoint:
         # Links with data to send (a dict used as an ordered set). Shared with `PeerLinks`, so never
         # rebind it.
         self._dirty: dict[Link, None] = {}
-        # Links that have received packets whose events are not processed yet, and the arrival time
-        # of the latest packet.
+        # Links with received packets whose events are unprocessed, and the latest arrival time.
         self._links_with_input: dict[Link, None] = {}
         self._last_input_at = 0.0
         self._timers = Timers()
@@ -139,12 +138,12 @@ class Endpoint:
         """
         stats = {**attrs.asdict(self.counters), "links": len(self._links)}
         stats |= {f"refused_{reason}": count for reason, count in self._rejections.counts.items()}
-        live = [link.traffic() for link in self._links]
+        live_traffic = [link.traffic() for link in self._links]
         for lane, (sent, received) in self._closed_link_traffic.items():
             name = f"lane_{lane.name.lower()}"
-            stats[f"{name}_sent"] = sent + sum(traffic[lane][0] for traffic in live)
-            stats[f"{name}_received"] = received + sum(traffic[lane][1] for traffic in live)
-            stats[f"{name}_backlog"] = sum(traffic[lane][2] for traffic in live)
+            stats[f"{name}_sent"] = sent + sum(traffic[lane][0] for traffic in live_traffic)
+            stats[f"{name}_received"] = received + sum(traffic[lane][1] for traffic in live_traffic)
+            stats[f"{name}_backlog"] = sum(traffic[lane][2] for traffic in live_traffic)
         return stats
 
     def dial(
@@ -173,7 +172,7 @@ class Endpoint:
         """Stop maintaining a link to `peer`, and close it unless the peer still wants it."""
         pending_dial = self._reconnector.remove(peer)
         if pending_dial is not None:
-            # Mark it as ended so that no DialFailed is reported.
+            # Mark the dial as already ended, so that no DialFailed event is reported.
             pending_dial.close(CloseCode.GOING_AWAY, "not wanted", now)
             pending_dial.ended = True
             self._dirty[pending_dial] = None
@@ -202,7 +201,7 @@ class Endpoint:
         """Gradually replace the links that were established with older credentials.
 
         Links whose peer certificate no longer chains to a trust anchor are replaced too, since the
-        peer may have a new certificate. They are closed if no replacement succeeds in time.
+        peer may have a new certificate. Such a link is closed if it cannot be replaced in time.
         """
         self.revalidate_links(now)
         self._revalidator.on_credentials_changed(self.links(), now)
@@ -233,10 +232,10 @@ class Endpoint:
 
         Setting the clock back closes no links.
         """
-        jump = self._revalidator.check_clock(now)
-        if jump is None:
+        jump_event = self._revalidator.check_clock(now)
+        if jump_event is None:
             return
-        self._events.append(jump)
+        self._events.append(jump_event)
         for link in tuple(self._links):
             link.close_if_expired(now)
             self._dirty[link] = None
@@ -245,12 +244,12 @@ class Endpoint:
         self.revalidate_links(now)
 
     def _replace_outdated(self, now: float) -> None:
-        """Dial replacements for outdated links, and close those whose grace period is over."""
-        in_progress = sum(
+        """Replace links with outdated credentials; close untrusted ones past the grace period."""
+        pending_count = sum(
             bool(link.replaces) and link.state in (LinkState.DIALING, LinkState.AWAITING_HELLO)
             for link in self._links
         )
-        to_replace, to_close = self._revalidator.select_due(self.links(), in_progress, now)
+        to_replace, to_close = self._revalidator.select_due(self.links(), pending_count, now)
         for link in to_close:
             self._emit_security_event("link.untrusted", peer=link.peer)
             group = self._by_peer[link.peer]
@@ -259,7 +258,7 @@ class Endpoint:
             self.replace(link.peer, now)
 
     def close(self, now: float, code: int, reason: str) -> None:
-        """Close every link and stop creating new ones. Check `closed` for completion."""
+        """Close every link and stop creating new ones. `closed` becomes true on completion."""
         self._closing = True
         self._reconnector.clear()
         for link in tuple(self._links):
@@ -286,7 +285,7 @@ class Endpoint:
                     self.receive(datagram, address, now)
 
     def _receive_batch(self, batch: DatagramBatch, address: Address, now: float) -> bool:
-        """Pass a GRO batch to its link. Return False if it must be split up instead."""
+        """Pass a GRO (receive offload) batch to its link. Return False if it must be split."""
         data = batch.data
         link = self._by_cid.get(data[1:9])
         if (
@@ -342,10 +341,10 @@ class Endpoint:
             if retry is not None:
                 self._outgoing.append((retry, address))
             return
-        admitted = self._acceptor.admit(header, address, len(self._links), now)
-        if admitted is None:
+        admission = self._acceptor.admit(header, address, len(self._links), now)
+        if admission is None:
             return
-        original_cid, rtt_s, packet_bytes = admitted
+        original_cid, rtt_s, packet_bytes = admission
         self._check_clock(now)
         retry_cid = header.destination_cid
         link = self._connector.accept(address, original_cid, retry_cid, rtt_s, packet_bytes, now)
@@ -390,43 +389,43 @@ class Endpoint:
     def transmit(self, now: float) -> list[tuple[bytes, Address]]:
         """Return the outgoing packets of all links, each with its destination address."""
         self._process_input()
-        out, self._outgoing = self._outgoing, []
-        arm = self._timers.arm
+        packets, self._outgoing = self._outgoing, []
+        arm_timer = self._timers.arm
         while self._dirty:
-            dirty = [*self._dirty]
+            dirty_links = [*self._dirty]
             self._dirty.clear()
-            for link in dirty:
+            for link in dirty_links:
                 if link not in self._links:
                     continue
                 try:
                     link.flush(now)
-                    out += link.engine.datagrams_to_send(now)
+                    packets += link.engine.datagrams_to_send(now)
                     while link.has_datagram_ready:
                         link.flush(now)
-                        out += link.engine.datagrams_to_send(now)
-                    arm(link)
+                        packets += link.engine.datagrams_to_send(now)
+                    arm_timer(link)
                 except Exception:
                     self._abort(link, now)
                     continue
                 group = self._by_peer.get(link.peer) if link.is_up_and_unblocked else None
                 if group is None or group.candidates:
                     self._process_events(link, now)
-        self.counters.datagrams_out += len(out)
-        self.counters.bytes_out += sum(map(len, map(_PAYLOAD, out)))
-        return out
+        self.counters.datagrams_out += len(packets)
+        self.counters.bytes_out += sum(map(len, map(_PAYLOAD, packets)))
+        return packets
 
     # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """Return the time at which `advance` must next be called, or None."""
         deadline = self._timers.next_deadline()
-        for other in (self._reconnector.next_dial_at, self._revalidator.next_deadline()):
-            if other is not None and (deadline is None or other < deadline):
-                deadline = other
+        for candidate in (self._reconnector.next_dial_at, self._revalidator.next_deadline()):
+            if candidate is not None and (deadline is None or candidate < deadline):
+                deadline = candidate
         return deadline
 
     def reschedule_timers(self) -> None:
-        """Make `next_deadline` exact. Otherwise it may be earlier than necessary."""
+        """Make `next_deadline` exact. Without this call, it may be earlier than necessary."""
         self._timers.reschedule()
 
     def advance(self, now: float) -> None:
@@ -471,7 +470,7 @@ class Endpoint:
         return bool(self._events)
 
     def _process_events(self, link: Link, now: float) -> None:
-        """Process a link's events, holding them back from the driver until the peer is accepted."""
+        """Process a link's events. They reach the driver only once the peer has been accepted."""
         try:
             events, hello_received, handshake_done = link.process_events(now)
             if handshake_done and link.state is LinkState.AWAITING_HELLO:
@@ -503,9 +502,9 @@ class Endpoint:
     def _on_handshake_completed(self, link: Link, now: float) -> None:
         """Start the Hello exchange.
 
-        The dialer sends its Hello first. Several processes may share a certificate, so the acceptor
-        needs that Hello to know which one dialed, and whose member record to include in its reply.
-        Before wire version 1.2, the acceptor goes first.
+        The dialer sends its Hello first (before wire version 1.2, the acceptor does). The acceptor
+        includes the dialer's member record in its own Hello. Several processes may share a
+        certificate, so only the dialer's Hello says whose record that is.
         """
         if not link.engine.speaks_wire_1_2:
             if not self._has_legacy_id:
@@ -567,7 +566,7 @@ class Endpoint:
             self._on_link_ended(link, now)
 
     def _on_link_ended(self, link: Link, now: float) -> None:
-        """Report the end of a link once, and remove the link when it is fully closed."""
+        """Report the end of a link (only the first time), and remove the link once fully closed."""
         if link.state is LinkState.CLOSED:
             self._remove_link(link)
         if link.ended:
@@ -575,8 +574,8 @@ class Endpoint:
         link.ended = True
         self._acceptor.clear_half_open(link)
         if link.close_code == CloseCode.LIMIT_EXCEEDED and not link.closed_by_peer:
-            limit = link.close_reason
-            self._emit_security_event("limit.hit", peer=link.authenticated_id, what=limit)
+            limit_name = link.close_reason
+            self._emit_security_event("limit.hit", peer=link.authenticated_id, what=limit_name)
         if not link.was_established:
             self._on_setup_failed(link, now)
         elif self._peer_links.remove(link, now):
@@ -596,8 +595,8 @@ class Endpoint:
         del self._links[link]
         link.timer_at = None
         for lane, (sent, received, _) in link.traffic().items():
-            before = self._closed_link_traffic[lane]
-            self._closed_link_traffic[lane] = (before[0] + sent, before[1] + received)
+            totals = self._closed_link_traffic[lane]
+            self._closed_link_traffic[lane] = (totals[0] + sent, totals[1] + received)
         if not link.dialed:
             self._acceptor.remove(link)
         for cid in link.connection_ids:

@@ -1,7 +1,6 @@
 """Admission control for incoming connections: address validation, connection limits, rate limits.
 
-A client must first validate its address by returning a Retry token. No state is kept for it until
-then.
+A client must first validate its address by echoing a Retry token. No state is kept until then.
 """
 
 import os
@@ -35,7 +34,7 @@ class AcceptBudget:
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def may_send_retry(self, now: float) -> bool:
-        """Whether another Retry may be sent. Not limited per address, which can be spoofed."""
+        """Whether another Retry may be sent. Not limited per address: addresses can be spoofed."""
         return self._retries.take(now)
 
     def may_accept(self, host: str, now: float) -> bool:
@@ -52,15 +51,15 @@ class AcceptBudget:
 
 @attrs.define(eq=False)
 class Acceptor:
-    """Admits incoming connections within the limits, and tracks the half-open ones.
+    """Admits incoming connections within the limits, and tracks the half-open ones (in setup).
 
-    `on_limit` is called with the address, the name of the limit it hit, and the current time.
+    `on_limit` is called with the refused client's address, the limit's name and the current time.
     """
 
     _settings: NetSettings
     _counters: Counters
     _on_limit: Callable[[Address, str, float], None]
-    # The creation time of 0 is a placeholder; it only makes the first key rotation come early.
+    # The creation time of 0 is a placeholder. It only makes the token key's first rotation early.
     _tokens: RetryTokens = attrs.field(factory=lambda: RetryTokens(0.0))
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
     _half_open: dict[Link, None] = attrs.field(factory=dict)
@@ -91,18 +90,18 @@ class Acceptor:
         `link_count` is the endpoint's number of connections, incoming and outgoing.
 
         Returns:
-            The original Destination Connection ID, the RTT of the Retry in seconds, and the size of
-            the datagram that triggered the Retry; or None if the connection is refused.
+            None if the connection is refused. Otherwise the original Destination Connection ID, the
+            RTT measured by the Retry in seconds, and the size of the datagram that triggered it.
         """
         tokens = self._tokens
         original_cid = tokens.check(header.token, address, header.destination_cid, now)
         if original_cid is None:
             self._counters.bad_tokens += 1
             return None
-        limit = self._find_exceeded_limit(address, link_count, now)
-        if limit is not None:
+        exceeded_limit = self._find_exceeded_limit(address, link_count, now)
+        if exceeded_limit is not None:
             self._counters.over_budget += 1
-            self._on_limit(address, limit, now)
+            self._on_limit(address, exceeded_limit, now)
             return None
         tokens.spend(header.token, now)
         return original_cid, tokens.rtt_s, tokens.packet_bytes
@@ -123,8 +122,8 @@ class Acceptor:
             return "links"
         if self._per_host.get(address[0], 0) >= settings.max_links_per_address and not loopback:
             return "links per address"
-        # Checked last because it consumes a rate limit token. A refused ClientHello may span
-        # several datagrams, each of which goes through these checks again.
+        # Checked last so that a refused connection consumes no rate limit token. This matters
+        # because a ClientHello may span several datagrams, each of which is checked separately.
         if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
             return "handshakes per second"
         return None

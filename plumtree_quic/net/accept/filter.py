@@ -30,7 +30,7 @@ VERSION_1 = b"\x00\x00\x00\x01"
 class DatagramType(Enum):
     """The type of a datagram's first packet.
 
-    Only INITIAL can open a connection. An Initial packet in an undersized datagram counts as LONG.
+    Only INITIAL can open a connection. LONG is a Handshake packet or an undersized Initial packet.
     """
 
     DROP = 0
@@ -58,9 +58,9 @@ def classify(data: bytes, max_bytes: int) -> DatagramHeader:
     size = len(data)
     if size < MIN_DATAGRAM_BYTES or size > max_bytes:
         return _DROP
-    first = data[0]
-    if not first & 0x80:
-        if not first & 0x40 or size < MIN_SHORT_PACKET_BYTES:
+    first_byte = data[0]
+    if not first_byte & 0x80:
+        if not first_byte & 0x40 or size < MIN_SHORT_PACKET_BYTES:
             return _DROP
         return DatagramHeader(DatagramType.SHORT, data[1 : 1 + LOCAL_CID_BYTES])
     if size > MAX_LONG_HEADER_DATAGRAM_BYTES:
@@ -77,25 +77,25 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
     for index in range(MAX_COALESCED_PACKETS + 1):
         if offset >= size:
             break
-        first = data[offset]
-        if not first & 0x80:
+        first_byte = data[offset]
+        if not first_byte & 0x80:
             if not _is_valid_tail(data, offset, index, header):
                 return _DROP
             break
         if (
             index == MAX_COALESCED_PACKETS
-            or not first & 0x40
+            or not first_byte & 0x40
             or data[offset + 1 : offset + 5] != VERSION_1
         ):
             return _DROP
-        cid_end = offset + 6 + data[offset + 5]
-        destination_cid = data[offset + 6 : cid_end]
-        source_end = cid_end + 1 + data[cid_end]
-        source_cid = data[cid_end + 1 : source_end]
+        destination_end = offset + 6 + data[offset + 5]
+        destination_cid = data[offset + 6 : destination_end]
+        source_end = destination_end + 1 + data[destination_end]
+        source_cid = data[destination_end + 1 : source_end]
         if max(len(destination_cid), len(source_cid)) > MAX_CID_BYTES or source_end > size:
             return _DROP
-        packet_type = (first & 0x30) >> 4
-        if packet_type == 3:
+        packet_type = (first_byte & 0x30) >> 4
+        if packet_type == 3:  # Retry
             # A Retry is never coalesced. Its token lies between the header and the 16-byte tag.
             if index or not 16 < size - source_end <= MAX_TOKEN_BYTES + 16:
                 return _DROP
@@ -116,8 +116,8 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
         if header is None:
             if packet_type == 0 and len(destination_cid) < MIN_INITIAL_CID_BYTES:
                 return _DROP
-            # An undersized Initial cannot open a connection, but is not dropped: a server does not
-            # pad one that only acknowledges part of the ClientHello.
+            # An undersized Initial cannot open a connection, but must not be dropped: a server
+            # sends an unpadded Initial when it only acknowledges part of the ClientHello.
             is_full_initial = packet_type == 0 and size >= MIN_INITIAL_DATAGRAM_BYTES
             kind = DatagramType.INITIAL if is_full_initial else DatagramType.LONG
             header = DatagramHeader(kind, destination_cid, source_cid, token)
@@ -128,7 +128,7 @@ def _classify_long(data: bytes, size: int) -> DatagramHeader:
 
 
 def _is_valid_tail(data: bytes, offset: int, index: int, header: DatagramHeader | None) -> bool:
-    """Whether the rest is padding or one short header packet (RFC 9000, section 12.2)."""
+    """Whether `data[offset:]` is padding or one short header packet (RFC 9000, section 12.2)."""
     if header is None:
         return False
     if not data[offset]:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 TOKEN_LIFETIME_S = 10.0
 MAX_SPENT_TOKENS = 16_384
-"""Limit on remembered used tokens. A node cannot accept this many within one token lifetime."""
+"""How many spent tokens are remembered: more than a node can accept in one token lifetime."""
 KEY_LIFETIME_S = 60.0
 _VERSION_1 = 1
 _NONCE_BYTES = 12
@@ -26,7 +26,7 @@ class RetryTokens:
     """Issues and validates the Retry tokens of one socket.
 
     Attributes:
-        rtt_s: the time from issuing the last valid token until it came back, which is one RTT.
+        rtt_s: the RTT, measured from issuing the most recently validated token until its return.
         packet_bytes: the size of the datagram that triggered that token's Retry.
     """
 
@@ -36,7 +36,7 @@ class RetryTokens:
         self._key = AESGCM(os.urandom(16))
         self._previous_key: AESGCM | None = None
         self._rotated_at = now
-        # When each token was spent, by nonce, oldest first.
+        # Maps the nonce of each used token to the time it was used, oldest first.
         self._spent: dict[bytes, float] = {}
 
     def make_retry(
@@ -103,7 +103,7 @@ class RetryTokens:
 
     def _rotate_key(self, now: float) -> None:
         if now - self._rotated_at >= KEY_LIFETIME_S:
-            # After a long idle period, even the current key is too old to retain.
+            # After a long idle period, the key being replaced is too old to keep.
             self._previous_key = self._key if now - self._rotated_at < 2 * KEY_LIFETIME_S else None
             self._key = AESGCM(os.urandom(16))
             self._rotated_at = now

@@ -50,9 +50,9 @@ class EngineSettings:
     Attributes:
         stream_window_bytes, connection_window_bytes: the QUIC flow control windows.
         max_streams: the number of streams that the peer may have open.
-        inspect_only: the client reads the server's first frame (its Hello) and sends none.
-        key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only the
-            two groups that are not post-quantum.
+        inspect_only: if set, the client reads the server's first frame (Hello) and sends no frames.
+        key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only X25519
+            and SECP256R1, not the post-quantum group.
     """
 
     idle_timeout_s: float = 15.0
@@ -129,13 +129,12 @@ class HandshakePolicy:
     Attributes:
         credentials: our certificate and trust anchors.
         expected_peer: the node being dialed, or None to accept any.
-        admit: the admission policy, called with an identity and its certificate's `key_id`.
-            Returning False rejects the peer with access_denied. By default, every member of the
-            trust domain is admitted.
-        is_revoked: whether a certificate path (leaf first) or its identity is revoked.
+        admit: the admission policy, called with an identity and the ID of its certificate.
+            Returning False rejects the peer with the TLS alert access_denied. By default, every
+            member of the trust domain is admitted.
+        is_revoked: returns whether a certificate path (leaf first) or its identity is revoked.
         wall_clock: returns the time against which certificate validity is checked.
-        allow_own_identity: accept another process with our identity, so that both can detect the
-            conflict.
+        allow_own_identity: accept another process with our identity, so both detect the conflict.
     """
 
     credentials: "Credentials"
@@ -218,9 +217,10 @@ class Engine(Protocol):
         """Process one datagram received from `addr`."""
 
     def receive_batch(self, batch: bytes, size: int, now: float) -> bool:
-        """Process a GRO batch of short header packets, `size` bytes each, from the peer's address.
+        """Process a batch of short header packets, `size` bytes each, coalesced by the OS (GRO).
 
-        Returns False if some were not processed; the caller must then pass them in one by one.
+        All are from the peer's address. Returns False if some packets were not processed; the
+        caller must then pass the whole batch to `receive_datagram`, one packet at a time.
         """
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
@@ -241,13 +241,13 @@ class Engine(Protocol):
         """Write to one of our streams. Lower stream IDs have higher priority."""
 
     def send_datagram_frame(self, data: bytes) -> None:
-        """Queue a datagram of at most 1,100 bytes. A link queues only one at a time."""
+        """Queue a DATAGRAM frame of at most 1,100 bytes. The caller queues only one at a time."""
 
     def pending_datagrams(self) -> int:
-        """Return the number of datagrams blocked by congestion control."""
+        """Return the number of DATAGRAM frames blocked by congestion control."""
 
     def drop_pending_datagrams(self) -> None:
-        """Discard the queued datagrams, which have expired."""
+        """Discard the queued DATAGRAM frames. Called when they have expired."""
 
     def acknowledged_bytes(self, stream_id: int) -> int:
         """Return the cumulative bytes that the peer has acknowledged on a stream."""
@@ -278,7 +278,7 @@ class Engine(Protocol):
 
     @property
     def large_losses(self) -> int:
-        """The number of packets over 1,200 bytes lost since such a packet was last acknowledged."""
+        """How many packets over 1,200 bytes were lost since one that large was acknowledged."""
 
     @property
     def is_black_holed(self) -> bool:
@@ -293,7 +293,7 @@ class Engine(Protocol):
 
     @property
     def address_changes(self) -> int:
-        """The number of peer address changes: in the last minute for aioquic, in total for qh3."""
+        """How often the peer's address changed: in the last minute (aioquic) or in total (qh3)."""
 
     def get_peer_address(self) -> Address | None:
         """Return the peer's address, or None before its first packet."""
@@ -367,10 +367,7 @@ class Engine(Protocol):
 
 @attrs.frozen(kw_only=True)
 class PeerLimits:
-    """The limits from the peer's transport parameters (RFC 9000, section 18.2); None if unset.
-
-    The stream limits apply to unidirectional streams.
-    """
+    """The limits from the peer's transport parameters (RFC 9000, section 18.2); None if unset."""
 
     max_data: int
     max_stream_data_uni: int
@@ -388,7 +385,7 @@ class Handover:
     Attributes:
         handshake: the connection that performed the handshake. It holds the peer's identity and
             processes long header packets for the lifetime of the link. Until the handshake is
-            confirmed, it also has a timer and packets to send.
+            confirmed, it also needs its timer handled and its packets sent.
         is_confirmed: whether the handshake is already confirmed, as it is on the server.
         confirm: must be called when the peer confirms the handshake.
         connection_id, peer_connection_id: the local and remote connection IDs.

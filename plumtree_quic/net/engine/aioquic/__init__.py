@@ -15,5 +15,5 @@ __all__ = ["AioquicEngine", "accept", "dial", "take_over", "unavailable_reason"]
 
 
 def unavailable_reason() -> str:
-    """Return an empty string: a node does not start without a working aioquic (selftest.py)."""
+    """Return an empty string (available): without a working aioquic, a node does not start."""
     return ""

@@ -1,8 +1,8 @@
 """Tracks received 1-RTT packet numbers, for duplicate detection and ACK ranges.
 
 aioquic adds every packet number to both a range list and a set. Nearly all packets arrive in order,
-so this module only extends a pending range, and flushes it when a packet arrives out of order or an
-ACK is written.
+so this module only extends a pending range of packet numbers. It flushes that range to aioquic when
+a packet arrives out of order or an ACK is written.
 """
 
 from typing import Any
@@ -13,7 +13,7 @@ _NONE = -1
 
 
 class PacketTracker:
-    """The range of received packets not yet recorded in `space`, aioquic's packet number space.
+    """Holds the range of received packets not yet recorded in aioquic's packet number `space`.
 
     Attributes:
         next_expected: the next in-order packet number. The engine increments it when that packet
@@ -34,7 +34,7 @@ class PacketTracker:
             return False
         self._first, self.next_expected = number, number + 1
         if number < space.largest_received_packet:
-            # This packet arrived late, so the numbers after it may have been seen already. End the
+            # This packet arrived late, so higher packet numbers may have been seen already. End the
             # range so that they go through the duplicate check too.
             self.end_range()
         return True

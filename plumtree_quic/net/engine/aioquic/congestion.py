@@ -6,8 +6,8 @@ there is also queuing delay (the RTT exceeds the minimum RTT), or if the loss ra
 baseline.
 
 Under congestion the window follows CUBIC's Reno-friendly region (RFC 9438, section 4.3), so it is
-fair to NewReno flows on the same bottleneck. Short paths use plain NewReno, which recovers within
-milliseconds there.
+fair to NewReno flows on the same bottleneck. Short (low-RTT) paths use plain NewReno, which
+recovers within milliseconds at such RTTs.
 """
 
 from collections.abc import Iterable
@@ -21,21 +21,21 @@ NAME = "plumtree-quic"
 
 # Paths with a lower RTT use NewReno.
 LONG_PATH_RTT_S = 0.005
-# The path is considered to have a queue when the lowest RTT of a round exceeds the minimum RTT by
-# more than all three of these: a fixed time, a fraction of the minimum RTT, and a multiple of the
+# The path has a queue if the lowest RTT of a round (one round trip) exceeds the minimum RTT by more
+# than each of these three: a fixed time, a fraction of the minimum RTT, and a multiple of the
 # jitter. For n RTT samples, that multiple is QUEUE_JITTER_FACTOR + QUEUE_JITTER_MARGIN / n.
 QUEUE_DELAY_S = 0.003
 QUEUE_RTT_FRACTION = 1 / 32
 QUEUE_JITTER_FACTOR, QUEUE_JITTER_MARGIN = 2.5, 3.0
 # The multiplicative decrease factor.
 BETA = 0.6
-# The additive increase: 3 * (1 - BETA) / (1 + BETA).
+# The additive increase per round: 3 * (1 - BETA) / (1 + BETA).
 PACKETS_PER_ROUND = 0.75
 # Slow start can overshoot to twice the path's capacity, so leaving it halves the window.
 SLOW_START_BETA = 0.5
 # In slow start, only losses above this fraction of the window count as an overshoot.
 SLOW_START_LOSS_FRACTION = 1 / 8
-# The rate of random loss is a moving average over BASELINE_LOSS_PACKETS packets.
+# The baseline (the rate of random loss) is a moving average over BASELINE_LOSS_PACKETS packets.
 INITIAL_BASELINE_LOSS = 0.01
 MAX_BASELINE_LOSS = 0.05
 BASELINE_LOSS_PACKETS = 1_000
@@ -44,8 +44,8 @@ STANDING_QUEUE_S = 15.0
 MAX_REDUCTIONS = 3
 DRAIN_GAIN = 0.75
 DRAIN_ROUNDS = 2
-# Paths change, so the minimum RTT covers only the last one to two periods of this length. A queue
-# that we cause is drained in every period, so it is never mistaken for propagation delay.
+# Paths change, so the minimum RTT covers only the current and the previous period of this length.
+# Any queue that we cause is drained in every period, so it is never mistaken for propagation delay.
 MIN_RTT_WINDOW_S = 20.0
 MIN_WINDOW_PACKETS = 2
 
@@ -66,7 +66,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         super().__init__(max_datagram_size=max_datagram_size)
         self._is_long_path = False
         self._has_queue = False
-        # The window at the last congestion event, and the next additive increase in packets.
+        # The window when congestion last occurred, and the next additive increase in packets.
         self._window_at_congestion = 0
         self._packets_to_add = 0.0
         self._baseline_loss = INITIAL_BASELINE_LOSS
@@ -76,7 +76,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._acked_bytes = self._lost_bytes = 0
         self._round_min_rtt_s = inf
         self._rtt_samples = 0
-        # The start of the current RTT window, and the minimum RTTs of that and the previous one.
+        # The start of the current MIN_RTT_WINDOW_S period, and the (current, previous) minimum RTT.
         self._rtt_window_start = 0.0
         self._min_rtts_s = (inf, inf)
         self._latest_rtt_s = 0.0
@@ -84,8 +84,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         # When the current queue appeared, and how many window reductions it has caused.
         self._queue_since = 0.0
         self._reductions = 0
-        # While draining: the remaining rounds, and two congestion windows to resume with afterward,
-        # the first if the queue persists and the second if it clears.
+        # While draining a queue: the rounds remaining, and the congestion window to resume with, as
+        # (window if the queue persists, window if it clears).
         self._drain_rounds = 0
         self._resume_windows = (0, 0)
 
@@ -192,7 +192,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         """Return how many lost bytes per window can still be attributed to random loss.
 
         That is the expected loss plus three standard deviations. The threshold is higher in slow
-        start, where an overshoot loses far more and a false alarm is most costly.
+        start, because a real overshoot loses far more and a false alarm ends slow start early.
         """
         expected_losses = self._baseline_loss * self.congestion_window / self._max_datagram_size
         threshold = (1 + expected_losses + 3 * sqrt(expected_losses)) * self._max_datagram_size
@@ -245,7 +245,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._start_round(now)
 
     def _grow_window(self) -> None:
-        """Grow the window like NewReno, accelerating once it passes the last congestion point."""
+        """Grow like NewReno, and faster once the window exceeds its size at the last congestion."""
         if self.congestion_window < self._window_at_congestion:
             self._packets_to_add = PACKETS_PER_ROUND
         elif self._has_queue:
@@ -255,7 +255,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self.congestion_window += int(self._packets_to_add * self._max_datagram_size)
 
     def _start_drain(self, rtt_ratio: float) -> None:
-        """Send below the path's capacity for two rounds, to find out who is causing the queue.
+        """Send below the path's capacity for two rounds, to find out whether we cause the queue.
 
         If the queue clears, it was ours. Otherwise other flows are filling it or the path has
         become longer, and the current RTT becomes the new minimum.
@@ -280,10 +280,10 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._reductions = 0
 
     def _update_baseline_loss(self) -> None:
-        total = self._acked_bytes + self._lost_bytes
-        if total:
-            loss = self._lost_bytes / total
-            weight = min(0.25, total / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
+        total_bytes = self._acked_bytes + self._lost_bytes
+        if total_bytes:
+            loss = self._lost_bytes / total_bytes
+            weight = min(0.25, total_bytes / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
             self._baseline_loss += weight * (min(loss, MAX_BASELINE_LOSS) - self._baseline_loss)
         self._acked_bytes = self._lost_bytes = 0
 

@@ -4,7 +4,7 @@ Our TLS context checks the peer's certificate. Flow control windows and stream l
 size, handshake buffers and internal tables are bounded, and close reasons are sanitized.
 
 Only this package uses the private API of aioquic 1.9. tests/net/engine/test_private_names.py lists
-the methods that it overrides or calls, and checks that they exist.
+the private methods that the package overrides or calls, and checks that they exist.
 """
 
 # ruff: noqa: D102 - the methods are documented on `Engine`.
@@ -50,7 +50,7 @@ MAX_CRYPTO_BYTES = 64 * 1024
 MAX_FLIGHT_BYTES = 32 * 1024
 MAX_ADDRESS_CHANGES_PER_MINUTE = 4
 MAX_PEER_ACK_DELAY_MS = 100
-# After this many received datagrams, check the size of the tables that a peer can cause to grow.
+# The tables that a peer can cause to grow are checked once per this many received datagrams.
 TABLE_CHECK_INTERVAL = 64
 _RESET_TOKEN_PARAMETER = 0x02
 
@@ -181,13 +181,13 @@ class GuardedConnection(quic.QuicConnection):
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
         # Check offset and length (RFC 9000, section 19.6) before aioquic allocates memory for them.
         position = buf.tell()
-        end = buf.pull_uint_var() + buf.pull_uint_var()
+        end_offset = buf.pull_uint_var() + buf.pull_uint_var()
         buf.seek(position)
         stream = self._crypto_streams[context.epoch]
         highest_offsets = self._crypto_bytes
-        highest_offsets[context.epoch] = max(highest_offsets.get(context.epoch, 0), end)
+        highest_offsets[context.epoch] = max(highest_offsets.get(context.epoch, 0), end_offset)
         if (
-            end > stream.receiver.starting_offset() + MAX_CRYPTO_AHEAD_BYTES
+            end_offset > stream.receiver.starting_offset() + MAX_CRYPTO_AHEAD_BYTES
             or sum(highest_offsets.values()) > MAX_CRYPTO_BYTES
         ):
             self.tls.record_failure(CheckFailed(1, Alert.DECODE_ERROR, "handshake is too long"))
@@ -221,8 +221,8 @@ class GuardedConnection(quic.QuicConnection):
         if stream is None:
             stream = super()._get_or_create_stream(frame_type, stream_id)
             # Opening a stream also opens those with lower IDs (RFC 9000, section 2.1).
-            for opened in self._streams.values():
-                Reassembly.install(opened.receiver)
+            for open_stream in self._streams.values():
+                Reassembly.install(open_stream.receiver)
         return stream
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
@@ -257,13 +257,13 @@ class GuardedConnection(quic.QuicConnection):
                 self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "too many unacknowledged packets")
 
     def _check_addresses(self, now: float) -> None:
-        # Only decrypted packets create paths, so spoofed packets cannot exhaust this limit.
-        previous = self._known_addresses
+        # Only decrypted packets create paths, so spoofed packets do not count as address changes.
+        old_addresses = self._known_addresses
         self._known_addresses = [path.addr for path in self._network_paths]
-        if previous:
-            new = [addr for addr in self._known_addresses if addr not in previous]
-            moved = bool(new) or self._known_addresses[0] != previous[0]
-            self._address_change_times += [now] * max(len(new), moved)
+        if old_addresses:
+            new_addresses = [addr for addr in self._known_addresses if addr not in old_addresses]
+            has_moved = bool(new_addresses) or self._known_addresses[0] != old_addresses[0]
+            self._address_change_times += [now] * max(len(new_addresses), has_moved)
         self._address_change_times = [
             time for time in self._address_change_times if time > now - 60.0
         ]
@@ -273,7 +273,7 @@ class GuardedConnection(quic.QuicConnection):
 
     # --- flow control with fixed windows ----------------------------------------------------------
     # aioquic doubles a window, up to 16 times its initial size, when less than half of it remains.
-    # `_raise_limits` runs first and always leaves more than half, so that never happens.
+    # `_raise_limits` runs before that check and leaves more than half, so the windows never grow.
 
     def _raise_limits(self) -> None:
         """Advance each flow control limit once half of its window has been consumed.
@@ -308,9 +308,9 @@ class GuardedConnection(quic.QuicConnection):
         """See `Engine`.
 
         Raises:
-            LocalProtocolError: the handshake is incomplete, so the peer is unauthenticated; or the
-                stream would exceed 4 MiB of unacknowledged data.
-            EngineFailed: the peer has stopped the stream, or it is not one of our streams.
+            LocalProtocolError: the handshake is incomplete (the peer is not yet authenticated), or
+                the stream would exceed 4 MiB of unacknowledged data.
+            EngineFailed: the peer has stopped the stream, or the ID is not that of an outgoing one.
         """
         if not self._handshake_complete:
             raise LocalProtocolError("cannot send before the handshake is complete")
@@ -321,8 +321,8 @@ class GuardedConnection(quic.QuicConnection):
                     raise ValueError("not a unidirectional stream")
                 # Open lower IDs first: aioquic treats a skipped stream ID as finished.
                 while self._local_next_stream_id_uni <= stream_id:
-                    opened = self._get_or_create_stream_for_send(self._local_next_stream_id_uni)
-                    self.lanes.append(opened)
+                    new_stream = self._get_or_create_stream_for_send(self._local_next_stream_id_uni)
+                    self.lanes.append(new_stream)
                 stream = self._get_or_create_stream_for_send(stream_id)
             elif len(stream.sender._buffer) + len(data) > MAX_STREAM_BUFFER_BYTES:
                 raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
@@ -356,16 +356,16 @@ class GuardedConnection(quic.QuicConnection):
 
 def _find_parameter_error(data: bytes) -> str:
     """Return why these transport parameters must be rejected, or an empty string."""
-    seen: set[int] = set()
+    seen_ids: set[int] = set()
     buf = Buffer(data=data)
     try:
         while not buf.eof():
             parameter_id = buf.pull_uint_var()
             size = buf.pull_uint_var()
             buf.pull_bytes(size)
-            if parameter_id in seen:
+            if parameter_id in seen_ids:
                 return "duplicate transport parameter"
-            seen.add(parameter_id)
+            seen_ids.add(parameter_id)
             if parameter_id == _RESET_TOKEN_PARAMETER and size != quic.STATELESS_RESET_TOKEN_SIZE:
                 return "invalid reset token length"
     except ValueError:

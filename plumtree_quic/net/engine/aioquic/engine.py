@@ -51,8 +51,8 @@ from plumtree_quic.net.engine.limits import (
 
 # After this many consecutive ACK-only packets, send a PING so that the peer acknowledges them.
 ACK_ONLY_PACKETS_PER_PING = 64
-# Acknowledge this many packets after a gap immediately, because the sender declares a packet lost
-# once three later ones are acknowledged.
+# The first few packets after a gap are acknowledged immediately, because the sender declares a
+# packet lost only once three later ones are acknowledged.
 ACK_AFTER_GAP_PACKETS = 3
 _SHORT_HEADER_BYTES = 1 + CONNECTION_ID_BYTES
 # The header must be followed by enough bytes for the header protection sample (RFC 9001, section
@@ -87,12 +87,12 @@ class AioquicEngine(GuardedConnection):
 
     Attributes:
         space, keys: the 1-RTT packet number space and keys. Cached because each packet needs them a
-            dozen times, and aioquic looks them up by epoch.
+            dozen times, and aioquic would look them up by TLS epoch each time.
         ack_only_packets: the number of consecutive ACK-only packets sent.
     """
 
     name = "aioquic"
-    # This engine can lower its packet size, so `MtuDiscovery` handles black holes.
+    # This engine can lower its packet size, so `MtuDiscovery` recovers from MTU black holes.
     is_black_holed = False
 
     def __init__(self, **kwargs: Any) -> None:
@@ -150,7 +150,7 @@ class AioquicEngine(GuardedConnection):
             or any(packet[1:_SHORT_HEADER_BYTES] != self.host_cid for packet in packets)
         ):
             return False
-        before = self._received // TABLE_CHECK_INTERVAL
+        previous_interval = self._received // TABLE_CHECK_INTERVAL
         self._received += len(packets)
         self.received_since_ack += len(packets)
         self.received_bytes_since_ack += len(batch)
@@ -166,11 +166,10 @@ class AioquicEngine(GuardedConnection):
                     continue
                 self._process_packet(*decrypted, now)
                 if self._close_event is not None:
-                    # The connection has closed; ignore the remaining packets.
                     break
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
-        if self._received // TABLE_CHECK_INTERVAL != before:
+        if self._received // TABLE_CHECK_INTERVAL != previous_interval:
             self._check_tables()
         return True
 
@@ -202,13 +201,13 @@ class AioquicEngine(GuardedConnection):
             space.largest_received_packet = self._spin_highest_pn = number
             space.largest_received_time = now
             self._spin_bit = (header[0] & _SPIN_BIT != 0) != self._is_client
-        consumed, is_ack_eliciting = read_frames(self, payload, now)
-        if consumed < len(payload) or not consumed:
+        consumed_bytes, is_ack_eliciting = read_frames(self, payload, now)
+        if consumed_bytes < len(payload) or not consumed_bytes:
             context = quic.QuicReceiveContext(
                 tls.Epoch.ONE_RTT, self.host_cid, self._network_paths[0], None, now, None
             )
             try:
-                rest_is_ack_eliciting, _ = self._payload_received(context, payload[consumed:])
+                rest_is_ack_eliciting, _ = self._payload_received(context, payload[consumed_bytes:])
             except quic.QuicConnectionError as error:
                 self.close(error.error_code, error.frame_type, error.reason_phrase)
             if self.ended:
@@ -225,16 +224,16 @@ class AioquicEngine(GuardedConnection):
     def process_ack(self, ranges: RangeSet, delay_s: float, now: float) -> None:
         """Process the ranges of an ACK frame that has already been validated."""
         space = self.space
-        before = len(space.sent_packets)
+        unacked_before = len(space.sent_packets)
         self._loss.on_ack_received(ack_rangeset=ranges, ack_delay=delay_s, now=now, space=space)
-        if len(space.sent_packets) < before:
+        if len(space.sent_packets) < unacked_before:
             self.last_ack_at = now
 
     def _handle_ack_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
-        sent = self._spaces[context.epoch].sent_packets
-        before = len(sent)
+        unacked_packets = self._spaces[context.epoch].sent_packets
+        unacked_before = len(unacked_packets)
         super()._handle_ack_frame(context, frame_type, buf)
-        if len(sent) < before:
+        if len(unacked_packets) < unacked_before:
             self.last_ack_at = context.time
 
     def next_event(self) -> EngineEvent | None:  # type: ignore[override]
@@ -243,13 +242,13 @@ class AioquicEngine(GuardedConnection):
             self.coalescer.flush()
         while queue:
             event = queue.popleft()
-            kind = type(event)
-            if kind is StreamDataReceived:
+            event_type = type(event)
+            if event_type is StreamDataReceived:
                 return event  # type: ignore[no-any-return]
-            if kind is events.HandshakeCompleted:
+            if event_type is events.HandshakeCompleted:
                 return HandshakeCompleted(self._successor())
-            if kind in _EVENT_TYPES:
-                return _EVENT_TYPES[kind](**vars(event))  # type: ignore[no-any-return]
+            if event_type in _EVENT_TYPES:
+                return _EVENT_TYPES[event_type](**vars(event))  # type: ignore[no-any-return]
         return None
 
     def _successor(self) -> Engine:
@@ -289,7 +288,7 @@ class AioquicEngine(GuardedConnection):
             or (len(space.ack_queue) > 1 and len(space.ack_queue[-1]) <= ACK_AFTER_GAP_PACKETS)
             or space.ack_at <= now + ACK_EARLY_S
         ):
-            # A new gap is acknowledged immediately, because it signals a loss to the sender.
+            # A new gap is acknowledged immediately, because it tells the sender of a loss.
             space.ack_at = now
         self._ack_requested = False
         if not self._handshake_confirmed:
@@ -340,19 +339,19 @@ class AioquicEngine(GuardedConnection):
         if space.ack_at is not None and (
             space.ack_at <= now or self._loss._pacer.next_send_time(now=now) is None
         ):
-            # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1). aioquic
-            # exempts overdue ACKs from pacing.
+            # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1). Backdating the
+            # deadline exempts it from aioquic's pacing.
             space.ack_at = nextafter(now, 0.0)
         if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:
-            # Otherwise the peer never has to send an ACK, and our sent packet table keeps growing.
+            # Without a PING, the peer never has to send an ACK, and our sent packet table grows.
             self._probe_pending = True
             self.ack_only_packets = 0
         super()._write_application(builder, network_path, now)
         # Pacing may have delayed the flow control updates.
         self._limits_due = self._limits_due and self._pacing_at is not None
 
-    # aioquic schedules streams round-robin, but ours have priorities. They are opened in priority
-    # order, so the lowest stream ID goes first.
+    # aioquic schedules streams round-robin, but our streams have priorities. They are opened in
+    # priority order, so sorting by stream ID puts the highest priority first.
 
     @property
     def _streams_queue(self) -> list[Any]:
@@ -387,14 +386,14 @@ class AioquicEngine(GuardedConnection):
         return int(self.keys.key_phase)
 
     def path(self) -> PathStats:
-        loss = self._loss
+        recovery = self._loss
         return PathStats(
-            rtt_s=loss._rtt_smoothed,
-            pto_s=loss.get_probe_timeout(),
-            bytes_in_flight=loss.bytes_in_flight,
-            window_bytes=loss.congestion_window,
+            rtt_s=recovery._rtt_smoothed,
+            pto_s=recovery.get_probe_timeout(),
+            bytes_in_flight=recovery.bytes_in_flight,
+            window_bytes=recovery.congestion_window,
             sent=self._packet_number,
-            lost=loss.lost,
+            lost=recovery.lost,
             last_ack_at=self.last_ack_at,
         )
 
@@ -409,8 +408,8 @@ class AioquicEngine(GuardedConnection):
         congestion: Any = self._loss._cc
         congestion._max_datagram_size = size
         # RFC 9002, section 7.2: the initial window for this packet size.
-        initial = min(10 * size, max(14_720, 2 * size))
-        congestion.congestion_window = max(congestion.congestion_window, initial)
+        initial_window = min(10 * size, max(14_720, 2 * size))
+        congestion.congestion_window = max(congestion.congestion_window, initial_window)
         self._loss._pacer._max_datagram_size = size
 
     def probe_packet_size(self, size: int, uid: int) -> None:
@@ -429,11 +428,11 @@ class AioquicEngine(GuardedConnection):
                 spin_bit=self._spin_bit,
                 version=quic.QuicProtocolVersion.VERSION_1,
             )
-            number = self._packet_number
-            self._loss.size_probes.add(number)
+            packet_number = self._packet_number
+            self._loss.size_probes.add(packet_number)
             builder.start_packet(QuicPacketType.ONE_RTT, self.keys)
             builder.start_frame(
-                QuicFrameType.PING, handler=self._on_size_probe, handler_args=(uid, number)
+                QuicFrameType.PING, handler=self._on_size_probe, handler_args=(uid, packet_number)
             )
             padding = builder.start_frame(QuicFrameType.PADDING)
             padding.push_bytes(bytes(builder.remaining_buffer_space))
@@ -461,14 +460,14 @@ class AioquicEngine(GuardedConnection):
         retained = {
             name: value for name, value in vars(self).items() if name in _RETAINED_ATTRIBUTES
         }
-        context = None if self.tls is None else TlsSummary.from_context(self.tls)
+        tls_summary = None if self.tls is None else TlsSummary.from_context(self.tls)
         for space in self._spaces.values():
             # Each packet's callbacks refer back to the space.
             space.sent_packets.clear()
         vars(self).clear()
         vars(self).update(
             retained,
-            tls=context,
+            tls=tls_summary,
             path=lambda: path,
             unacknowledged_bytes=lambda: unacknowledged,
             acknowledged_bytes=lambda stream_id: acknowledged.get(stream_id, 0),

@@ -31,9 +31,9 @@ class StreamCoalescer:
 
     def add(self, stream_id: int, data: bytes) -> None:
         """Append in-order stream data to the event queue."""
-        last = self._event
-        if last is not None:
-            if last.stream_id == stream_id and self.events and self.events[-1] is last:
+        last_event = self._event
+        if last_event is not None:
+            if last_event.stream_id == stream_id and self.events and self.events[-1] is last_event:
                 self._pieces.append(data)
                 return
             self.flush()
@@ -53,7 +53,7 @@ class StreamCoalescer:
 def read_frames(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:
     """Process frames until one needs the slow path.
 
-    Returns the offset reached, and whether any processed frame was ack-eliciting.
+    Returns the position reached in `payload`, and whether any processed frame was ack-eliciting.
     """
     position, end = 0, len(payload)
     is_ack_eliciting = False
@@ -73,7 +73,7 @@ def read_frames(connection: Any, payload: bytes, now: float) -> tuple[int, bool]
 
 
 def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_type: int) -> int:
-    """Process a STREAM frame. Return its end offset, or `start` to leave it to aioquic."""
+    """Process a STREAM frame. Return its end position, or `start` to leave it to aioquic."""
     if frame_type == _STREAM_WITH_OFFSET_AND_LENGTH and end - start > _COMMON_STREAM_HEADER.size:
         _, stream_id, offset, size = _COMMON_STREAM_HEADER.unpack_from(payload, start)
         if stream_id < 0x40 and offset >> 30 == 2 and size >> 14 == 1:
@@ -100,59 +100,59 @@ def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_ty
 def _deliver(
     engine: Any, payload: bytes, start: int, position: int, stream_id: int, offset: int, size: int
 ) -> int:
-    """Deliver the data at `position` if it is in order. Return its end offset, or else `start`."""
-    stop = position + size
+    """Deliver the data at `position` if in order. Return its end position, or else `start`."""
+    end_position = position + size
     stream = engine._streams.get(stream_id)
-    if stream is None or stop > len(payload) or not size:
+    if stream is None or end_position > len(payload) or not size:
         return start
-    receiver, limit = stream.receiver, engine._local_max_data
+    receiver, connection_limit = stream.receiver, engine._local_max_data
     end_offset = offset + size
     if (
         receiver.is_finished
         or receiver._final_size is not None
         or not offset == receiver._buffer_start == receiver.highest_offset
         or end_offset > stream.max_stream_data_local
-        or limit.used + size > limit.value
+        or connection_limit.used + size > connection_limit.value
     ):
         return start
     receiver._buffer_start = receiver.highest_offset = end_offset
-    limit.used += size
+    connection_limit.used += size
     engine._local_max_data_consumed += size
-    engine.coalescer.add(stream_id, payload[position:stop])
-    return stop
+    engine.coalescer.add(stream_id, payload[position:end_position])
+    return end_position
 
 
 def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
-    """Process a single-range ACK. Return its end offset, or `start` to leave it to aioquic."""
+    """Process a single-range ACK. Return its end position, or `start` to leave it to aioquic."""
     try:
-        largest, position = _varint(payload, start + 1)
+        largest_acked, position = _varint(payload, start + 1)
         delay, position = _varint(payload, position)
         range_count, position = _varint(payload, position)
         first_range, position = _varint(payload, position)
     except IndexError:
         return start
-    loss = connection._loss
+    recovery = connection._loss
     if (
         range_count
-        or first_range > largest
-        or largest > connection.space.largest_sent_packet
-        or not loss.peer_completed_address_validation
+        or first_range > largest_acked
+        or largest_acked > connection.space.largest_sent_packet
+        or not recovery.peer_completed_address_validation
     ):
         return start
-    ranges = RangeSet((range(largest - first_range, largest + 1),))
+    ranges = RangeSet((range(largest_acked - first_range, largest_acked + 1),))
     delay_s = (delay << connection._remote_ack_delay_exponent) / 1_000_000
     connection.process_ack(ranges, delay_s, now)
     return position
 
 
 def _varint(data: bytes, position: int) -> tuple[int, int]:
-    """Return the varint at `position` and its end offset. Raises IndexError if it is truncated."""
-    first = data[position]
-    if first < 0x40:
-        return first, position + 1
-    if first < 0x80:
-        return (first & 0x3F) << 8 | data[position + 1], position + 2
-    size = 4 if first < 0xC0 else 8
+    """Return the varint at `position` and its end position. Raises IndexError if truncated."""
+    first_byte = data[position]
+    if first_byte < 0x40:
+        return first_byte, position + 1
+    if first_byte < 0x80:
+        return (first_byte & 0x3F) << 8 | data[position + 1], position + 2
+    size = 4 if first_byte < 0xC0 else 8
     end = position + size
     if end > len(data):
         raise IndexError

@@ -20,16 +20,15 @@ _STREAM, _LENGTH_BYTES = b"\x0e", 2
 _MAX_FRAME_DATA_BYTES = 0x3FFF
 _MIN_4_BYTE_VARINT, _MIN_8_BYTE_VARINT = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
-# Add a PING to every eighth packet if it carries an ACK with gaps. Once the peer acknowledges that
-# packet, the older ACK ranges no longer need to be repeated.
+# If a packet carries an ACK with gaps and its number is a multiple of this, add a PING. Once the
+# peer acknowledges that packet, the older ACK ranges no longer need to be repeated.
 _PING_INTERVAL_PACKETS = 8
 
 
 def write_packets(connection: Any, now: float) -> list[tuple[bytes, Any]]:
     """Return the packets that can be sent now, each with its destination address.
 
-    `connection` is an AioquicEngine that has completed its handshake and has only stream data and
-    an ACK to send.
+    `connection` is an established AioquicEngine with only stream data and an ACK to send.
     """
     space = connection.space
     flight = _Flight(connection, now)
@@ -54,16 +53,15 @@ class _Flight:
     """Builds a batch of packets that are sent together."""
 
     def __init__(self, connection: Any, now: float) -> None:
-        loss = connection._loss
+        recovery = connection._loss
         self._connection, self._now = connection, now
-        self._pacer = loss._pacer
+        self._pacer = recovery._pacer
         self._size = connection._max_datagram_size
         self._overhead = 1 + len(connection._peer_cid.cid) + _PACKET_NUMBER_BYTES + _TAG_BYTES
-        self._window_left = loss.congestion_window - loss.bytes_in_flight
+        self._window_left = recovery.congestion_window - recovery.bytes_in_flight
         self._payloads: list[bytes] = []
         self._packets: list[SentPacket] = []
-        # The current packet: its frames, its stream ranges (see `SentPacket`), the largest packet
-        # number it acknowledges, whether it has a PING, and its free space in bytes.
+        # The state of the packet being built. See `SentPacket` for the format of `_stream_ranges`.
         self._parts: list[Any] = []
         self._stream_ranges: list[Any] = []
         self._largest_acked = -1
@@ -110,9 +108,9 @@ class _Flight:
         """Packetize the pending data of `stream`. Return False if no more can be sent now."""
         sender, connection = stream.sender, self._connection
         pending, buffer_start = sender._pending, sender._buffer_start
-        highest = sender.highest_offset
-        limit = min(
-            highest + connection._remote_max_data - connection._remote_max_data_used,
+        old_highest_offset = sender.highest_offset
+        max_offset = min(
+            old_highest_offset + connection._remote_max_data - connection._remote_max_data_used,
             stream.max_stream_data_remote,
         )
         prefix = _STREAM + varint(stream.stream_id)
@@ -120,7 +118,7 @@ class _Flight:
         can_continue = True
         while len(pending) and can_continue:
             pending_range = pending[0]
-            offset, end = pending_range.start, min(pending_range.stop, limit)
+            offset, end = pending_range.start, min(pending_range.stop, max_offset)
             while offset < end:
                 if self._free_bytes < MIN_FREE_BYTES:
                     self._end_packet()
@@ -143,7 +141,7 @@ class _Flight:
                 sender.highest_offset = max(sender.highest_offset, offset)
             if offset < pending_range.stop:
                 break
-        connection._remote_max_data_used += sender.highest_offset - highest
+        connection._remote_max_data_used += sender.highest_offset - old_highest_offset
         if not len(pending):
             sender.buffer_is_empty = True
         return can_continue
@@ -151,34 +149,33 @@ class _Flight:
     def _fill_packets(
         self, prefix: bytes, sender: Any, view: memoryview, offset: int, end: int
     ) -> int:
-        """Build, in one pass, as many full packets as possible from this stream's data alone.
+        """Build as many full packets as possible that contain only this stream's data.
 
-        This is a faster equivalent of the loop in `add_stream`. Returns the offset of the remaining
-        data.
+        A faster equivalent of the loop in `add_stream`. Returns the offset of the remaining data.
         """
         if self._pacer.packet_time is not None:
             return offset
         if offset >= _MIN_8_BYTE_VARINT:
-            width, varint_tag = 8, 0xC000_0000_0000_0000
+            offset_bytes, varint_tag = 8, 0xC000_0000_0000_0000
         elif offset >= _MIN_4_BYTE_VARINT and end < _MIN_8_BYTE_VARINT:
-            width, varint_tag = 4, 0x8000_0000
+            offset_bytes, varint_tag = 4, 0x8000_0000
         else:
             return offset
         size = self._size
-        data_per_packet = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
+        data_per_packet = size - self._overhead - len(prefix) - offset_bytes - _LENGTH_BYTES
         count = min((end - offset) // data_per_packet, self._window_left // size)
         if count <= 0 or data_per_packet > _MAX_FRAME_DATA_BYTES:
             return offset
-        now, base = self._now, sender._buffer_start
-        length = (0x4000 | data_per_packet).to_bytes(_LENGTH_BYTES, "big")
+        now, buffer_start = self._now, sender._buffer_start
+        length_field = (0x4000 | data_per_packet).to_bytes(_LENGTH_BYTES, "big")
         starts = range(offset, offset + count * data_per_packet, data_per_packet)
         self._payloads += [
             b"".join(
                 (
                     prefix,
-                    (varint_tag | start).to_bytes(width, "big"),
-                    length,
-                    view[start - base : start - base + data_per_packet],
+                    (varint_tag | start).to_bytes(offset_bytes, "big"),
+                    length_field,
+                    view[start - buffer_start : start - buffer_start + data_per_packet],
                 )
             )
             for start in starts
