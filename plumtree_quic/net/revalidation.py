@@ -19,18 +19,18 @@ from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
 
-# How long a link may stay open once its peer's certificate no longer chains to a trust anchor.
-# An estimate of the time needed to replace the link.
+# How long a link may stay open once its peer's certificate no longer chains to a trust anchor. This
+# should be long enough to replace the link, but has not been measured.
 UNTRUSTED_GRACE_S = 10.0
 # The fraction of links that may be replaced concurrently (at least one).
 MAX_REPLACING_FRACTION = 0.05
 # The node with the larger ID delays its dial by a random time in this range, so that only one side
 # dials when both renew their certificates at once.
 LARGER_ID_DELAY_S = (0.5, 1.0)
-RECHECK_INTERVAL_S = 0.05  # how often a replacement that is waiting for its turn checks again
+RECHECK_INTERVAL_S = 0.05  # polling interval while too many other replacements are in progress
 BACKOFF_S = (1.0, 30.0)  # initial and maximum delay between attempts to replace a link
-# A wall clock change larger than this is a jump; smaller ones are routine time synchronization.
-# Certificate validity is only enforced to the minute anyway.
+# A wall clock adjustment larger than this counts as a jump. Smaller ones are routine time
+# synchronization, and certificate validity is only enforced to the minute anyway.
 CLOCK_JUMP_S = 60.0
 CLOCK_CHECK_INTERVAL_S = 1.0
 
@@ -74,14 +74,14 @@ class Revalidator:
         previous = self._last_clock_readings
         if previous is not None and now < previous[0] + CLOCK_CHECK_INTERVAL_S:
             return None
-        wall = self._wall_clock()
-        self._last_clock_readings = now, wall
+        wall_now = self._wall_clock()
+        self._last_clock_readings = now, wall_now
         if previous is None:
             return None
-        jumped_s = (wall - previous[1]).total_seconds() - (now - previous[0])
-        if abs(jumped_s) <= CLOCK_JUMP_S:
+        jump_s = (wall_now - previous[1]).total_seconds() - (now - previous[0])
+        if abs(jump_s) <= CLOCK_JUMP_S:
             return None
-        return SecurityEvent("clock.jump", {"by_s": round(jumped_s), "now": wall.isoformat()})
+        return SecurityEvent("clock.jump", {"by_s": round(jump_s), "now": wall_now.isoformat()})
 
     def find_violation(self, link: Link) -> tuple[str, int, str] | None:
         """Return (event kind, close code, reason) if `link` must be closed, otherwise None."""
@@ -101,7 +101,7 @@ class Revalidator:
         return link.policy.credentials.link_generation != self._credentials().link_generation
 
     def _cert_path(self, link: Link) -> Sequence[x509.Certificate]:
-        """Return the peer's validated path up to a trust anchor, or else its chain as presented."""
+        """Return the peer's path to a trust anchor or, if there is none, the chain it presented."""
         return self._trusted_path(link) or link.engine.peer_certificates
 
     def _trusted_path(self, link: Link) -> Sequence[x509.Certificate] | None:
@@ -128,10 +128,10 @@ class Revalidator:
         peer = link.peer
         delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._local_id > peer else 0.0
         close_at = now + UNTRUSTED_GRACE_S if self._trusted_path(link) is None else None
-        previous = self._outdated.get(peer)
-        if close_at is not None and previous is not None and previous.close_at is not None:
+        existing = self._outdated.get(peer)
+        if close_at is not None and existing is not None and existing.close_at is not None:
             # Another change of credentials does not extend the grace period.
-            close_at = previous.close_at
+            close_at = existing.close_at
         self._outdated[peer] = _Replacement(now + delay_s, close_at)
 
     def next_deadline(self) -> float | None:
@@ -144,27 +144,27 @@ class Revalidator:
         )
 
     def select_due(
-        self, links: Sequence[Link], in_progress: int, now: float
+        self, links: Sequence[Link], dialing_count: int, now: float
     ) -> tuple[list[Link], list[Link]]:
         """Return the links to replace now and the links to close now.
 
-        `links` are the active links, and `in_progress` counts the replacements being dialed.
+        `links` are the active links. `dialing_count` is the number of replacements being dialed.
         """
         to_replace: list[Link] = []
         to_close: list[Link] = []
-        limit = max(1, int(len(links) * MAX_REPLACING_FRACTION))
-        by_peer = {link.peer: link for link in links}
+        max_dialing = max(1, int(len(links) * MAX_REPLACING_FRACTION))
+        links_by_peer = {link.peer: link for link in links}
         for peer, plan in tuple(self._outdated.items()):
             is_expired = plan.close_at is not None and plan.close_at <= now
             if plan.dial_at > now and not is_expired:
                 continue
-            link = by_peer.get(peer)
+            link = links_by_peer.get(peer)
             if link is None or not self.is_outdated(link):
                 del self._outdated[peer]
             elif is_expired:
                 del self._outdated[peer]
                 to_close.append(link)
-            elif in_progress + len(to_replace) >= limit:
+            elif dialing_count + len(to_replace) >= max_dialing:
                 plan.dial_at = now + RECHECK_INTERVAL_S
             else:
                 to_replace.append(link)

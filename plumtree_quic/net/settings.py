@@ -1,6 +1,6 @@
 """Transport limits and timeouts.
 
-A link is a QUIC connection, a lane is one of its streams, and the Hello is its first frame.
+A link is a QUIC connection, and a lane is a QUIC stream. Each side's first frame is its Hello.
 """
 
 import attrs
@@ -24,8 +24,8 @@ class NetSettings:
         handshake_s: timeout for the QUIC handshake.
         hello_timeout_s: timeout for the peer's Hello, measured from the end of the handshake.
         close_s: how long a closing link still responds to late packets.
-        idle_s: a link is closed after this long without a new acknowledgment.
-        ping_s: a keepalive PING is sent after this long without a new acknowledgment.
+        idle_s: close a link after this long without a new acknowledgment from the peer.
+        ping_s: send a keepalive PING after this long without a new acknowledgment from the peer.
         drain_s: how long a replaced link may take to deliver its queued frames.
         max_half_open: limit on incoming connections that have not completed the Hello exchange. A
             single remote address may use half of that limit, or all of it on loopback.

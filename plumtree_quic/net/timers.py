@@ -8,8 +8,8 @@ from plumtree_quic.net.link import Link
 class Timers:
     """One timer per link. A timer may fire early, but never late.
 
-    Every packet postpones a link's deadline. Updating the heap that often would be expensive, so
-    `reschedule` updates a timer lazily, once it reaches the top of the heap.
+    Every packet postpones a link's deadline, and updating the heap that often would be expensive.
+    Instead, `reschedule` corrects a timer only when it reaches the top of the heap.
     """
 
     def __init__(self) -> None:
@@ -19,30 +19,30 @@ class Timers:
 
     def arm(self, link: Link) -> None:
         """Ensure that the timer of `link` fires no later than its deadline."""
-        due = link.next_deadline()
-        if link.timer_at is not None and link.timer_at <= due:
+        fires_at = link.next_deadline()
+        if link.timer_at is not None and link.timer_at <= fires_at:
             return
-        link.timer_at = due
+        link.timer_at = fires_at
         self._sequence += 1
-        heapq.heappush(self._heap, (due, self._sequence, link))
+        heapq.heappush(self._heap, (fires_at, self._sequence, link))
 
     def next_deadline(self) -> float | None:
         """Return the time at which the next timer fires, or None."""
         heap = self._heap
         while heap:
-            due, _, link = heap[0]
-            if link.timer_at == due:
-                return due
-            # Stale entry: the link has ended or has an earlier timer.
+            fires_at, _, link = heap[0]
+            if link.timer_at == fires_at:
+                return fires_at
+            # Stale entry: the link has closed, or its timer was moved to an earlier time.
             heapq.heappop(heap)
         return None
 
     def reschedule(self) -> None:
-        """Move early timers to their links' current deadlines, until the next to fire is exact."""
+        """Postpone timers that would fire early, until the first matches its link's deadline."""
         heap = self._heap
         while heap:
-            due, _, link = heap[0]
-            if link.timer_at != due:
+            fires_at, _, link = heap[0]
+            if link.timer_at != fires_at:
                 heapq.heappop(heap)
                 continue
             try:
@@ -50,7 +50,7 @@ class Timers:
             except Exception:
                 # The link will raise again when its timer fires, and the endpoint will drop it.
                 return
-            if deadline <= due:
+            if deadline <= fires_at:
                 return
             link.timer_at = deadline
             self._sequence += 1
@@ -60,8 +60,8 @@ class Timers:
         """Return a link whose timer is due at `now` and clear that timer, or return None."""
         heap = self._heap
         while heap and heap[0][0] <= now:
-            due, _, link = heapq.heappop(heap)
-            if link.timer_at == due:
+            fires_at, _, link = heapq.heappop(heap)
+            if link.timer_at == fires_at:
                 link.timer_at = None
                 return link
         return None

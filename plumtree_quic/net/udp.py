@@ -1,7 +1,8 @@
-"""A non-blocking UDP socket on the running event loop, with batched reads and GSO/GRO on Linux.
+"""A non-blocking UDP socket on the running event loop, with batched reads and writes.
 
 It reads up to 64 datagrams per wakeup and delivers them together. asyncio's datagram protocol makes
-one callback per packet, which costs three times as much CPU.
+one callback per packet, which costs three times as much CPU. On Linux, segmentation offload (GSO)
+and receive offload (GRO) transfer many datagrams per system call; see udp(7).
 """
 
 import asyncio
@@ -62,12 +63,11 @@ class DatagramBatch:
 
 
 class ReturnAddress(tuple[str, int]):
-    """A sender's address, together with the local address that it sent to.
+    """A remote sender's address, together with the local address at which its packet arrived.
 
-    Replies must come from that local address, because a client drops packets from any other (RFC
-    9000, section 9). `source` holds the `sendmsg` ancillary data that sets this source address.
-    Instances compare equal to the plain (host, port) tuple, so other code needs no special
-    handling.
+    Replies must come from that local address, or the client drops them (RFC 9000, section 9).
+    `source` holds the `sendmsg` ancillary data that selects it. Instances compare equal to a plain
+    (host, port) tuple, so other code needs no special handling.
     """
 
     source: tuple[Ancillary, ...]
@@ -88,13 +88,12 @@ class UdpSocket:
         self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
         self._is_ipv6 = sock.family is socket.AF_INET6
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
-        # per datagram would fragment the heap: a node whose broadcast message cache is full would
-        # use 10% more memory.
+        # per datagram fragments the heap, which costs 10% more memory once the message cache is
+        # full.
         self._read_buffer = memoryview(bytearray(_READ_BUFFER_BYTES))
         self.dropped = 0
         self.delivers_batches = False
-        # With GSO and GRO, Linux transfers many datagrams per system call (udp(7)). Other systems,
-        # and paths without GSO support, need one call per datagram.
+        # Where the system or the path lacks GSO, each datagram needs its own system call.
         self._has_gso = system.enable_segmentation(sock)
         self._is_wildcard = ipaddress.ip_address(self.address[0]).is_unspecified
         if self._is_wildcard:
@@ -152,7 +151,7 @@ class UdpSocket:
                 return
             except _SEND_ERRORS as error:
                 if batch_size > 1 and isinstance(error, OSError) and error.errno in _GSO_ERRNOS:
-                    # Fall back for this batch only, so that one path does not slow down the others.
+                    # Skip GSO for this batch only, because other destinations may support it.
                     unbatched_until = index + batch_size
                     continue
                 # Unreachable, refused or too large for the path. QUIC treats this as packet loss.
@@ -170,16 +169,16 @@ class UdpSocket:
         size = len(data)
         end = index + min(MAX_SEGMENTS, MAX_SEGMENTED_BYTES // (size or 1))
         count = 1
-        for data, other in datagrams[index + 1 : end]:
-            if len(data) != size or other != address:
-                return count + (len(data) < size and other == address)
+        for data, next_address in datagrams[index + 1 : end]:
+            if len(data) != size or next_address != address:
+                return count + (len(data) < size and next_address == address)
             count += 1
         return count
 
     def _send_batch(self, batch: _Datagrams, source: tuple[Ancillary, ...]) -> None:
         data, address = batch[0]
-        segment = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
-        self._socket.sendmsg([payload for payload, _ in batch], (segment, *source), 0, address)
+        gso_option = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
+        self._socket.sendmsg([payload for payload, _ in batch], (gso_option, *source), 0, address)
 
     def close(self) -> None:
         """Close the socket."""
@@ -189,9 +188,9 @@ class UdpSocket:
             self._socket.close()
 
     def _enqueue(self, datagrams: _Datagrams, source: tuple[Ancillary, ...]) -> None:
-        capacity = MAX_UNSENT_DATAGRAMS - len(self._unsent)
-        self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
-        self.dropped += max(0, len(datagrams) - capacity)
+        free_slots = MAX_UNSENT_DATAGRAMS - len(self._unsent)
+        self._unsent.extend((data, address, source) for data, address in datagrams[:free_slots])
+        self.dropped += max(0, len(datagrams) - free_slots)
 
     def _on_writable(self) -> None:
         while self._unsent:
@@ -208,23 +207,23 @@ class UdpSocket:
     def _on_readable(self) -> None:
         received: list[tuple[Any, Address]] = []
         receive, buffer = self._socket.recvmsg_into, self._read_buffer
-        count = 0
-        while count < DATAGRAMS_PER_WAKEUP:
-            count += 1
+        read_count = 0
+        while read_count < DATAGRAMS_PER_WAKEUP:
+            read_count += 1
             try:
                 total_bytes, ancillary, _flags, address = receive((buffer,), _ANCILLARY_BYTES)
             except (BlockingIOError, InterruptedError):
                 break
             except OSError:
-                # An ICMP error for an earlier send. These are easily spoofed, so ignore it.
+                # An ICMP error for an earlier send. Ignore it: ICMP is easily spoofed.
                 continue
             segment_size, destination = total_bytes, None
-            for message in ancillary:
-                if message[0] == socket.IPPROTO_UDP:
+            for control_message in ancillary:
+                if control_message[0] == socket.IPPROTO_UDP:
                     # GRO: the kernel has coalesced datagrams and reports their segment size.
-                    segment_size = int.from_bytes(message[2], sys.byteorder) or segment_size
+                    segment_size = int.from_bytes(control_message[2], sys.byteorder) or segment_size
                 else:
-                    destination = message
+                    destination = control_message
             if destination is not None:
                 address = _return_address(address, destination)
             elif len(address) != 2:
@@ -233,7 +232,7 @@ class UdpSocket:
                 received.append((bytes(buffer[:total_bytes]), address))
                 continue
             batch = DatagramBatch(bytes(buffer[:total_bytes]), segment_size)
-            count += total_bytes // segment_size
+            read_count += total_bytes // segment_size
             if self.delivers_batches:
                 received.append((batch, address))
             else:
@@ -285,21 +284,21 @@ def reaches_socket(address: Address, bound: Address) -> bool:
     family = socket.AF_INET6 if target.version == 6 else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            # connect() on a UDP socket sends nothing, but picks a source address. That equals the
-            # destination only if the destination belongs to this machine.
+            # connect() on a UDP socket sends nothing, but picks a source address. The source equals
+            # the destination only if the destination is an address of this machine.
             sock.connect(address)
             return str(sock.getsockname()[0]) == host.partition("%")[0]
     except OSError:
         return False
 
 
-def _normalize_address(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
-    """Normalize an address: unmap IPv4-mapped ones, and add the scope ID to link-local ones."""
-    host, port = name[0], name[1]
+def _normalize_address(sockaddr: tuple[str, int, int, int] | tuple[str, int]) -> Address:
+    """Convert an IPv4-mapped address to IPv4, and append the scope ID to a link-local one."""
+    host, port = sockaddr[0], sockaddr[1]
     if host.startswith(IPV4_MAPPED_PREFIX) and "." in host:
         return (host[len(IPV4_MAPPED_PREFIX) :], port)
-    if len(name) == 4 and name[3] and "%" not in host:
-        return (f"{host}%{name[3]}", port)
+    if len(sockaddr) == 4 and sockaddr[3] and "%" not in host:
+        return (f"{host}%{sockaddr[3]}", port)
     return (host, port)
 
 

@@ -58,7 +58,7 @@ def _wrap(
 ) -> Callable[..., Any]:
     """Build a BlockingNode method with the name, signature and docstring of `method`.
 
-    The new method runs `call(node, bound)`, where `bound` is `method` with its arguments applied.
+    The new method runs `call(node, bound)`, where `bound` is a `functools.partial` of `method`.
     """
 
     @functools.wraps(method)
@@ -83,7 +83,7 @@ def _wrap_query(
         try:
             return bound()
         except (KeyError, RuntimeError):
-            # The links or members changed mid-read. Retry on the loop, where that cannot happen.
+            # The links or members changed mid-read. Retry on the loop, which has no such race.
             return node._wait(_call(bound))
 
     return _wrap(method, read)
@@ -99,7 +99,7 @@ def _wrap_on_loop(
 def _wrap_decorator(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Wrap a method that either registers a function or returns a decorator."""
+    """Wrap a method that registers the function it is given or, if none, returns a decorator."""
 
     def register(node: "BlockingNode", bound: "functools.partial[Any]") -> Any:
         result = node._wait(_call(bound))
@@ -204,7 +204,7 @@ class BlockingReceipt(NotPicklable):
     @property
     def id(self) -> MessageId:
         """The message ID, or for `broadcast_many` the ID of the first message."""
-        # Do not cache: the ID includes the node's epoch (start time), which may change on joining.
+        # Do not cache: the ID includes the node's epoch (start time), which joining may change.
         return self._receipt.id
 
     def __repr__(self) -> str:
@@ -219,7 +219,7 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
     """A blocking subscription. Iterate over it with ``for message in subscription``.
 
     It ends when you exit its `with` block, call `close` or drop the last reference to it.
-    `message.ack()` blocks until the store has the acknowledgment.
+    `message.ack()` blocks until the acknowledgment has been written to the store.
 
     Example::
 
@@ -303,14 +303,14 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         return item
 
     async def _next(self, timeout_s: float | None) -> _T:
-        # Buffered messages and errors must be readable after shutdown, when there is no loop.
+        # Avoid asyncio.timeout if possible: reads must work after shutdown, without a loop.
         if timeout_s is None or self._subscription.pending or not self._subscription.is_open:
             return await _next(self._subscription)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 return await _next(self._subscription)
-        # Raised outside the block: chaining to the TimeoutError would create a reference cycle that
-        # keeps this object alive.
+        # Raise outside the block: chaining from the TimeoutError would create a reference cycle
+        # that keeps this subscription alive.
         raise TimedOut(f"no message arrived within {timeout_s:g} s")
 
 
@@ -321,8 +321,8 @@ class BlockingNode(NotPicklable):
     thread and can be called from any other thread. Delegate callbacks and `async def` functions run
     in the background thread itself, where most methods raise LocalProtocolError.
 
-    At interpreter exit, an `atexit` hook leaves the cluster. The hook does not run after an
-    unhandled SIGTERM or in a `multiprocessing` child, so use `with` in a child.
+    At interpreter exit, an `atexit` hook makes the node leave the cluster. The hook does not run
+    after an unhandled SIGTERM, or in a `multiprocessing` child process, so use `with` there.
 
     Unlike with `Node`, the `on_gap` of `subscribe` must be a `def`, and unread `events` are lost
     when the background thread stops. The iterators returned by `events` and `request_all` have no
@@ -342,7 +342,7 @@ class BlockingNode(NotPicklable):
     # None before `start`, or if the node runs on the application's event loop.
     _thread: LoopThread | None = None
     _owns_node = True
-    # The loop on which `start` starts a node that has no background thread.
+    # An existing event loop on which `start` runs the node, instead of creating a thread.
     _loop: asyncio.AbstractEventLoop | None = None
 
     @_with_signature_of(Node.__init__)
@@ -381,15 +381,15 @@ class BlockingNode(NotPicklable):
         Args:
             loop: the loop on which `start` runs the node, or None if the application starts it.
         """
-        instance = cls._from_node(node)
-        instance._owns_node, instance._loop = False, loop
-        return instance
+        wrapper = cls._from_node(node)
+        wrapper._owns_node, wrapper._loop = False, loop
+        return wrapper
 
     @classmethod
     def _from_node(cls, node: Node) -> Self:
-        instance = cls.__new__(cls)
-        instance._node = node
-        return instance
+        wrapper = cls.__new__(cls)
+        wrapper._node = node
+        return wrapper
 
     # --- lifecycle --------------------------------------------------------------------------------
 
@@ -434,8 +434,8 @@ class BlockingNode(NotPicklable):
         try:
             self._wait(coro)
         except NodeClosed:
-            # Ignore this if the node has closed: another thread may then stop the loop before this
-            # call returns.
+            # If the node has closed, the error only means that another thread stopped the event
+            # loop before this call returned. Ignore it in that case.
             if loop_of(self._node) is not None:
                 raise
         finally:
@@ -457,8 +457,8 @@ class BlockingNode(NotPicklable):
             return wait_for(loop, coro)
         try:
             coro.send(None)
-        except StopIteration as done:
-            result: _T = done.value
+        except StopIteration as stop:
+            result: _T = stop.value
             return result
         except (RuntimeError, AttributeError):  # the coroutine needs an event loop
             pass

@@ -27,7 +27,7 @@ _METHODS = {name: attr for name, attr in vars(Delegate).items() if isinstance(at
 # Reading a cancelled future's result raises CancelledError, which is not an Exception subclass.
 _CALLBACK_ERRORS = (Exception, asyncio.CancelledError)
 # A name at least this similar to a Delegate method (difflib ratio, 0 to 1) is treated as a typo.
-# The value is an estimate.
+# The threshold has not been tuned.
 _TYPO_SIMILARITY = 0.85
 
 
@@ -35,12 +35,12 @@ class Callbacks:
     """Wraps a node's optional delegate.
 
     Attributes:
-        context: each callback runs in a copy of this context.
+        context: the `contextvars` context. Each callback runs in a copy of it.
         errors: the number of callbacks that raised or returned the wrong type.
         has_on_deliver, has_on_request, has_validate: whether the delegate overrides that method.
 
     Raises:
-        ConfigError: the delegate has a method that cannot be called or would never be called.
+        ConfigError: a callback is missing, misspelled or async, or has the wrong signature.
     """
 
     def __init__(self, delegate: Delegate | None) -> None:
@@ -77,7 +77,7 @@ class Callbacks:
         return verdict
 
     def accepts_all(self, bundle: Bundle, origin: NodeId) -> bool:
-        """Return whether `Delegate.validate` accepts every message in the bundle."""
+        """Return whether `Delegate.validate` accepts every message in the bundle (signed batch)."""
         try:
             messages = decode_messages(bundle, origin, 0, time.monotonic())
         except WireError:
@@ -87,7 +87,7 @@ class Callbacks:
     def handle_request(
         self, sender: NodeId, payload: bytes, max_bytes: int
     ) -> tuple[DirectKind, bytes]:
-        """Call `Delegate.on_request`, and return a REPLY or a FAILURE with its payload."""
+        """Call `Delegate.on_request`, and return (REPLY, the reply) or (FAILURE, the error)."""
         try:
             reply = check_reply(self._run("on_request", sender, payload), max_bytes)
         except _CALLBACK_ERRORS as error:
@@ -111,7 +111,7 @@ class Callbacks:
 
 
 def check_reply(reply: object, max_bytes: int) -> bytes:
-    """Validate a reply. Raises TypeError or MessageTooLarge, to be sent to the remote caller."""
+    """Validate a reply. Raises TypeError or MessageTooLarge, which the RPC caller receives."""
     try:
         checked = check_bytes("reply", reply)
     except ConfigError as error:
@@ -143,7 +143,7 @@ def _check_delegate(delegate: object) -> None:
         if getattr(override, "__func__", None) is not method:
             _check_method(f"delegate: {class_name}.{name}", name, override)
     functions = _defined_functions(delegate)
-    # An `on_...` helper is allowed if another method calls it, as on_deliver might call on_order.
+    # Allow an `on_...` helper that another method calls, such as on_order called by on_deliver.
     called_helpers = {
         called
         for name, function in functions
@@ -208,25 +208,23 @@ def _defined_functions(delegate: object) -> list[tuple[str, FunctionType]]:
 
 def _names_in(code: CodeType) -> set[str]:
     """Return the names of all attributes and globals that a function uses."""
-    inner = (const for const in code.co_consts if isinstance(const, CodeType))
-    return set(code.co_names).union(*map(_names_in, inner))
+    nested_code = (const for const in code.co_consts if isinstance(const, CodeType))
+    return set(code.co_names).union(*map(_names_in, nested_code))
 
 
 def _suggest_callback(name: str) -> str | None:
-    """Return the Delegate method that `name` is probably a misspelling of.
+    """Return the Delegate method that was probably intended instead of `name`.
 
-    Returns "" if `name` starts with on_ but resembles no callback, and None if it is acceptable.
+    Returns "" if `name` starts with on_ but resembles no callback, and None if it is not a typo.
     """
-    by_normalized = {_normalize(method): method for method in _METHODS}
-    matches = difflib.get_close_matches(
-        _normalize(name), by_normalized, n=1, cutoff=_TYPO_SIMILARITY
-    )
+    methods = {_normalize(method): method for method in _METHODS}
+    matches = difflib.get_close_matches(_normalize(name), methods, n=1, cutoff=_TYPO_SIMILARITY)
     if matches and matches[0][0] == _normalize(name)[0]:
-        return by_normalized[matches[0]]
+        return methods[matches[0]]
     if not name.startswith("on_"):
         return None
-    nearest = difflib.get_close_matches(_normalize(name), by_normalized, n=1)
-    return by_normalized[nearest[0]] if nearest else ""
+    nearest = difflib.get_close_matches(_normalize(name), methods, n=1)
+    return methods[nearest[0]] if nearest else ""
 
 
 def _normalize(name: str) -> str:

@@ -35,13 +35,13 @@ from plumtree_quic.proto.effects import (
 from plumtree_quic.security.audit import OPERATOR_EVENTS, AuditLog
 
 logger = logging.getLogger("plumtree_quic")
-# `plumtree-quic node` shows these lines regardless of its log level.
+# `plumtree-quic node` shows this logger's output regardless of the configured log level.
 members_logger = logging.getLogger("plumtree_quic.members")
 
 # The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
 MAX_BUFFERED_EVENTS = 1_024
 
-# The membership and flow control events that are also logged: (log event name, level, message).
+# The events that are also logged, as {Delegate method name: (log event name, level, message)}.
 _LOGGED_EVENTS = {
     "on_member_joined": ("member.joined", logging.INFO, "+ %s joined"),
     "on_member_left": ("member.left", logging.INFO, "- %s left"),
@@ -86,7 +86,7 @@ class Events:
     def emit(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
         """Emit an event about a member.
 
-        `kind` is the name of a Delegate method. Pass the member's `record` if it is new or changed.
+        `kind` is a Delegate method name. Pass `record`, the membership record, if new or changed.
         """
         self._counts[kind] += 1
         if kind in _LOGGED_EVENTS:
@@ -139,15 +139,15 @@ class Events:
 
     def emit_security(self, kind: str, fields: dict[str, object]) -> None:
         """Emit a security event, rate-limited per source and kind."""
-        entry = self._audit.record(kind, fields, time.monotonic())
-        if entry is None:
+        audit_entry = self._audit.record(kind, fields, time.monotonic())
+        if audit_entry is None:
             return
         # Repeat the fields in the message, because plain-text logs show nothing else.
         details = ", ".join(f"{name}={value}" for name, value in fields.items())
-        # Prefix the keys: `logging` rejects built-in record attributes such as "name" or "args".
+        # Prefix the keys: `logging` rejects LogRecord attribute names such as "name" or "args".
         extra = {f"security_{name}": value for name, value in fields.items()}
-        if entry.suppressed:
-            extra["suppressed"] = entry.suppressed
+        if audit_entry.suppressed:
+            extra["suppressed"] = audit_entry.suppressed
         level = logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING
         logger.log(level, "security event: %s (%s)", kind, details, extra={"event": kind, **extra})
         self._callbacks.call("on_security_event", kind, fields)
@@ -188,7 +188,7 @@ class Events:
             "security_log_errors": self._audit.write_errors,
             "eager_promotions": counts["on_eager_promotion"],
             "eager_demotions": counts["on_lazy_demotion"],
-            # How often this node stopped waiting for a slow member, and resumed waiting for one.
+            # How often this node stopped waiting for a slow member, and how often one caught up.
             "members_left_behind": counts["on_member_left_behind"],
             "members_caught_up": counts["on_member_caught_up"],
             # How often a publisher stopped waiting for this node.

@@ -17,7 +17,7 @@ from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
 MAX_PORTS = 16
-"""The number of consecutive ports to try, and so of processes per host that can share `listen`."""
+"""How many consecutive ports to try. This limits the processes per host that can share `listen`."""
 
 
 @attrs.define
@@ -33,7 +33,7 @@ class InstanceSlot:
     def acquire(
         cls, listen: Address, advertise: str | None, state_dir: StateDir | None
     ) -> "InstanceSlot":
-        """Bind the `listen` port, or else the first free one of the next 15, and claim a directory.
+        """Bind the first free port of the 16 starting at `listen`, and lock a state directory.
 
         Raises:
             LinkError: all these ports are in use, or the address is not local.
@@ -43,11 +43,11 @@ class InstanceSlot:
         if state_dir is None:
             return cls(advertise, None, sock)
         try:
-            instance_dir, lock = state_dir.acquire(listen[1], sock.getsockname()[1])
+            instance_dir, lock_fd = state_dir.acquire(listen[1], sock.getsockname()[1])
         except BaseException:
             sock.close()
             raise
-        return cls(advertise, instance_dir, sock, lock)
+        return cls(advertise, instance_dir, sock, lock_fd)
 
     def open_socket(self, host: str, port: int, on_datagrams: DatagramCallback) -> UdpSocket:
         """Hand over the reserved socket, or bind one if there is none. The caller closes it."""
@@ -89,9 +89,9 @@ def is_address_in_use(error: LinkError) -> bool:
 def bind_first_free(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
     """Bind the first free port, and return the socket and the address to advertise.
 
-    If `advertise` has the same port as `listen`, only its host is returned; the driver later
-    appends the port that was actually bound. A different port implies port forwarding to `listen`,
-    so only the `listen` port is tried. Raises LinkError.
+    If `advertise` has the same port as `listen`, only its host is returned, and the node later
+    appends the port that it actually bound. If the ports differ, the advertised port is assumed to
+    be forwarded to the `listen` port, so no other port is tried. Raises LinkError.
     """
     host, port = listen
     ports = candidate_ports(port)

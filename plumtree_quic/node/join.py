@@ -1,6 +1,6 @@
 """Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`.
 
-A node may be in its own seed list. The dialer collects such addresses in `self_seeds`.
+A node may be in its own seed list. `dialer.self_seeds` holds the seeds found to be this node.
 """
 
 import asyncio
@@ -22,16 +22,16 @@ logger = logging.getLogger("plumtree_quic")
 OTHER_SEEDS_WAIT_S = 0.05
 # If a seed is a live member whose last handshake was rejected, `join` waits this long for a retry.
 HANDSHAKE_RETRY_WAIT_S = 1.0
-# If no seed responds for this long, the node assumes it is the first of its cluster. Nodes started
-# together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
-# a second for a response to the last one.
+# If no seed responds for this long, the node assumes it is the first in its cluster. Nodes started
+# together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, so the last
+# packet has half a second to get a response.
 SEED_TIMEOUT_S = 3.5
 # If this node is itself a seed, it may be the first node of the cluster, so `join` gives up on the
 # other seeds after this long.
 FIRST_NODE_WAIT_S = 5.0
 # No event signals that a seed's name has resolved or that the member list is complete, so poll.
 POLL_INTERVAL_S = 0.25
-# How long a request waits for the member list while the node is joining.
+# How long an outgoing RPC waits for the member list while the node is joining.
 MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
 UNRESPONSIVE_SEEDS_WARNING_S = 10.0
@@ -44,7 +44,7 @@ class Joiner:
 
     Args:
         seeds: the configured seeds, as "host:port".
-        is_automatic: True to join them on startup, False if the application calls `join`.
+        is_automatic: True to join through the seeds on startup, False to wait for a `join` call.
     """
 
     _state: NodeState
@@ -93,11 +93,11 @@ class Joiner:
         return self._state.driver().core.seeds.count_accepted(other_seeds)
 
     def _is_retrying(self, other_seeds: Sequence[str]) -> bool:
-        """Return whether a live member is being redialed after a rejected handshake."""
+        """Return whether a seed that is a live member is being redialed after a rejection."""
         driver = self._state.driver()
-        seeds = driver.core.seeds
-        dialing = [seed for seed in other_seeds if driver.dialer.is_dialing(seed)]
-        return seeds.count_reached(dialing) > seeds.count_accepted(dialing)
+        tracker = driver.core.seeds
+        dialing_seeds = [seed for seed in other_seeds if driver.dialer.is_dialing(seed)]
+        return tracker.count_reached(dialing_seeds) > tracker.count_accepted(dialing_seeds)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's own address."""
@@ -114,7 +114,7 @@ class Joiner:
         return other_seeds
 
     def _has_seed_response(self, other_seeds: Sequence[str]) -> bool:
-        """Return whether a seed or a former neighbor responded, or this node is the only seed."""
+        """Return whether a seed or a remembered peer responded, or this node is the only seed."""
         driver = self._state.driver()
         dialer = driver.dialer
         return (
@@ -124,7 +124,7 @@ class Joiner:
         )
 
     def start(self) -> bool:
-        """Start the automatic join, if any. If this returns True, await `wait_for_seeds`."""
+        """Start the automatic join, if any. On True, the caller must await `wait_for_seeds`."""
         if not self.is_automatic or not self._dial(self._seeds):
             return False
         self._status.has_join_started = True
@@ -151,7 +151,7 @@ class Joiner:
             self._state.peer_waiters.wake()
 
     async def wait_for_members(self, condition: Callable[[], bool]) -> None:
-        """Wait until `condition` holds, but only while the node is joining or fetching members."""
+        """Wait for `condition`, but stop once the node has joined and fetched the member list."""
         deadline = time.monotonic() + MEMBER_LIST_TIMEOUT_S
         auto_join = self.is_automatic and bool(self._seeds)
         while time.monotonic() < deadline:
@@ -163,7 +163,7 @@ class Joiner:
 
     @property
     def never_connected(self) -> bool:
-        """Whether this node has dialed other seeds but has never had a link."""
+        """Whether this node has dialed seeds other than itself, but has never had a connection."""
         driver = self._state.driver()
         return not driver.counters.links_up and bool(
             self._without_own_addresses(driver.dialer.seeds)
@@ -175,10 +175,10 @@ class Joiner:
         return [seed for seed in dict.fromkeys(seeds) if seed not in own_addresses]
 
     def _can_send(self, other_seeds: Sequence[str]) -> bool:
-        """Return whether the node has a link, or is the only seed.
+        """Return whether the node has a link (a connection to a peer), or is the only seed.
 
-        A response from a seed is not enough: if this node restarted with its clock set back, its
-        first link is closed immediately.
+        A seed's response is not enough: if this node restarted with its clock set back, its first
+        link is closed immediately.
         """
         driver = self._state.driver()
         return bool(driver.core.peers()) or driver.dialer.self_seeds.issuperset(other_seeds)
@@ -198,8 +198,8 @@ class Joiner:
         if self.is_automatic:
             silent = [seed for seed in other_seeds if not driver.core.seeds.count_reached([seed])]
             if silent:
-                shown, errors = silent[:MAX_LOGGED_SEEDS], driver.dialer.seed_errors
-                details = [_with_reason(seed, errors.get(seed)) for seed in shown]
+                shown_seeds, errors = silent[:MAX_LOGGED_SEEDS], driver.dialer.seed_errors
+                details = [_with_reason(seed, errors.get(seed)) for seed in shown_seeds]
                 logger.warning(
                     "no response from %d of %d seeds: %s",
                     len(silent),

@@ -1,7 +1,7 @@
 """The node lifecycle: builds and starts the components, and dispatches driver events to them.
 
-`Node` validates arguments and delegates to these components, and shutdown.py stops them. The driver
-connects the sans-I/O protocol core to the network. An epoch is the start time of one run of a node.
+`Node` validates arguments and delegates to these components; shutdown.py stops them. The driver
+connects the sans-I/O protocol core to the network. A node's epoch is the time at which it started.
 """
 
 import asyncio
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 Registration = tuple[object, Callable[["Lifecycle"], None]]
-"""A handler, subscriber or metadata update, as (key, function that applies it to a Lifecycle)."""
+"""A handler, subscriber or metadata update: (its identifier, a function that registers it)."""
 
 AUTO = "auto"
 # Hints for an identity conflict, keyed by the `instance` setting.
@@ -98,22 +98,23 @@ class Parts:
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
 class Lifecycle:
-    """One run of a node, from construction to shutdown. It is the `DriverListener` of its driver.
+    """A node's state from construction to shutdown. Implements `DriverListener`.
 
     Args:
         advertise: the address that peers dial, or None for the bound address.
-        state_dir: persists the start epoch and known peers. Instances of one identity may share it.
+        state_dir: persists the epoch and known peers. Processes with one certificate may share it.
         spans: creates tracing spans, or None without a tracer.
         store: an unopened store, or None to create one if `config.storage` enables it.
 
     Attributes:
         state: the state that the components share.
-        instance: the instance name, "auto" to use the advertised address, or None.
+        instance: this process's name among those sharing a certificate, "auto" (the advertised
+            address), or None.
         seeds: the configured seeds, as "host:port".
-        auto_join: True to join the seeds on startup, False if the application calls `join`.
-        parts: None until the node has started.
+        auto_join: True to join through the seeds on startup, False to wait for a `join` call.
+        parts: the running components, or None until the node has started.
         can_restart: whether the node was started by `lifespan`, which can restart it.
-        context: the context captured by `start`. Each call into user code runs in a copy.
+        context: the `contextvars` context captured by `start`. User code runs in copies of it.
         before_request: a test hook. Requests await it instead of waiting for the member list.
     """
 
@@ -137,7 +138,7 @@ class Lifecycle:
         self.can_restart = False
         self.context = Context()
         self._crl_read: asyncio.Future[None] | None = None
-        # Registrations made before startup, and after shutdown. `successor` replays both lists.
+        # `successor` replays both lists when the node restarts.
         self._registered_before_start: list[Registration] = []
         self._registered_after_close: list[Registration] = []
         slot = InstanceSlot(self._advertise, self._state_dir)
@@ -169,15 +170,15 @@ class Lifecycle:
         self.events.reset()
         lifecycle = attrs.evolve(self)  # same arguments, fresh state
         lifecycle.set_instance(self.instance)
-        # An application may register the same functions again before each start, so the newer
-        # registration replaces the older one.
-        replaced = [key for key, _ in self._registered_after_close]
-        retained = [entry for entry in self._registered_before_start if entry[0] not in replaced]
-        for key, add in (*retained, *self._registered_after_close):
-            lifecycle.register(key, add)
+        # An application may register the same functions again before each start. In that case, keep
+        # only the newer registration.
+        new_keys = [key for key, _ in self._registered_after_close]
+        retained = [entry for entry in self._registered_before_start if entry[0] not in new_keys]
+        for key, apply in (*retained, *self._registered_after_close):
+            lifecycle.register(key, apply)
         return lifecycle
 
-    def register(self, key: object, add: Callable[["Lifecycle"], None]) -> None:
+    def register(self, key: object, apply: Callable[["Lifecycle"], None]) -> None:
         """Register a handler, a subscriber or metadata. `key` identifies it across restarts.
 
         Raises NodeClosed or IdentityConflict if the node is closed and cannot restart.
@@ -185,13 +186,13 @@ class Lifecycle:
         state = self.state
         state.check_loop()
         if self.can_restart and state.closed.is_set():
-            self._registered_after_close.append((key, add))
+            self._registered_after_close.append((key, apply))
             return
         if state.phase == "closed" or state.conflict is not None:
             self.running()  # raises NodeClosed or IdentityConflict
-        add(self)
+        apply(self)
         if state.phase == "new":
-            self._registered_before_start.append((key, add))
+            self._registered_before_start.append((key, apply))
 
     def _wait_while_joining(self, condition: Callable[[], bool]) -> Awaitable[None]:
         if self.before_request is not None:
@@ -225,7 +226,7 @@ class Lifecycle:
                 raise
         except BaseException:
             state.slot.release()
-            # A retry may get a different slot, and therefore a different store file.
+            # A retry may get a different state directory, and therefore a different store file.
             state.store = self._store
             raise
         finally:
@@ -258,7 +259,7 @@ class Lifecycle:
             raise
 
     def _assign_identity(self, driver: Driver, recovered: Recovered) -> NodeId:
-        """Finalize the node ID, and pick a start epoch above any previously used with it."""
+        """Finalize the node ID, and pick an epoch later than any previously used with that ID."""
         if self.instance is not None:
             name = self.instance
             driver.keys.set_instance(
@@ -343,11 +344,11 @@ class Lifecycle:
 
     def _new_epoch(self, recovered: Recovered) -> int:
         own_key, epoch = member_key(self.state.node_id), time.time_ns() // 1_000_000
-        # Peers reject epochs above this, so ignore any that were saved while the clock was wrong.
+        # Peers reject later epochs than this, so ignore any saved while the clock was far ahead.
         max_epoch = epoch + MAX_EPOCH_SKEW_MS
-        for key, previous in [stream.key for stream in recovered.streams]:
-            if key == own_key and epoch <= previous <= max_epoch:
-                epoch = previous + 1
+        for origin_key, saved_epoch in [stream.key for stream in recovered.streams]:
+            if origin_key == own_key and epoch <= saved_epoch <= max_epoch:
+                epoch = saved_epoch + 1
         state_dir = self.state.slot.state_dir
         return epoch if state_dir is None else state_dir.begin_epoch(epoch)
 
@@ -454,10 +455,10 @@ class Lifecycle:
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""
-        driver, before = self.state.driver(), self._reloader.generation
+        driver, old_generation = self.state.driver(), self._reloader.generation
         self._emit_security_events(self._reloader.reload_credentials(driver))
         self._update_certificate_error()
-        return self._reloader.generation != before
+        return self._reloader.generation != old_generation
 
     # --- driver events ----------------------------------------------------------------------------
 
@@ -507,7 +508,7 @@ class Lifecycle:
         self.state.peer_waiters.wake()
 
     def on_link_down(self, peer: NodeId) -> None:
-        """Fail the requests to and from `peer`."""
+        """Fail the requests to and from `peer`, whose connection has closed."""
         self.rpc.link_down(peer)
 
     def on_pause(self, seconds: float) -> None:
@@ -530,7 +531,7 @@ class Lifecycle:
             return True
         assert self.parts is not None
         origin = self.parts.driver.core.node_id_of(bundle.origin)
-        assert origin is not None  # The driver only calls this once it has the origin's record.
+        assert origin is not None  # The driver validates a bundle only once its origin is known.
         return self._callbacks.accepts_all(bundle, origin)
 
     def on_epoch_changed(self, epoch: int) -> None:

@@ -18,11 +18,11 @@ from plumtree_quic.rates import TokenBucket
 
 UPDATE_INTERVAL_S = 10.0
 UPDATE_BURST = 20
-"""The sustained rate (one record per interval) and the burst size for new records.
+"""New records are limited to one per UPDATE_INTERVAL_S, with bursts of up to UPDATE_BURST.
 
-Member data and handler names have separate budgets, so frequent data updates never delay the
-announcement of a handler. The limit exists because each record raises the SWIM incarnation number,
-whose increase per day, including refutations, must stay below MAX_INCARNATION_STEP.
+Each record raises the SWIM incarnation number, which must grow by less than MAX_INCARNATION_STEP
+per day, including refutations. Member data and handler names have separate budgets (token buckets),
+so frequent data updates never delay the announcement of a handler.
 """
 # Changes within this interval share one record, so that rapid updates do not exhaust the burst.
 COALESCE_S = 0.25
@@ -40,7 +40,6 @@ class Metadata:
             for name in attrs.fields_dict(AppData)
         }
     )
-    # The fields that have changed since the last record.
     _changed: set[str] = attrs.field(factory=set)
     _published_at: float = float("-inf")
     _timer: asyncio.TimerHandle | None = None
@@ -67,20 +66,20 @@ class Metadata:
         except PlumtreeError:
             self.current = updated  # The node's first record will include the change.
             return
-        signer.build_record_with(updated)  # checks the size
+        signer.build_record_with(updated)  # raises if the record would be too large
         is_withdrawal = bool(self.current.handlers) and not updated.handlers
         self._changed.update(
             name for name in changes if changes[name] != getattr(self.current, name)
         )
         signer.app_data = self.current = updated
         if is_withdrawal:
-            # The node is leaving, and callers must stop choosing it now.
+            # The node is leaving, so RPC callers must stop choosing it immediately.
             self._publish()
         else:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Schedule the next record for as soon as the budget of any changed field allows it."""
+        """Schedule the next record for the earliest time that any changed field has a token."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -121,7 +121,7 @@ class Node(NotPicklable):
             processes can share this setting: if the port is in use, the node tries the next 15,
             unless `advertise` specifies a different port.
         advertise: the "host" or "host:port" that other nodes dial. Required if `listen` is a
-            wildcard address, which is the default.
+            wildcard address, as it is by default.
         seeds: "host:port" addresses of other nodes. The node joins them on startup and retries in
             the background. It ignores its own address, so all nodes can share one list. You can
             broadcast immediately: messages are buffered until the node has joined, or until every
@@ -131,8 +131,8 @@ class Node(NotPicklable):
             advertised address.
         delegate: the application's callbacks.
         policy: controls who may join, relay and publish. Either a `Policy` or the path of a TOML
-            file, which is reloaded when it changes. The default allows all three to any identity
-            whose URI differs from this node's only in the last path segment.
+            file, which is reloaded when it changes. By default, a peer may do all three if its
+            identity URI differs from this node's only in the last path segment.
         security_log: a JSON Lines file for security events, created with mode 0600. It is rotated
             at 16 MiB, with one backup. The events also go to the delegate and to `logging`.
         store: a `SqliteStore` or `MemoryStore` that retains delivered messages for members that
@@ -257,7 +257,7 @@ class Node(NotPicklable):
         Raises:
             ConfigError: see `from_env`.
         """
-        local = check_isinstance(
+        node_settings = check_isinstance(
             "settings", settings, Settings, "the result of Settings.read()"
         ).node
         from plumtree_quic.security.credentials import QuicConfig
@@ -269,21 +269,21 @@ class Node(NotPicklable):
         node = cls(
             quic,
             settings.config,
-            listen=local.listen,
-            advertise=local.advertise,
+            listen=node_settings.listen,
+            advertise=node_settings.advertise,
             delegate=delegate,
-            policy=local.policy,
-            security_log=local.security_log,
-            state_dir=local.state_dir,
+            policy=node_settings.policy,
+            security_log=node_settings.security_log,
+            state_dir=node_settings.state_dir,
             tracer=tracer,
         )
         # Set these after construction, because a subclass's constructor may not accept them or may
         # choose its own values.
         lifecycle = node._lifecycle
         if not lifecycle.seeds:
-            lifecycle.seeds, lifecycle.auto_join = local.seeds, join
+            lifecycle.seeds, lifecycle.auto_join = node_settings.seeds, join
         if lifecycle.instance is None:
-            lifecycle.set_instance(local.instance)
+            lifecycle.set_instance(node_settings.instance)
         node._service.settings = settings
         return node
 
@@ -411,7 +411,7 @@ class Node(NotPicklable):
                     await state.peer_waiters.wait(READY_POLL_S)
                     state.driver()
         except TimeoutError:
-            # Check once more: a lone node becomes ready just as the default timeout expires.
+            # Check once more: a node with no peers becomes ready right at the default timeout.
             if reasons := self.readiness():
                 raise TimedOut(f"not ready after {timeout:g} s: {'; '.join(reasons)}")
 
@@ -454,7 +454,7 @@ class Node(NotPicklable):
 
         The node first stops accepting work, lets handlers and subscribers finish, and flushes its
         broadcasts. This takes at most 90% of `shutdown_timeout`. Cancellation is deferred until the
-        call completes. It is safe to call from a handler or subscriber.
+        call completes. It is safe to call `leave` from a handler or subscriber.
         """
         await self._checked_lifecycle().leave()
 
@@ -464,7 +464,7 @@ class Node(NotPicklable):
         Without `leave`, subscribers still finish their work, but handlers are cancelled and the
         last broadcasts may be lost. If a `leave` is in progress, this call waits for it; together
         they take at most `shutdown_timeout`. Cancellation is deferred until the call completes. It
-        is safe to call from a handler or subscriber.
+        is safe to call this from a handler or subscriber.
 
         No handler or subscriber is called afterward. Subscriptions and `events` end once their
         buffers have been read. Pending `broadcast` and `request` calls raise NodeClosed.
@@ -474,8 +474,8 @@ class Node(NotPicklable):
     async def wait_closed(self) -> PlumtreeError | None:
         """Wait until the node has closed.
 
-        Returns None after `shutdown`, or the `IdentityConflict` that stopped the node. In that
-        case, other calls raise the same error instead of NodeClosed.
+        Returns None after `shutdown`. If an `IdentityConflict` stopped the node, returns that
+        error, and other methods raise it instead of NodeClosed.
         """
         lifecycle = self._checked_lifecycle()
         await lifecycle.wait_closed()
@@ -502,8 +502,8 @@ class Node(NotPicklable):
         - The slowest live member is too far behind on this node's messages. If it stays too slow,
           the node stops waiting for it (`Delegate.on_member_left_behind`), and that member may lose
           messages.
-        - A link's send buffer is full. The call waits up to a second each time this happens.
-        - The node's first message is still building the broadcast tree. This takes up to 0.25 s.
+        - A link's send buffer is full. The call waits for up to a second each time.
+        - The broadcast tree is still forming after the node's first message (up to 0.25 s).
         - A durable store has not yet committed the message. Concurrent calls share one write.
 
         A payload over 65,536 bytes is split into chunks, which have lower priority than small
@@ -612,19 +612,19 @@ class Node(NotPicklable):
                 neither matches "orders". A `Topic` is always matched literally.
             own: also receive this node's own broadcasts.
             buffer: the maximum number of buffered messages. Reads from the store may exceed it.
-            buffer_bytes: the same limit in payload bytes. An empty buffer accepts one message of
-                any size.
-            order: "unordered" delivers messages as they arrive. "fifo" delivers each origin's
+            buffer_bytes: the buffer's limit in payload bytes. An empty buffer accepts one message
+                of any size.
+            order: "unordered" delivers messages as they arrive. "fifo" delivers each publisher's
                 messages in publish order, and yields a `Gap` for any that did not arrive in time. A
-                message that is lost entirely is only detected when a later one from the same origin
-                arrives, so a restart of that origin can hide the loss.
+                message that is lost entirely is only detected when a later one from the same node
+                arrives, so a restart of that node can hide the loss.
             gap_timeout: how many seconds to hold back later messages for a gap that is not being
                 filled. Defaults to `message_cache_ttl`, after which members without a store no
                 longer have the missing messages.
             when_full: the overflow policy. "disconnect", the default, ends the subscription with an
                 error, or clears the buffer if `on_gap` is set. "wait" reads the message from the
                 store later, and ends the subscription with an error if the store has deleted it by
-                then. "drop_oldest" and "drop_newest" drop messages, log that, and count them in
+                then. "drop_oldest" and "drop_newest" discard messages, log the loss and count it in
                 `Subscription.dropped`; they cannot be combined with "fifo". With `since` or
                 ack="manual", "wait" is the default and the only option.
             since: replay stored messages from this time on, given as a timezone-aware datetime or a
@@ -638,7 +638,7 @@ class Node(NotPicklable):
                 before the subscription opened are skipped.
             name: identifies a durable subscription; only one per name can be open. A new name
                 starts at the current end of the store, so a large message that was already arriving
-                may not be redelivered. `since` is exact only the first time that a name is used.
+                may not be redelivered. `since` is exact only on a name's first use.
             on_gap: a function without arguments, called during iteration when messages may have
                 been missed, for example after a join, a partition, a long pause or a buffer
                 overflow. Reload your state in it, as in ``on_gap=cache.clear``. Not available with
@@ -793,12 +793,12 @@ class Node(NotPicklable):
         With `handler`, the request goes to the member's handler of that name, which runs at most
         once per call. The member can be this node. `timeout` must be positive and at most 3,600
         seconds. An `async def` handler is cancelled when the timeout expires or this call is
-        cancelled. The payload and reply must fit the `max_message_size` of both nodes. Those over
-        65,536 bytes are split into pieces, which are sent at lower priority than small messages
+        cancelled. The payload and reply must fit the `max_message_size` of both nodes. Bodies over
+        65,536 bytes are split into chunks, which are sent at lower priority than small messages
         once the receiver has memory for them. `headers` work as in `broadcast`.
 
         Without `handler`, the request goes to another member's `Delegate.on_request`. The payload
-        and reply are limited to 65,536 bytes and to their sender's `max_message_size`, and
+        and reply are limited to 65,536 bytes and to the sending node's `max_message_size`, and
         `headers` are not supported.
 
         Raises:
@@ -910,7 +910,7 @@ class Node(NotPicklable):
         either a payload or an `error`. Closing the iterator early cancels the pending requests.
 
         Args:
-            among: send the request to exactly these members instead.
+            among: send the request to exactly these members, rather than to all that serve it.
             own: include this node. Ignored if `among` is given.
 
         Raises:
@@ -1034,10 +1034,10 @@ class Node(NotPicklable):
         return self._lifecycle.running().status.peers()
 
     def tree(self) -> list[Branch]:
-        """Return this node's position in each origin's broadcast tree, most recently active first.
+        """Return this node's position in each publisher's broadcast tree, most recently used first.
 
-        A tree is listed once the node has accepted a live (not replayed) message from its origin,
-        and until that origin expires. This node's own tree appears once it has sent a message.
+        A tree is listed from the time this node accepts a live (not replayed) message from its
+        publisher until the publisher expires. This node's own tree appears once it has published.
         """
         return self._lifecycle.running().status.tree()
 
@@ -1059,7 +1059,7 @@ class Node(NotPicklable):
     def rebalance(self) -> None:
         """Rebuild this node's part of every broadcast tree, to find better paths.
 
-        Use this after links have changed. Each tree is rebuilt on its origin's next message.
+        Use this after links have changed. Each tree is rebuilt on its publisher's next message.
         """
         self._lifecycle.state.driver().core.broadcasts.trees.rebalance()
 
@@ -1085,7 +1085,7 @@ class Node(NotPicklable):
         return {**self._lifecycle.running().status.stats(), **self._lifecycle.rpc.handlers.stats()}
 
     def measures(self) -> "Measures":
-        """Return the node's measurements, mainly histograms. They are live, not a snapshot."""
+        """Return the node's metrics, mainly histograms, as a live view rather than a snapshot."""
         return self._lifecycle.state.driver().measures
 
     async def events(self) -> AsyncIterator[ClusterEvent]:
@@ -1109,7 +1109,7 @@ class Node(NotPicklable):
         return self._lifecycle
 
     def _after_fork(self) -> Iterable[OpenResource] | None:
-        """Run in a forked child. A node that is not open remains usable there."""
+        """In a forked child, return () to disable an open node, or None to leave it usable."""
         return () if is_disowned(self._lifecycle) or self._lifecycle.is_open else None
 
 
@@ -1147,7 +1147,7 @@ def unsettled_reasons(node: Node, crashed: Collection[str]) -> list[str]:
 
 
 def has_buffered_broadcasts(node: Node) -> bool:
-    """Return whether the node has broadcasts buffered until it joins."""
+    """Return whether the node is buffering broadcasts that it will send once it has joined."""
     join_buffer = node._lifecycle.broadcaster.join_buffer
     return join_buffer is not None and join_buffer.pending > 0
 

@@ -20,11 +20,11 @@ from plumtree_quic.proto.effects import (
 )
 
 # The default threshold. Peers cache every message for 15 s (REPAIR_WINDOW_S in
-# proto/broadcast/plumtree.py), but this node may already have been cut off for 5 s by the time it
-# suspects its peers.
+# proto/broadcast/plumtree.py). Subtract 5 s, which is how long this node may already have been cut
+# off by the time it suspects its peers.
 ABSENCE_THRESHOLD_S = 10.0
-# The most suspected members to track, and the most failed ones. This is enough for a larger
-# partition too: when it heals, a tracked member returns along with the rest.
+# The limit on tracked suspected members, and separately on failed ones. It does not hide a larger
+# partition: when that heals, the tracked members return along with the untracked ones.
 MAX_TRACKED_MEMBERS = 1_024
 
 
@@ -35,14 +35,13 @@ class AbsenceDetector:
     _threshold_s: float = ABSENCE_THRESHOLD_S
     _has_joined: bool = False
     _failed: set[NodeId] = attrs.field(factory=set)
-    # When each member was first suspected.
     _suspected_at: dict[NodeId, float] = attrs.field(factory=dict)
 
     def on_event(self, effect: Effect, now: float, *, has_baseline: bool) -> bool:
         """Handle a protocol event, and return whether messages may have been missed.
 
-        `has_baseline` is true once this node has joined and knows where each origin's new messages
-        start, so that it receives every new broadcast.
+        `has_baseline` is true once this node has joined and knows each publisher's starting
+        sequence number (the baseline). From then on, it receives every new broadcast.
         """
         match effect:
             case BaselineSet() | FellBehind():
@@ -73,5 +72,5 @@ class AbsenceDetector:
         return False
 
     def exceeds_threshold(self, seconds: float) -> bool:
-        """Return whether a stall of this length may have lost messages."""
+        """Return whether a process pause of this length may have caused missed messages."""
         return seconds >= self._threshold_s

@@ -1,4 +1,4 @@
-"""Saves the store offset at which a shutdown interrupted the non-durable subscribers.
+"""The bookmark: the store offset at which a shutdown interrupted the non-durable subscribers.
 
 A node keeps storing messages while it shuts down, and peers never resend them. The bookmark lets
 subscribers without ack="manual" receive those messages after the restart.
@@ -14,7 +14,7 @@ BOOKMARK_NAME = "plumtree-quic:shutdown"
 
 
 def set_bookmark(store: MessageStore, offset: int) -> None:
-    """Save `offset`, unless there are no stored messages at or after it."""
+    """Save `offset`, unless it has reached `store.head` (the end of the store)."""
     if offset < store.head:
         with contextlib.suppress(StoreError):  # too many durable subscriptions
             store.reader(BOOKMARK_NAME, offset)
@@ -23,8 +23,8 @@ def set_bookmark(store: MessageStore, offset: int) -> None:
 def pop_bookmark(store: MessageStore) -> int | None:
     """Delete and return the last shutdown's bookmark, or return None if there is none."""
     try:
-        state = store.reader(BOOKMARK_NAME)
+        reader = store.reader(BOOKMARK_NAME)
     except StoreError:
         return None
     store.forget_reader(BOOKMARK_NAME)
-    return None if state.is_new else state.start
+    return None if reader.is_new else reader.start

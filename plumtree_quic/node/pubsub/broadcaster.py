@@ -58,10 +58,9 @@ class Broadcaster:
         headers: object,
         on_sequenced: OnSequenced | None = None,
     ) -> Awaitable[Receipt]:
-        """Validate the arguments of `Node.broadcast`, and return an awaitable that sends.
+        """Validate the arguments of `Node.broadcast`, and return an awaitable that publishes.
 
-        `trace` is the caller's trace context. `on_sequenced` is called for each batch before any
-        subscription receives it.
+        `on_sequenced` is called for each batch before any local subscription receives that batch.
         """
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
@@ -80,7 +79,6 @@ class Broadcaster:
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
     ) -> Receipt:
-        """Like `_send`, but inside a span if the trace is sampled."""
         assert self._spans is not None
         trace_context = trace_context or self._spans.current()
         if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
@@ -122,14 +120,14 @@ class Broadcaster:
             flushed = self.join_buffer.done.wait()
             await _wait_with_deadline(driver, flushed, deadline, error_text, "seeds")
             self._state.driver_for_broadcast()  # raises if the node stopped during the wait
-        index = first = last = last_unchunked = 0
+        index = first_seq = last_seq = last_small_seq = 0
         while index < len(payloads):
             if len(payloads[index]) > wire.MAX_PAYLOAD_BYTES:
                 progress = _describe_progress(index, len(payloads))
-                seq, last = await self._send_large(
+                large_first_seq, last_seq = await self._send_large(
                     payloads[index], topic, trace_context, headers, deadline, progress, on_sequenced
                 )
-                first = first or seq
+                first_seq = first_seq or large_first_seq
                 index += 1
                 continue
             if not driver.publisher.is_writable:
@@ -139,28 +137,30 @@ class Broadcaster:
                 await _wait_with_deadline(driver, writable, deadline, error_text)
                 self._state.driver_for_broadcast()
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            last, count, is_bundle_full = driver.publisher.accept(
+            last_seq, count, is_bundle_full = driver.publisher.accept(
                 topic, batch, trace_context, headers
             )
-            first, last_unchunked = first or last - count + 1, last
+            first_seq, last_small_seq = first_seq or last_seq - count + 1, last_seq
             if on_sequenced is not None:
-                on_sequenced(last - count + 1, last)
+                on_sequenced(last_seq - count + 1, last_seq)
             index += count
             if is_bundle_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
                     self._state.driver_for_broadcast()
-        if last_unchunked and self._state.store is not None and self._state.store.durable:
-            error_text = f"message {last} is being sent but is not yet stored"
-            if first != last:
-                error_text = f"messages {first} to {last} are being sent but are not all stored yet"
-            stored = driver.publisher.wait_durable(last_unchunked)
+        if last_small_seq and self._state.store is not None and self._state.store.durable:
+            error_text = f"message {last_seq} is being sent but is not yet stored"
+            if first_seq != last_seq:
+                error_text = (
+                    f"messages {first_seq} to {last_seq} are being sent but are not all stored yet"
+                )
+            stored = driver.publisher.wait_durable(last_small_seq)
             if not await _wait_with_deadline(driver, stored, deadline, error_text, "store"):
                 self._raise_closed("the node was shut down before the broadcast was stored")
         driver.publisher.stall.since = math.inf  # publishing is not stalled
         if self.after_send is not None:
             await self.after_send()
-        return make_receipt(self._state, driver.signer.epoch, first, last)
+        return make_receipt(self._state, driver.signer.epoch, first_seq, last_seq)
 
     async def _send_large(
         self,
@@ -182,14 +182,16 @@ class Broadcaster:
         )
         driver = self._state.driver_for_broadcast()
         driver.measures.message_size.observe(len(payload))
-        seq, last, done = driver.publisher.accept_large(topic, payload, trace_context, headers)
+        first_seq, last_seq, all_queued = driver.publisher.accept_large(
+            topic, payload, trace_context, headers
+        )
         if on_sequenced is not None:
-            on_sequenced(seq, last)
-        error_text = f"message {seq} is still being sent{progress_text}"
+            on_sequenced(first_seq, last_seq)
+        error_text = f"message {first_seq} is still being sent{progress_text}"
         # The message already has sequence numbers, so it is sent even if this call is canceled.
-        if not await _wait_with_deadline(driver, asyncio.shield(done), deadline, error_text):
+        if not await _wait_with_deadline(driver, asyncio.shield(all_queued), deadline, error_text):
             self._raise_closed("the node was shut down before the broadcast was fully sent")
-        return seq, last
+        return first_seq, last_seq
 
     def _check_sendable(self, driver: Driver, payloads: Sequence[bytes], topic: str) -> None:
         """Raise if the certificate, store, policy or size limit rules out this broadcast."""
@@ -245,7 +247,7 @@ async def _wait_with_deadline(
         publisher.stall.end_wait(time.monotonic())
 
 
-def _describe_progress(sent: int, count: int) -> str:
+def _describe_progress(sent_count: int, total: int) -> str:
     """Describe how far `broadcast_many` got, as a suffix for an error message."""
-    text = f"; the first {sent} of {count} messages were sent, and no later ones"
-    return text if count > 1 else ""
+    text = f"; the first {sent_count} of {total} messages were sent, and no later ones"
+    return text if total > 1 else ""

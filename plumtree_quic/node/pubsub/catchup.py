@@ -1,9 +1,9 @@
-"""Catch-up: feeds a subscription from the store while it lags, and directly once it is current.
+"""Catch-up: feeds a subscription from the store while it lags, then switches to live delivery.
 
-The store numbers messages in order of arrival, and that number is a message's offset. It holds them
-in bundles (batches of one origin's messages). A bundle's `at` is its first offset, `next_at` is one
-past its last, and `history` means that it predates this node's membership. A durable subscription
-has a name, under which the store records its acknowledgments.
+The store numbers messages in order of arrival; that number is a message's offset. Messages are
+stored in bundles (batches from one publisher, the origin). A bundle's `at` is its first offset, and
+`next_at` is one past its last. Its `history` flag means that it was published before this node
+joined. A durable subscription has a name, under which the store records its acknowledgments.
 """
 
 import math
@@ -25,7 +25,7 @@ from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, Sto
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
 # A subscription that has lagged this long may never catch up, even if the application is still
-# reading it. The value is a rough estimate.
+# reading it. Not measured.
 LAG_THRESHOLD_S = 10.0
 _EMPTY_PAGE = Page((), more=False)
 
@@ -40,8 +40,8 @@ class Cursor:
 
     Attributes:
         next_offset: the first offset to read.
-        since_ms: skip messages broadcast before this time. If None, skip messages that predate this
-            node's membership.
+        since_ms: skip messages published before this time. If None, skip those published before
+            this node joined.
         first_new_offset: messages from this offset on are exempt from `since_ms`, because their
             origins' clocks may be skewed.
         name: the durable subscription's name, or "".
@@ -68,13 +68,13 @@ class MessageSource(Protocol):
         """Return monotonic time in seconds."""
 
     def decode_stored(self, stored: StoredBundle) -> list[Message]:
-        """Return the messages in a bundle, or none if it is malformed."""
+        """Return the messages in a bundle, or an empty list if it is malformed."""
 
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
-        """Return the message that these chunks form, or none if it is invalid."""
+        """Return the reassembled message in a list, or an empty list if it is invalid."""
 
     def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
-        """When a message's first chunk arrives, load any that were stored before a restart."""
+        """On the first chunk of a message, load its other chunks stored before a restart."""
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
         """Return an awaitable that completes once the write identified by `ticket` is durable."""
@@ -83,7 +83,7 @@ class MessageSource(Protocol):
         """Raise if the node has stopped."""
 
     def schedule_release(self) -> None:
-        """Recheck soon whether ordered subscriptions can release held messages."""
+        """Check soon whether FIFO subscriptions can deliver the messages that they hold back."""
 
 
 @attrs.define(eq=False)
@@ -104,24 +104,22 @@ class CatchUp:
     _signer_validator: StoredSignerValidator
     next_offset: int = attrs.field(init=False)
     _has_started: bool = attrs.field(init=False)
-    # The offset of the last bundle consumed.
     _last_offset: int = 0
     _is_reading: bool = False
-    # When the subscription became blocked (reset by any progress), and when it started to lag
-    # (reset only once it has caught up).
+    # When the subscription became blocked (reset by any progress).
     _blocked_since: float = math.inf
-    _lagging_since: float = math.inf
+    _lagging_since: float = math.inf  # reset only once the subscription has caught up
 
     def __attrs_post_init__(self) -> None:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
-        # If all history was requested, offsets missing before the first message are not a loss.
+        # When replaying from `since_ms`, offsets missing before the first message are not a loss.
         self._has_started = cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
         self.subscription.on_capacity = self.pull
 
     @property
     def subscription(self) -> AnySubscription:
-        """The subscription. Use this only where it cannot have been garbage collected."""
+        """The subscription. Use this only while something else holds a strong reference to it."""
         subscription = self._subscription_ref()
         assert subscription is not None
         return subscription
@@ -145,17 +143,17 @@ class CatchUp:
         is_blocked = self._blocked_since < cutoff
         if not is_blocked and self._lagging_since >= cutoff - LAG_THRESHOLD_S:
             return 0.0
-        store, lag = self._store, self._source.live_offset - self.next_offset
+        store, unread_count = self._store, self._source.live_offset - self.next_offset
         ratios = [0.0]
         if is_blocked:
             ratios.append((self._source.now() - self._blocked_since) / max(store.retention_s, 1.0))
         # A custom store may not define these limits.
         if max_messages := getattr(store, "messages_max", 0):
-            ratios.append(lag / max_messages)
+            ratios.append(unread_count / max_messages)
         if max_bytes := getattr(store, "bytes_max", 0):
             stats = store.stats()
             mean_bytes = stats["store_bytes"] / max(1, stats["store_messages"])
-            ratios.append(lag * mean_bytes / max_bytes)
+            ratios.append(unread_count * mean_bytes / max_bytes)
         return min(1.0, max(ratios))
 
     def offer(self, stored: StoredBundle) -> None:
@@ -170,7 +168,7 @@ class CatchUp:
             self.pull()
 
     def pull(self) -> None:
-        """Read from the store until the subscription is current or its buffer is full."""
+        """Read from the store until the subscription has caught up or its buffer is full."""
         if (subscription := self._subscription_ref()) is None:
             return
         while (
@@ -192,13 +190,14 @@ class CatchUp:
         # `page.kept` holds the bundles that were read.
         end_offset = page.kept[0].at if page.kept else self._source.live_offset
         if self._last_offset and self.next_offset < end_offset <= self._cursor.first_new_offset:
-            # Offsets are missing. Check whether the last bundle consumed is still stored.
+            # Offsets are missing. To find out why, check if the last bundle consumed is still
+            # stored.
             self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
         else:
             self._consume_page(page, _EMPTY_PAGE)
 
     def _consume_page(self, page: Page, probe: Page) -> None:
-        """Consume `page`. `probe` shows whether the last bundle consumed is still in the store."""
+        """Consume `page`. `probe` is a read at the last consumed offset, to see if it is stored."""
         if (subscription := self._subscription_ref()) is None:
             return
         self._is_reading = False
@@ -223,7 +222,7 @@ class CatchUp:
             self.pull()
 
     def _must_wait(self, stored: StoredBundle) -> bool:
-        """Return whether delivery must wait until the signer's revocation status is known."""
+        """Return whether delivery must wait for a CRL that shows if the signer is revoked."""
         must_wait = (
             self._signer_validator.is_waiting_for_crl(stored)
             and self._is_eligible(stored)
@@ -248,8 +247,8 @@ class CatchUp:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
         `is_last_stored` means that the last bundle consumed is still stored. The store evicts
-        oldest first, so in that case the subscription was not too slow: the missing messages were
-        corrupt, or belonged to an expired epoch.
+        oldest first, so the missing messages were not evicted: they were corrupt, or their epoch
+        (one process lifetime of their publisher) has expired.
         """
         first, self.next_offset = self.next_offset, end_offset
         if self._cursor.acked.covers(first, end_offset - 1):
@@ -284,9 +283,9 @@ class CatchUp:
         if self.name:
             messages = self._with_acks(stored, messages)
         if self._signer_validator.is_rejected(stored):
-            count = sum(self.subscription.matches(message.topic) for message in messages)
+            withheld_count = sum(self.subscription.matches(message.topic) for message in messages)
             messages = []
-            if self._signer_validator.report_withheld(stored, count) and self.name:
+            if self._signer_validator.report_withheld(stored, withheld_count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
         self.subscription.deliver(stored, messages, self._source.now())
         self._source.schedule_release()
@@ -319,8 +318,8 @@ class CatchUp:
             self._source.schedule_release()
             return
         messages = self._source.assemble(complete.chunks)
-        if rejected := next(filter(self._signer_validator.is_rejected, complete.chunks), None):
-            if self._signer_validator.report_withheld(rejected, len(messages)):
+        if bad_chunk := next(filter(self._signer_validator.is_rejected, complete.chunks), None):
+            if self._signer_validator.report_withheld(bad_chunk, len(messages)):
                 self._acknowledge_chunks(complete.chunks)
             messages = []
         elif not messages:
@@ -343,8 +342,8 @@ class CatchUp:
         ticket, acked = 0, self._cursor.acked
         if self.name:
             for stored in chunks:
-                # `acked` may forget its oldest ranges, because the only offsets that are looked up
-                # again are those of incomplete messages.
+                # Limit `acked` to ACKED_RUNS_MAX ranges. The oldest can be dropped, because only
+                # the offsets of incomplete messages are ever looked up again.
                 acked.add(stored.at, stored.at)
                 if len(acked) > ACKED_RUNS_MAX and acked.end_of(acked.lowest) < stored.at:
                     acked.remove(acked.lowest, acked.end_of(acked.lowest))
@@ -387,7 +386,7 @@ class CatchUp:
         )
 
     def _with_acks(self, stored: StoredBundle, messages: list[Message]) -> list[Message]:
-        """Attach an `ack` to each unacknowledged message that matches, and ack the rest now."""
+        """Attach an `ack` to each unacked message on a subscribed topic, and ack the rest now."""
         cursor = self._cursor
         result: list[Message] = []
         skipped = Intervals()
