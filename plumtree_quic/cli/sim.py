@@ -44,7 +44,7 @@ _SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in 
 )
 @click.argument("scenario", type=click.Choice(list(SCENARIOS)), metavar="SCENARIO")
 @click.option(
-    "--nodes", type=click.IntRange(2, 10_000), help="Cluster size. Default: per scenario."
+    "--nodes", type=click.IntRange(2, 10_000), help="Cluster size. Default: set by the scenario."
 )
 @click.option(
     "--seed", type=int, default=1, show_default=True, help="Seed for the random generator."
@@ -69,7 +69,7 @@ _SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in 
 @click.option(
     "--seconds",
     type=click.FloatRange(1.0, 86_400.0),
-    help="Duration of stalls and packet loss, in virtual time. Default: per scenario.",
+    help="Virtual seconds that stalls and packet loss last. Default: set by the scenario.",
 )
 @json_option
 @click.option(
@@ -98,8 +98,8 @@ def sim(
 ) -> int:
     """Run a scenario in virtual time.
 
-    Runs are deterministic for a given seed, and invariants are checked throughout. Exits with 1 if
-    an invariant is violated or a result is out of bounds.
+    The same seed always gives the same simulation. Invariants are checked throughout. Exits with
+    status 1 if an invariant is violated or a result is out of bounds.
     """
     if pictures is not None:
         if importlib.util.find_spec("matplotlib") is None:
@@ -154,7 +154,7 @@ def sim(
 
 def _make_trace_hook(file: IO[str]) -> Callable[[Cluster], None]:
     def on_cluster(cluster: Cluster) -> None:
-        cluster.journal.log = lambda line: print(line, file=file)
+        cluster.journal.log = lambda line: print(line, file=file)  # the journal records events
 
     return on_cluster
 
@@ -164,8 +164,8 @@ def _summary(
 ) -> dict[str, object]:
     """Return the --json output.
 
-    "holds" is whether the run passed, "missed" lists the metrics that are out of bounds, "figures"
-    has the value of each metric, and "trace" is a hash of the run's events.
+    "holds" is whether the simulation passed. "missed" lists the metrics that are out of bounds.
+    "figures" has the value of each metric. "trace" is a hash of the simulated events.
     """
     cluster = run.cluster
     virtual_s = cluster.time.now - cluster.started_at if cluster is not None else 0.0
@@ -209,19 +209,19 @@ def _print_results(
         )
     if outcome.violation:
         console.print(f"invariant violated: {outcome.violation}", markup=False)
-    options = f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset}"
-    options += f" --share {run.fraction:g}"
+    replay_flags = f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset}"
+    replay_flags += f" --share {run.fraction:g}"
     if run.rings is not None:
-        options += f" --rings {run.rings}"
+        replay_flags += f" --rings {run.rings}"
     if run.seconds is not None:
-        options += f" --seconds {run.seconds:g}"
-    console.print(f"replay: plumtree-quic sim {scenario} {options}", soft_wrap=True)
+        replay_flags += f" --seconds {run.seconds:g}"
+    console.print(f"replay: plumtree-quic sim {scenario} {replay_flags}", soft_wrap=True)
 
 
 def _format_bound(metric: Metric) -> str:
-    sign = "≥" if metric.at_least else "≤"
+    comparison = "≥" if metric.at_least else "≤"
     verdict = "" if metric.passed else "  MISSED"
-    return f"{sign} {_format_number(metric.bound or 0.0)}{verdict}"
+    return f"{comparison} {_format_number(metric.bound or 0.0)}{verdict}"
 
 
 def _format_number(value: float) -> str:
@@ -240,27 +240,27 @@ def _format_number(value: float) -> str:
 def seeds(
     context: click.Context, seed: int, count: int, minutes: float | None, jobs: int, chaos: bool
 ) -> None:
-    """Run a randomized scenario for each seed. Exits with 1 if an invariant is violated.
+    """Simulate a random scenario per seed. Exits with status 1 if an invariant is violated.
 
-    Runs are deterministic for a given seed.
+    The same seed always gives the same simulation.
     """
     seed_range = (
         range(seed, seed + count) if minutes is None else _seeds_until_time_is_up(minutes, seed)
     )
-    is_single_run = minutes is None and count == 1
-    runs = failures = deliveries = 0
+    is_single_seed = minutes is None and count == 1
+    seeds_run = failures = deliveries = 0
     for outcome in _run_all(run_chaos if chaos else randomized.run_randomized, seed_range, jobs):
-        runs += 1
+        seeds_run += 1
         deliveries += outcome.report.delivered
         click.echo(f"seed {outcome.seed}: {outcome.violation or 'ok'}")
-        if is_single_run or outcome.violation:
+        if is_single_seed or outcome.violation:
             click.echo(f"  {outcome.options}")
-        if is_single_run:
+        if is_single_seed:
             click.echo("\n".join(f"  {line}" for line in outcome.report.lines()))
         if outcome.violation:
             failures += 1
             click.echo(f"  replay: {outcome.replay}")
-    click.echo(f"{runs} seeds from {seed}, {deliveries} deliveries: {failures} failed")
+    click.echo(f"{seeds_run} seeds from {seed}, {deliveries} deliveries: {failures} failed")
     context.exit(1 if failures else 0)
 
 
@@ -279,10 +279,10 @@ def _run_all(
         yield from map(run_seed, seeds)
         return
     with concurrent.futures.ProcessPoolExecutor(jobs) as pool:
-        running: deque[concurrent.futures.Future[randomized.RunResult]] = deque()
+        futures: deque[concurrent.futures.Future[randomized.RunResult]] = deque()
         for seed in seeds:
-            running.append(pool.submit(run_seed, seed))
-            if len(running) > jobs:
-                yield running.popleft().result()
-        while running:
-            yield running.popleft().result()
+            futures.append(pool.submit(run_seed, seed))
+            if len(futures) > jobs:
+                yield futures.popleft().result()
+        while futures:
+            yield futures.popleft().result()

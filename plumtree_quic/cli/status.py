@@ -40,8 +40,8 @@ def elide(text: str, width: int) -> str:
     """Shorten `text` to `width` by eliding its middle, because pod names differ at the end."""
     if len(text) <= width:
         return text
-    tail = width // 2
-    return f"{text[: max(0, width - tail - 1)]}…{text[len(text) - tail :]}"
+    tail_length = width // 2
+    return f"{text[: max(0, width - tail_length - 1)]}…{text[len(text) - tail_length :]}"
 
 
 @attrs.frozen
@@ -61,8 +61,8 @@ def name_shortener(node_ids: Iterable[str]) -> Callable[[str], str]:
     """Return a function that strips the common prefix of `node_ids`, up to a "/" or "#"."""
     ids = list(node_ids)
     prefix = os.path.commonprefix(ids)  # noqa: RUF071 - trimmed to a separator below
-    length = max(prefix.rfind("/"), prefix.rfind("#")) + 1
-    return lambda node_id: node_id[length:] if node_id.startswith(prefix[:length]) else node_id
+    cut_at = max(prefix.rfind("/"), prefix.rfind("#")) + 1
+    return lambda node_id: node_id[cut_at:] if node_id.startswith(prefix[:cut_at]) else node_id
 
 
 @click.command()
@@ -80,7 +80,7 @@ def status(state_dir: str, as_json: bool) -> None:
 @click.option(
     "--identity",
     metavar="ID",
-    help="Show only members with this identity, given in full or by its last segment.",
+    help="Show only members with this identity, given in full or as its last path segment.",
 )
 @click.option("--update-order", is_flag=True, help="List members in rolling-restart order.")
 @json_option
@@ -91,18 +91,18 @@ def members(state_dir: str, identity: str | None, update_order: bool, as_json: b
     lists. A rollout is complete when all digests match.
 
     --update-order prints the live members in the best order for a rolling restart, based on this
-    node's view. Members that relay the least come first: they are sorted by the number of other
-    publishers whose messages they relay to this node, then by the number of broadcast trees that
-    use their link. This node's seeds come last.
+    node's view. Members that relay the least come first. Each member is ranked by how many other
+    publishers' messages it relays to this node. Ties are broken by how many broadcast trees use its
+    link to this node. This node's seeds come last, so that restarted nodes can rejoin.
     """
-    name = identity
+    wanted_id = identity
     if identity is not None and "://" in identity:
-        name = NodeId.parse(identity).identity
+        wanted_id = NodeId.parse(identity).identity
     op = "update_order" if update_order else "members"
     response = send_request(socket_path(state_dir), {"op": op})
-    if name is not None:
+    if wanted_id is not None:
         response[op] = [
-            member for member in response[op] if matches_name(_id_of(member).identity, name)
+            member for member in response[op] if matches_name(_id_of(member).identity, wanted_id)
         ]
     if as_json:
         click.echo(json.dumps(response))
@@ -169,8 +169,8 @@ def peers(state_dir: str, as_json: bool) -> None:
 def tree(state_dir: str, as_json: bool) -> None:
     """Show a node's position in each publisher's broadcast tree, most recently active first.
 
-    "origin" is the publisher, "from" is the parent that delivers its messages, and "to" lists the
-    children that they are pushed to. "hops" and "age" describe the latest message.
+    "origin" is the publisher. "from" is this node's parent in that tree, and "to" lists its
+    children. "hops" and "age" are the hop count and age of the publisher's latest message.
     """
     response = _query(state_dir, "tree", as_json)
     if response is None:
@@ -226,16 +226,16 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
 
 
 def status_header(response: dict[str, Any]) -> list[RenderableType]:
-    """Render the node's ID and health, followed by the indented reasons."""
+    """Render the node's ID and health, then any reasons why it is not healthy or not ready."""
     health = response["health"]
     prefix = f"{response['node_id']}  {response['address']}  health: "
     # Version 0.1 nodes do not report readiness.
-    not_ready = response.get("not_ready", ())
+    not_ready_reasons = response.get("not_ready", ())
     reasons = [
         Padding(Text(reason, style="yellow"), (0, 0, 0, 2), expand=False)
         for reason in (
-            *(reason for reason in response["reasons"] if reason not in not_ready),
-            *(f"not ready: {reason}" for reason in not_ready),
+            *(reason for reason in response["reasons"] if reason not in not_ready_reasons),
+            *(f"not ready: {reason}" for reason in not_ready_reasons),
         )
     ]
     # Version 0.1 nodes do not report their packet engine (the QUIC implementation).
@@ -261,7 +261,7 @@ def link_table(links: list[dict[str, Any]], shorten: Callable[[str], str]) -> Ta
 
 def _undialable_note(link: dict[str, Any] | None) -> str:
     """Return a note if a peer's advertised address is unreachable."""
-    # Older nodes do not report this field.
+    # Older nodes do not report "undialable", the address that could not be dialed.
     address = link.get("undialable") if link is not None else None
     return f" (cannot be dialed at {address})" if address else ""
 

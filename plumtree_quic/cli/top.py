@@ -28,7 +28,7 @@ from plumtree_quic.observe.histogram import quantile_bound
 REFRESH_INTERVAL_S = 1.0
 # Rates and latencies are computed over this window.
 WINDOW_S = 10
-# (JSON key, column title, counter) for each rate.
+# For each rate: its key in the --json output, its column title, and the counter it is based on.
 _RATES = (
     ("delivered", "delivered", "messages_delivered"),
     ("broadcast", "broadcast", "messages_accepted"),
@@ -48,8 +48,8 @@ _RESERVED_ROWS = 14
 def top(state_dir: str, as_json: bool) -> None:
     """Monitor a node's health, rates, latencies and links. Press q or Ctrl-C to quit.
 
-    Rates cover the last 10 s. Loss and delay counters are bold while they increase. With --json, or
-    if stdout is not a terminal, print a single one-second sample and exit.
+    Rates cover the last 10 s. Counts of lost and late messages are bold while they increase. With
+    --json, or if stdout is not a terminal, print a single one-second sample and exit.
     """
     path = socket_path(state_dir)
     if as_json or not sys.stdout.isatty():
@@ -117,8 +117,8 @@ def compute_rates(previous: dict[str, Any], current: dict[str, Any]) -> dict[str
     Each percentile is the upper bound of its histogram bucket. It is None if no message arrived, or
     if the percentile exceeds the highest bound.
     """
-    elapsed_s = current["at"] - previous["at"]  # "at" is the node's monotonic clock
-    increases = {name: current["stats"][key] - previous["stats"][key] for name, _, key in _RATES}
+    elapsed_s = current["at"] - previous["at"]  # "at": sample time, on the node's clock
+    increases = {name: current["stats"][stat] - previous["stats"][stat] for name, _, stat in _RATES}
     per_second = {
         name: round(increase / elapsed_s, 1) if elapsed_s else 0.0
         for name, increase in increases.items()
@@ -147,13 +147,13 @@ def render_screen(
     table.add_row(*row)
 
     days = (current["stats"]["certificate_not_after"] - time.time()) / 86_400
-    states = ", ".join(f"{count} {state}" for state, count in current["members"].items())
+    member_counts = ", ".join(f"{count} {state}" for state, count in current["members"].items())
     expiry = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
     links = sorted(current["peers"], key=lambda link: -link["rtt_ms"])
     max_links = max(1, max_links)
     parts: list[RenderableType] = [
         *status_header(current),
-        Text.assemble(f"members: {states}   links: {len(links)}   ", expiry),
+        Text.assemble(f"members: {member_counts}   links: {len(links)}   ", expiry),
         "",
         Text("rates per second; latency from signing to delivery", style="dim"),
         table,

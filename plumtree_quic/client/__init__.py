@@ -4,7 +4,7 @@ import os
 
 from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
 
-# Default subscription buffer limits, the same as for `Node.subscribe`.
+# Default subscription buffer limits, in messages and in bytes. `Node.subscribe` uses the same.
 DEFAULT_BUFFER = 262_144
 DEFAULT_BUFFER_BYTES = 256 << 20
 

@@ -16,8 +16,8 @@ def parse_timeout(timeout: object) -> float:
     # Imported lazily: it is slow to load, and most clients never need it.
     from plumtree_quic.config.arguments import check_timeout
 
-    checked = check_timeout(timeout)
-    return _MAX_TIMEOUT_S if checked is None else min(checked, _MAX_TIMEOUT_S)
+    timeout_s = check_timeout(timeout)
+    return _MAX_TIMEOUT_S if timeout_s is None else min(timeout_s, _MAX_TIMEOUT_S)
 
 
 def parse_payload(payload: object) -> bytes:
@@ -44,7 +44,7 @@ def parse_headers(headers: Mapping[str, str] | None) -> dict[str, str] | None:
         return None
     from plumtree_quic import wire
 
-    wire.pack_headers(headers)
+    wire.pack_headers(headers)  # called only to validate them
     return dict(headers)
 
 
@@ -62,7 +62,7 @@ def parse_member_ids(among: Any) -> list[str] | None:
 def check_on_gap(on_gap: object, *, in_thread: bool) -> None:
     """Validate an `on_gap` callback. Raises ConfigError.
 
-    `in_thread` means that it will be called from a thread, so it cannot be a coroutine function.
+    With `in_thread`, the callback will run in a thread, so it must not be a coroutine function.
     """
     if on_gap is None:
         return

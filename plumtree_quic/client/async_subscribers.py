@@ -44,7 +44,7 @@ class SubscriberTask(SubscriberRunner):
         self.task = asyncio.create_task(self._supervise(), context=self._base_context.copy())
 
     def stop(self) -> None:
-        """Stop making new calls. `task` ends once the call in progress has returned."""
+        """Stop calling the subscriber. `task` ends once the call in progress has returned."""
         self.is_stopped = True
         if not self._is_calling:
             self.task.cancel()
@@ -55,7 +55,7 @@ class SubscriberTask(SubscriberRunner):
         return _current_subscriber.get() is self
 
     def with_thread_ack(self, message: Message, loop: asyncio.AbstractEventLoop) -> Message:
-        """Return `message` with an `ack` that blocks until the node has confirmed it."""
+        """Return `message` with an `ack` that blocks until the node confirms the acknowledgment."""
         if message._acknowledge is None:
             return message
         return with_blocking_ack(message, partial(wait_for, loop), lambda: running_loop() is loop)
@@ -88,22 +88,22 @@ class SubscriberTask(SubscriberRunner):
             self._connection = self._connect()
             self._connection.add_subscription(queue)
             await self._connection.wait_readable(queue, math.inf)
-        # Take a durable subscription's messages one at a time. The rest stay in the queue, which
-        # discards them if the session ends.
-        size = 1 if self.thread is None or queue.options.name else MAX_BATCH
-        while queue.pending and len(batch) < size:
+        # Take a durable (named) subscription's messages one at a time. The rest stay in the queue,
+        # where they are discarded if the connection is lost, because the node will redeliver them.
+        batch_size = 1 if self.thread is None or queue.options.name else MAX_BATCH
+        while queue.pending and len(batch) < batch_size:
             batch.append(queue.pop())
         self._is_calling = True
         try:
             if batch:
                 await self.dispatch(self._base_context)
-            else:  # A retry, after the thread for `on_gap` failed to start.
+            else:  # Retry `on_gap`: its thread failed to start last time.
                 await self.call_on_gap(self._base_context)
         finally:
             self._is_calling = False
 
     async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
-        """Await the result in its own task, so a call that cancels its task does not stop ours."""
+        """Await an async result in a new task, so that it cannot cancel the supervising task."""
         result, error = outcome
         if self.context is not None and is_awaitable(result):
             stepper = Stepper(cast("Awaitable[object]", result), self.context, self._on_blocked)

@@ -51,9 +51,9 @@ class AsyncClient:
     """The asyncio version of `Client`, with the same arguments and errors.
 
     It can be created at import time, and used from one event loop at a time. Subscribers run from
-    the client's first use until `close`. A subscriber that is still running then gets 5 s to
-    finish, after which an `async def` is canceled. A subscription starts when its `async with`
-    block is entered, or on the first read.
+    the client's first use until `close`. At `close`, a subscriber call in progress gets 5 s to
+    finish, and is then canceled if it is an `async def`. A subscription starts on the first read,
+    or when its `async with` block is entered.
 
     Example::
 
@@ -188,9 +188,9 @@ class AsyncClient:
     ) -> ClientReceipt:
         """Publish `payload` to every member. See `Node.broadcast`.
 
-        The local node treats the message as its own, so `Node.subscribe` on that node receives it
-        only with own=True. The node cannot see this process's current span, so pass `trace` to
-        propagate it.
+        The local node counts as the publisher, so `Node.subscribe` on that node receives the
+        message only with own=True. The node cannot see this process's current tracing span, so pass
+        `trace` to propagate it.
         """
         result = await self._run(calls.broadcast(payload, topic, headers, trace), timeout)
         return ClientReceipt(*result)
@@ -306,14 +306,14 @@ class AsyncClient:
         check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
-        def add(function: _S) -> _S:
+        def register(function: _S) -> _S:
             self._subscribers.append(Subscriber(topic, function, on_gap, **options))
             if self._is_connection_current():
                 self._get_connection()
                 self._start_subscribers()
             return function
 
-        return add if function is None else add(function)
+        return register if function is None else register(function)
 
     # --- requests and queries -------------------------------------------------------------------
 

@@ -63,13 +63,13 @@ class AsyncioDriver(ClientDriver):
         if not self.is_forked_copy and not self.loop.is_closed():
             self.loop.call_soon(self._flush, session)
 
-    def _flush(self, session: Session, has_writer: bool = False) -> None:
+    def _flush(self, session: Session, is_watching_writes: bool = False) -> None:
         if session not in self.sockets:
             return
         self.flush(session)
         if session.outgoing:
             self.loop.add_writer(self.sockets[session].fileno(), self._flush, session, True)
-        elif has_writer and session.is_open:
+        elif is_watching_writes and session.is_open:
             self.loop.remove_writer(self.sockets[session].fileno())
 
     def connect(self, session: Session) -> None:

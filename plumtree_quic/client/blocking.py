@@ -67,14 +67,14 @@ class Client:
 
         self._calls, self._receipt_class = calls, receipts.BlockingClientReceipt
         self._connection_class = thread_connection.ThreadConnection
-        # Keyed by process ID. `setdefault` avoids a lock, which a fork or signal could leave held.
+        # By process ID. Filled with `setdefault`, because a fork or signal could leave a lock held.
         self._connections: dict[int, ThreadConnection] = {}
         self._previous: ThreadConnection | None = None
         self._directory = resolve_state_dir(state_dir)
         self._timeout_s = timeout
         self._subscribers: list[Subscriber] = []
         self._reentrant_client: Client | None = None
-        # Incremented by `close`, so that a subscription inherited across a fork can detect it.
+        # Lets a subscription that was inherited across a fork detect that `close` was called.
         self.close_count = 0
         weakref.finalize(self, _abort, self._connections).atexit = False
 
@@ -96,8 +96,8 @@ class Client:
             if (inherited := self._connections.pop(other_pid, None)) is not None:
                 inherited.driver.disown()
         timeout_s = parse_timeout(self._timeout_s)
-        created = self._connection_class(self._directory, timeout_s, self._previous)
-        connection = self._previous = self._connections.setdefault(pid, created)
+        new_connection = self._connection_class(self._directory, timeout_s, self._previous)
+        connection = self._previous = self._connections.setdefault(pid, new_connection)
         workers.reset_after_fork()
         return connection
 
@@ -120,21 +120,21 @@ class Client:
     def close(self) -> None:
         """Close all subscriptions and the connection. The next call reconnects.
 
-        A subscriber call in progress gets 5 s to finish, during which it can still publish and
-        acknowledge. No new calls start. This is safe to call from a subscriber or a signal handler.
+        A subscriber call in progress gets 5 s to finish, and can still publish and acknowledge. No
+        subscriber is called again. `close` is safe to call from a subscriber or a signal handler.
         """
         workers.after_fork_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
-            stopping, connection.subscriber_workers = (
+            stopping_workers, connection.subscriber_workers = (
                 tuple(connection.subscriber_workers.values()),
                 {},
             )
-            for worker in stopping:
+            for worker in stopping_workers:
                 worker.stop()
             try:
                 if not connection.driver.is_reentrant_call:
-                    workers.join(stopping)
+                    workers.join(stopping_workers)
                     connection.driver.run(connection.close())
             finally:
                 if self._connections.get(os.getpid()) is connection:
@@ -157,9 +157,9 @@ class Client:
     ) -> "BlockingClientReceipt":
         """Publish `payload` to every member. See `Node.broadcast`.
 
-        The local node treats the message as its own, so `Node.subscribe` on that node receives it
-        only with own=True. The node cannot see this process's current span, so pass `trace` to
-        propagate it.
+        The local node counts as the publisher, so `Node.subscribe` on that node receives the
+        message only with own=True. The node cannot see this process's current tracing span, so pass
+        `trace` to propagate it.
         """
         operation = self._calls.broadcast(payload, topic, headers, trace)
         return self._receipt_class(self, self._run(operation, timeout))
@@ -178,9 +178,9 @@ class Client:
         All sizes are checked before anything is sent. If the call fails partway, the first messages
         may already have been sent; the error says what is known.
 
-        The receipt has the first message's ID, and its `covered` waits for all of the messages.
-        `covered` raises LocalProtocolError if sending took more than 1,024 calls to the node. Each
-        call carries up to 64 KiB or 1,024 messages, or a single larger message.
+        The receipt has the first message's ID. Its `covered` waits until members confirm all of the
+        messages, but raises LocalProtocolError if sending took more than 1,024 calls to the node.
+        Each call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
         operation = self._calls.broadcast_many(payloads, topic, headers, trace)
         return self._receipt_class(self, self._run(operation, timeout))
@@ -201,8 +201,7 @@ class Client:
     ) -> "ClientSubscription":
         """Subscribe to `topic`.
 
-        Takes the same arguments as `Node.subscribe`, except for `gap_timeout`. The differences are
-        listed below.
+        Takes the arguments of `Node.subscribe`, except `gap_timeout`. These behave differently:
 
         Args:
             own: also receive this client's broadcasts. Broadcasts from others on the same node are
@@ -215,7 +214,7 @@ class Client:
             order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
             when_full: with "wait", the subscription does not fail if the store evicts unread
                 messages. It continues after the gap, as it does after a lost connection.
-            since: applies only once, not again after the node restarts.
+            since: past messages are replayed only once, not again after the node restarts.
             name: nodes that share a state directory each keep their own durable subscriptions.
             on_gap: also called after a reconnect, and in a forked child. Without it, a lost
                 connection is only logged.
@@ -304,19 +303,19 @@ class Client:
         check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
-        def add(function: _S) -> _S:
+        def register(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
             workers.check_thread_support()
             # Do not start a durable subscription in gunicorn's master. Only one process can have it
-            # open, so the workers would be locked out, and under gevent the master would never
-            # process the messages either.
+            # open, so gunicorn's workers would be locked out. Under gevent, the master would not
+            # even process the messages.
             if ack != "manual" or not workers.is_gunicorn_preloading():
                 self._start_subscriber(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
             workers.after_fork_hooks.add(self._start_subscribers)
             return function
 
-        return add if function is None else add(function)
+        return register if function is None else register(function)
 
     def _start_subscribers(self) -> None:
         for subscriber in tuple(self._subscribers):

@@ -32,16 +32,16 @@ _T = TypeVar("_T")
 _Headers = Mapping[str, str] | None
 
 Operation = Callable[[Connection, float], Coroutine[Any, Any, _T]]
-"""An async function that takes the connection and a timeout."""
+"""An async function that takes the connection and a timeout in seconds."""
 PublishResult = tuple[MessageId, Connection, dict[Session, list[int]]]
 """The first message's ID, the connection, and the IDs of the publish calls made on each session."""
 
 
 def _single_call(fields: dict[str, Any], payload: Any, parse: Callable[..., _T]) -> Operation[_T]:
-    checked = parse_payload(payload)
+    payload_bytes = parse_payload(payload)
 
     async def operation(connection: Connection, timeout_s: float) -> _T:
-        return parse(*(await connection.call(fields, checked, timeout_s)).response)
+        return parse(*(await connection.call(fields, payload_bytes, timeout_s)).response)
 
     return operation
 
@@ -64,10 +64,10 @@ def broadcast(
     payload: object, topic: str, headers: _Headers, trace: str | None
 ) -> Operation[PublishResult]:
     """See `Client.broadcast`."""
-    fields, checked = _publish_fields(topic, headers, trace), parse_payload(payload)
+    fields, payload_bytes = _publish_fields(topic, headers, trace), parse_payload(payload)
 
     async def operation(connection: Connection, timeout_s: float) -> PublishResult:
-        call = await connection.call(fields, checked, timeout_s)
+        call = await connection.call(fields, payload_bytes, timeout_s)
         return _message_id(call), connection, {call.session: [call.number]}
 
     return operation
@@ -79,15 +79,15 @@ def broadcast_many(
     """See `Client.broadcast_many`."""
     from plumtree_quic.config.arguments import check_payloads
 
-    checked: Sequence[bytes] = check_payloads(payloads)
+    bodies: Sequence[bytes] = check_payloads(payloads)
     fields = _publish_fields(topic, headers, trace)
 
     async def operation(connection: Connection, timeout_s: float) -> PublishResult:
         deadline = connection.driver.now() + timeout_s
-        (await connection.get_session(deadline)).check_size(max(map(len, checked)))
-        first, sent = None, 0
+        (await connection.get_session(deadline)).check_size(max(map(len, bodies)))
+        first_id, sent = None, 0
         call_ids: dict[Session, list[int]] = {}
-        for batch in _split_batches(checked):
+        for batch in _split_batches(bodies):
             remaining_s = max(0.0, deadline - connection.driver.now())
             fields["sizes"] = [len(payload) for payload in batch]
             try:
@@ -95,38 +95,38 @@ def broadcast_many(
             except PlumtreeError as error:
                 if not sent:
                     raise
-                text = f"{sent} of {len(checked)} messages were sent before this error: {error}"
+                text = f"{sent} of {len(bodies)} messages were sent before this error: {error}"
                 # A LinkError would imply that nothing was sent.
                 raise ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)
             sent += len(batch)
             call_ids.setdefault(call.session, []).append(call.number)
-            first = first or _message_id(call)
-        assert first is not None
-        return first, connection, call_ids
+            first_id = first_id or _message_id(call)
+        assert first_id is not None
+        return first_id, connection, call_ids
 
     return operation
 
 
 def _split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Split the payloads of `broadcast_many` into batches, one per call."""
-    first = size = 0
+    start = size = 0
     for index, payload in enumerate(payloads):
         size += len(payload)
-        if index > first and (size > MAX_BATCH_BYTES or index - first == _MAX_BATCH_MESSAGES):
-            yield payloads[first:index]
-            first, size = index, len(payload)
-    yield payloads[first:]
+        if index > start and (size > MAX_BATCH_BYTES or index - start == _MAX_BATCH_MESSAGES):
+            yield payloads[start:index]
+            start, size = index, len(payload)
+    yield payloads[start:]
 
 
 def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Coverage]":
-    """See `ClientReceipt.covered`. Only the session that sent a message can query it."""
+    """See `ClientReceipt.covered`. Each message must be queried on the session that sent it."""
     # The "covered" op waits for delivery confirmations from "count" members, or from a fraction
     # ("part") of them.
     fields = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
 
     async def operation(connection: Connection, timeout_s: float) -> Coverage:
         deadline = connection.driver.now() + timeout_s
-        counts: list[int] = []
+        confirmed_counts: list[int] = []
         missing: list[NodeId] = []
         for session, publish_ids in call_ids.items():
             remaining_s = max(0.0, round(deadline - connection.driver.now(), 3))
@@ -141,9 +141,9 @@ def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Cov
                 # The original error would describe this query rather than the message.
                 text = "the node that accepted the message has stopped, so its coverage is unknown"
                 raise ReplyLost(text)
-            counts.append(response["count"])
+            confirmed_counts.append(response["count"])
             missing += map(NodeId, json.loads(body))
-        return Coverage(min(counts), tuple(dict.fromkeys(missing)))
+        return Coverage(min(confirmed_counts), tuple(dict.fromkeys(missing)))
 
     return operation
 
@@ -157,7 +157,7 @@ def request(node_id: object, payload: object, handler: str, headers: _Headers) -
 
 
 def _routed_fields(op: str, handler: str, among: object, headers: _Headers) -> dict[str, Any]:
-    """Return the fields of a request whose target the node chooses."""
+    """Return the fields of a request for which the local node chooses the target members."""
     return {
         "op": op,
         "handler": handler,

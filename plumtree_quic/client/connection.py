@@ -25,9 +25,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Reconnect backoff.
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
-# A node that sends no hello within this time is stopped or blocked, so try another one.
+# A node that sends no hello within this time is suspended or hung, so try another node.
 _HELLO_TIMEOUT_S = 5.0
 # A starting node creates its files before it grants group access, so permission errors are retried
 # for this long. A client that has connected before keeps retrying until its call times out, because
@@ -36,7 +35,7 @@ _PERMISSION_RETRY_S = 0.25
 # The node enforces each call's timeout and reports a more specific error, so the client waits this
 # much longer.
 _TIMEOUT_GRACE_S = 0.5
-# How long the store may take to write an acknowledgment.
+# How long the node may take to write an acknowledgment to its message store.
 _ACK_TIMEOUT_S = 30.0
 # How long `close` waits for in-flight acknowledgments.
 _CLOSE_TIMEOUT_S = 5.0
@@ -45,7 +44,7 @@ _CLOSE_TIMEOUT_S = 5.0
 class Connection:
     """A client's logical connection, which spans successive sessions and nodes until `close`.
 
-    Whichever caller is waiting makes the next connection attempt, so no caller depends on another.
+    Any waiting caller may make the next connection attempt, so no caller depends on another.
 
     Args:
         directory: the state directory, which several nodes may share.
@@ -63,8 +62,7 @@ class Connection:
         self.is_open = True
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
-        # The newest session. Older ones, whose nodes are leaving, stay open to finish calls and
-        # acks.
+        # The newest session. Older ones, to nodes that are leaving, still finish calls and acks.
         self._session: Session | None = None
         self._waiters: WaiterSet = set()
         # Each subscription's queue, and its `subscribe` call if it has one.
@@ -74,7 +72,7 @@ class Connection:
         self._next_attempt_at, self._hello_deadline = -math.inf, math.inf
         self._backoff_s = _MIN_BACKOFF_S
         self._last_error = "no response"
-        # Set while every socket denies permission: when that began, and one of those sockets.
+        # While every socket denies permission: (time of the first denial, path of one such socket).
         self._permission_denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
@@ -95,7 +93,7 @@ class Connection:
         self.disconnect()
 
     def disconnect(self) -> None:
-        """Close all sessions permanently. Another connection can take over the subscriptions."""
+        """Close all sessions permanently. A new `Connection` can take over the subscriptions."""
         self.is_open = False
         for session in tuple(self.driver.sockets):
             self.driver.flush(session)
@@ -122,17 +120,17 @@ class Connection:
         self._waiting_callers += 1
         try:
             while self.is_open:
-                due_at, now = self.try_connect(), self.driver.now()
+                retry_at, now = self.try_connect(), self.driver.now()
                 if (session := self._usable_session()) is not None:
                     return session
                 is_denied = (
                     self._permission_denied
                     and now >= self._permission_denied[0] + _PERMISSION_RETRY_S
                 )
-                is_retrying = self._has_connected or deadline == math.inf
-                if now >= deadline or (is_denied and not is_retrying):
+                retries_denials = self._has_connected or deadline == math.inf
+                if now >= deadline or (is_denied and not retries_denials):
                     break
-                await self.driver.wait(self._waiters, min(due_at, deadline))
+                await self.driver.wait(self._waiters, min(retry_at, deadline))
         finally:
             self._waiting_callers -= 1
         raise self._unreachable_error()
@@ -146,8 +144,8 @@ class Connection:
     def _unreachable_error(self) -> LinkError:
         if not self.is_open:
             return LinkError("this client was closed; nothing was sent")
-        if leaving := [session.path for session in self.driver.sockets if session.is_leaving]:
-            return LinkError(f"the node at {leaving[0]} is leaving; nothing was sent")
+        if leaving_paths := [session.path for session in self.driver.sockets if session.is_leaving]:
+            return LinkError(f"the node at {leaving_paths[0]} is leaving; nothing was sent")
         if self._permission_denied is not None:
             return LinkError(explain_permission_error(self._permission_denied[1]))
         return LinkError(
@@ -170,9 +168,9 @@ class Connection:
                 return self._next_attempt_at
             self._next_attempt_at = now + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, _MAX_BACKOFF_S)
-            connected = {other.path for other in self.driver.sockets}
+            connected_paths = {other.path for other in self.driver.sockets}
             self._untried_paths = [
-                path for path in sockets_in(self._directory) if path not in connected
+                path for path in sockets_in(self._directory) if path not in connected_paths
             ]
             # A random choice spreads clients across the nodes.
             random.shuffle(self._untried_paths)
@@ -205,16 +203,16 @@ class Connection:
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
             self._last_error = session.close_reason
-            lost = [
+            lost_queues = [
                 queue for queue, call in self._queues.items() if call and call.session is session
             ]
-            for queue in lost:
+            for queue in lost_queues:
                 self._queues[queue] = None
             for queue in self._queues:
                 queue.discard(lambda message: _ack_session(message) is session)
-            if lost and self.is_open:
+            if lost_queues and self.is_open:
                 text = "lost the connection to %s; %d subscriptions may miss messages until a node "
-                self._warn("client.lost", text + "is back", session.path, len(lost))
+                self._warn("client.lost", text + "is back", session.path, len(lost_queues))
         self._wake_all()
 
     def _wake_all(self) -> None:
@@ -234,15 +232,15 @@ class Connection:
             except LinkError as error:
                 if self.is_open and not all(queue.has_started for queue in self._queues):
                     self._warn("client.waits", "a subscription is waiting for a node: %s", error)
-                while self.is_open and self._queues and (due_at := self.try_connect()) < math.inf:
-                    await self.driver.wait(self._waiters, due_at)
+                while self.is_open and self._queues and (retry_at := self.try_connect()) < math.inf:
+                    await self.driver.wait(self._waiters, retry_at)
             else:
                 await self.driver.wait(self._waiters, math.inf)
 
     # --- calls ----------------------------------------------------------------------------------
 
     async def call(self, fields: dict[str, Any], payload: bytes, timeout_s: float) -> ClientCall:
-        """Make a call and wait for it with `wait_call`, failing over if the node is leaving."""
+        """Make a call and wait with `wait_call`. Fails over if the node never started the call."""
         deadline = self.driver.now() + timeout_s
         while True:
             session = self._usable_session() or await self.get_session(deadline)
@@ -253,7 +251,7 @@ class Connection:
                 wake(self._waiters)
 
     async def wait_call(self, call: ClientCall, deadline: float) -> ClientCall:
-        """Wait until `call` completes or has an item to read. Canceling the wait cancels the call.
+        """Wait until `call` completes or has a frame in `items`. Canceling this cancels the call.
 
         Raises:
             CallNotStarted, LinkError: the node never started the call.
@@ -367,7 +365,7 @@ def _ack_session(message: "Message") -> Session | None:
 
 
 class _Ack:
-    """Implements one message's `ack`, which is sent only once."""
+    """Implements one message's `ack`. Repeated calls send only one acknowledgment."""
 
     __slots__ = ("_call", "_connection", "_cursor", "_subscription")
 
@@ -383,7 +381,7 @@ class _Ack:
     def _start(self) -> Coroutine[Any, Any, None]:
         # Start the call synchronously, so that it is sent before the subscription is canceled.
         if self._call is None:
-            # "place" is the cursor that the node sent with the message.
+            # "place" is the message's cursor (its position), as the node sent it.
             fields = {"op": "ack", "subscription": self._subscription.number, "place": self._cursor}
             self._call = self._subscription.session.start(fields)
         return self._wait(self._call)

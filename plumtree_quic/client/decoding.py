@@ -17,7 +17,7 @@ class _DraftMessage(Draft, Message):
 def decode_message(
     fields: dict[str, Any], payload: bytes, acknowledge: Callable[[], Awaitable[None]] | None
 ) -> Message:
-    """Build a message from a frame. `acknowledge` implements its `ack`, if it needs one."""
+    """Build a message from a frame. `acknowledge` implements `Message.ack`, or is None."""
     draft: Any = _DraftMessage()
     draft.origin = NodeId(fields["origin"])
     draft.epoch = fields["epoch"]

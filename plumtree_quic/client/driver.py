@@ -1,8 +1,8 @@
 """Socket I/O for client sessions. Subclasses implement waiting, with asyncio or with threads.
 
-A session is one socket connection to a node. A client's coroutines await only `ClientDriver.wait`,
-and only one of them runs at a time, so the blocking and asyncio clients share the same code. A step
-is a coroutine's execution between two waits.
+A session is one socket connection to a node. A client's coroutines run one at a time and await only
+`ClientDriver.wait`, which lets the blocking and asyncio clients share them. A step is a coroutine's
+execution between two waits.
 """
 
 # Not `socket`, which gevent replaces with a class that is bound to one thread.
@@ -34,7 +34,7 @@ class ClientDriver(ABC):
         register_fork_hook(self, self._after_fork)
 
     def _after_fork(self) -> None:
-        if self._pid != os.getpid():  # not if an earlier fork hook created it in the child
+        if self._pid != os.getpid():  # equal if a fork hook created this driver in the child
             self.disown()
 
     @abstractmethod
@@ -55,7 +55,7 @@ class ClientDriver(ABC):
 
     @abstractmethod
     def log(self, write: Callable[[], object]) -> None:
-        """Call `write`, which logs, as soon as a logging handler can safely use the client."""
+        """Call the logging function `write` as soon as a log handler can safely use the client."""
 
     @abstractmethod
     def flush_soon(self, session: Session) -> None:
@@ -100,7 +100,7 @@ class ClientDriver(ABC):
             pass
         except OSError as error:
             if error.errno is None:
-                raise  # raised by a signal handler
+                raise  # not a socket error: a signal handler raised it
             while self.read(session):
                 pass  # drain the node's final responses
             session.close(str(error.strerror))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 VERSION = 1
 SOCKET_NAME = "node.sock"
 MAX_HEADER_BYTES = 65_536
-"""The longest header that a node accepts: enough for the IDs of a thousand members."""
+"""The longest header that a node accepts. It has room for a list of a thousand node IDs."""
 READ_BYTES = 256 << 10
 """The size of one read from an asyncio stream."""
 RECV_BYTES = 64 << 10
@@ -34,11 +34,11 @@ The node sends at most this much at a time, so a larger batch would only waste m
 HIGH_WATER_BYTES = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
 LARGE_FRAME_BYTES = 1 << 20
-"""Longer frames count against a memory budget shared by all of a node's clients."""
+"""Frames longer than this count against a memory budget shared by all of a node's clients."""
 _SIZE_BYTES = 4
 
-# Faster than `json.dumps`, which would create an encoder on every call, and `json.loads`, which
-# would detect the encoding.
+# Faster than `json.dumps`, which creates an encoder on every call, and than `json.loads`, which
+# first has to detect the text encoding.
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 _from_json = json.JSONDecoder().decode
 
@@ -59,15 +59,15 @@ def control_socket_path(state_dir: str | os.PathLike[str]) -> Path:
 
 def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
     """Return the sockets of all nodes that share `state_dir`, including stale ones."""
-    shared: list[Path] = []
+    in_subdirs: list[Path] = []
     with contextlib.suppress(OSError):  # the directory may be removed concurrently
-        shared += [
+        in_subdirs += [
             path
             for path in Path(state_dir).glob(f"*/{SOCKET_NAME}")
             if _fits_socket_path_limit(path)
         ]
     default = control_socket_path(state_dir)
-    return [default, *shared] if os.path.exists(default) or not shared else shared
+    return [default, *in_subdirs] if os.path.exists(default) or not in_subdirs else in_subdirs
 
 
 def _fits_socket_path_limit(path: Path) -> bool:
@@ -112,19 +112,19 @@ class FrameParser:
         size = self._peek_size()
         if len(buffer) < start + size:
             return None
-        end = buffer.find(b"\n", start, start + min(size, self._max_header_bytes))
-        if end < 0:
+        header_end = buffer.find(b"\n", start, start + min(size, self._max_header_bytes))
+        if header_end < 0:
             raise ValueError("a frame must start with one line of JSON")
-        if start + size - end - 1 > self.max_body_bytes:
+        if start + size - header_end - 1 > self.max_body_bytes:
             raise ValueError("the frame's body is too long")
         self._position, self.last_size = start + size, size
         try:
-            fields = _from_json(buffer[start:end].decode())
+            fields = _from_json(buffer[start:header_end].decode())
         except RecursionError:
             raise ValueError("the frame's JSON header is nested too deeply")
         if not isinstance(fields, dict):
             raise ValueError("the frame's JSON header must be an object")
-        body = bytes(memoryview(buffer)[end + 1 : self._position])
+        body = bytes(memoryview(buffer)[header_end + 1 : self._position])
         if self._position == len(buffer):
             # Free a large frame now rather than when the next one arrives.
             buffer.clear()
@@ -231,18 +231,18 @@ def pack_error(error: Exception) -> list[Any]:
     """Serialize an error as its class name followed by its constructor arguments."""
     if hasattr(errors, type(error).__name__):
         return [type(error).__name__, *error.__reduce__()[1]]
-    names = [kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__)]
-    return [names[0] if names else "ConfigError", str(error) or type(error).__name__]
+    known_names = [cls.__name__ for cls in type(error).__mro__ if hasattr(errors, cls.__name__)]
+    return [known_names[0] if known_names else "ConfigError", str(error) or type(error).__name__]
 
 
 def unpack_error(packed: list[Any]) -> PlumtreeError:
     """Rebuild an error serialized by `pack_error`."""
     name, *arguments = packed
-    kind = getattr(errors, str(name), None)
-    if isinstance(kind, type) and issubclass(kind, PlumtreeError):
+    cls = getattr(errors, str(name), None)
+    if isinstance(cls, type) and issubclass(cls, PlumtreeError):
         try:
             # JSON has no tuples.
-            return kind(*(tuple(item) if isinstance(item, list) else item for item in arguments))
+            return cls(*(tuple(item) if isinstance(item, list) else item for item in arguments))
         except TypeError:  # a newer version may use different arguments
             pass
     return PlumtreeError(" ".join(map(str, arguments)))

@@ -35,8 +35,8 @@ class ClientReceipt:
         """Wait until enough members confirm the message. See `Receipt.covered`.
 
         Raises:
-            NotCovered: too few members confirmed within `timeout` seconds; see its `missing`.
-            ReplyLost: the connection that sent the message was lost, so its coverage is unknown.
+            NotCovered: too few members confirmed in time; `missing` lists the others.
+            ReplyLost: the connection that sent the message was lost, so the outcome is unknown.
             LocalProtocolError: the client has since made 1,024 more publish calls. A large
                 `broadcast_many` counts as several.
         """

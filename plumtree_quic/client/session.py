@@ -23,7 +23,7 @@ from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, Plumtr
 
 # The largest body that a node sends. A member list can be larger than any message.
 _MAX_BODY_BYTES = 256 << 20
-# The limits of nodes older than 0.3.0, which do not announce them.
+# Limits on in-flight calls (count, total bytes) for nodes before 0.3.0, which announce none.
 _MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
 # When a client reaches the node's limits, the node stops reading its socket, even for `ack` and
 # `cancel`. Each kind of long-running call therefore gets only this fraction of the limits, and
@@ -33,7 +33,7 @@ _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
 _KIND_BY_OP = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
 )
-# The node has separate limits for large calls: (number of calls, total bytes), for each kind.
+# Calls above LARGE_FRAME_BYTES have separate limits for each kind: (call count, total bytes).
 _LARGE_CALL_LIMITS = 12, 24 << 20
 
 WaiterSet = set[Callable[[], object]]
@@ -47,7 +47,7 @@ def wake(waiters: WaiterSet) -> None:
 
 
 class CallNotStarted(LinkError):
-    """The call was not sent, or the node is leaving. It is safe to retry on a new session."""
+    """The call was not sent, or a leaving node rejected it. Safe to retry on a new session."""
 
 
 class ClientCall:
@@ -63,7 +63,7 @@ class ClientCall:
     error: PlumtreeError | None = None
     is_done = False
     on_change: Callable[["ClientCall"], None] | None = None
-    # Where this call's frame ends in the output stream; 0 while the call is waiting for a slot.
+    # The output stream offset at which this call's frame ends; 0 while it waits for a slot.
     end_position = 0
 
     def __init__(
@@ -170,13 +170,13 @@ class Session:
         if not kind:
             return True
         max_calls, max_bytes = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
-        # Weight this call's own group by 1.5, so that calls to one slow handler cannot take all the
-        # slots.
-        calls, size = call_group.calls / 2, call_group.bytes / 2
+        # Count this call's own group 1.5 times (half here, plus once in the loop), so that calls to
+        # one slow handler cannot take all the slots.
+        calls, used_bytes = call_group.calls / 2, call_group.bytes / 2
         for key, group in self._groups.items():
             if key[:2] == (kind, is_large):
-                calls, size = calls + group.calls, size + group.bytes
-        fits = not calls or (calls + 1 <= max_calls and size + call.size <= max_bytes)
+                calls, used_bytes = calls + group.calls, used_bytes + group.bytes
+        fits = not calls or (calls + 1 <= max_calls and used_bytes + call.size <= max_bytes)
         return fits and len(self.outgoing) <= HIGH_WATER_BYTES
 
     def cancel(self, call: ClientCall, error: PlumtreeError | None = None) -> None:
@@ -189,7 +189,7 @@ class Session:
         self._finish(call, error or ReplyLost("the call was canceled; it may have run"))
 
     def grant_credit(self, call: ClientCall, size: int) -> None:
-        """Allow the node to send `size` more bytes on a subscription. "read" is the credit op."""
+        """Allow the node to send `size` more bytes on a subscription (the "read" op)."""
         self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
     def _write(self, frame: bytes) -> None:
@@ -206,7 +206,7 @@ class Session:
 
     def receive(self, data: bytes) -> None:
         """Handle bytes from the node."""
-        updated: set[ClientCall] = set()
+        updated_calls: set[ClientCall] = set()
         self._parser.feed(data)
         try:
             while self.is_open and (frame := self._parser.next_buffered()) is not None:
@@ -217,10 +217,10 @@ class Session:
                     continue  # the call was canceled
                 elif "message" in fields or "gap" in fields or "reply" in fields:
                     call.items.append(frame)
-                    updated.add(call)
+                    updated_calls.add(call)
                 else:
                     self._on_outcome(call, *frame)
-            for call in updated:
+            for call in updated_calls:
                 call.notify()
         except (ValueError, KeyError, TypeError) as error:
             self.close(str(error))
@@ -239,7 +239,7 @@ class Session:
 
     def _on_outcome(self, call: ClientCall, fields: dict[str, Any], body: bytes) -> None:
         error: PlumtreeError | None = None
-        if fields.get("later"):  # the node is leaving: try again later, or on another node
+        if fields.get("later"):  # "later": the node is leaving, so retry later or elsewhere
             self.is_leaving = True
             error = CallNotStarted(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:

@@ -36,7 +36,7 @@ class Subscriber:
         self._logged_at = -math.inf
 
     def new_queue(self) -> SubscriptionQueue:
-        """Return a queue for a new subscription, omitting `since` if it was already applied."""
+        """Return a queue for a new subscription. `since` is dropped once a node has replayed it."""
         options = self._options if self._queue is None else self._queue.options
         self._queue = SubscriptionQueue(
             options, reports_gaps=self.on_gap is not None, starts_with_gap=True

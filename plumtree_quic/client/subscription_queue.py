@@ -27,14 +27,14 @@ OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 WINDOW_BYTES = 1 << 20
 """The flow-control window of a store-backed subscription: the most unread bytes in transit."""
 MESSAGE_OVERHEAD_BYTES = 100
-"""What each message counts against the window in addition to its payload (docs/clients.md)."""
+"""The bytes that each message uses of the window, on top of its payload (docs/clients.md)."""
 
 
 class SubscriptionQueue:
     """Messages that have arrived from the node, and that the application has yet to read.
 
     Args:
-        reports_gaps: whether the application has an `on_gap`, and so can survive an overflow.
+        reports_gaps: whether the application has an `on_gap` callback to recover from losses.
         starts_with_gap: whether messages may have been missed before the first one.
 
     Attributes:
@@ -97,7 +97,7 @@ class SubscriptionQueue:
         return len(self._items)
 
     def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
-        """Move `frames` into the queue. `make_ack` builds an `ack` from a cursor ("place")."""
+        """Move `frames` into the queue. `make_ack` builds an `ack` from a cursor (key "place")."""
         messages = []
         while frames:
             fields, payload = frames.popleft()
@@ -110,11 +110,11 @@ class SubscriptionQueue:
         """Queue messages (None is a gap), and record that the node accepted the subscription."""
         if not self.is_open:
             return
-        # Do not request the `since` history again: it has been either read or lost.
+        # Do not replay from `since` again: by now those messages have been either read or lost.
         self._since_ms, self.has_started = None, True
         if self._is_interrupted:
-            # Report the gap only now that the subscription is active. Otherwise a change could be
-            # missed between the reload in `on_gap` and the first message.
+            # Report the gap only now that the subscription is active. Had `on_gap` reloaded state
+            # earlier, an update published before the subscription started would be missed.
             self._is_interrupted = False
             self._add_gap()
         for message in messages:
@@ -172,9 +172,9 @@ class SubscriptionQueue:
         self.log(partial(self._drops.warn, self.pending, self.dropped))
 
     def _drop_oldest(self) -> None:
-        first = self._items.popleft()
-        if first is not None:
-            self._bytes -= len(first.payload)
+        oldest = self._items.popleft()
+        if oldest is not None:
+            self._bytes -= len(oldest.payload)
             self.dropped += 1
 
     def discard(self, is_stale: "Callable[[Message], bool]") -> None:

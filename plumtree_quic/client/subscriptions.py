@@ -107,7 +107,7 @@ class ClientSubscription:
     ) -> None:
         self._client = client
         self._on_gap = on_gap
-        # Differs from `client.close_count` once this subscription or its client has been closed.
+        # The client's `close_count` at creation, or None after `close`. A mismatch means closed.
         self._close_count: int | None = client.close_count
         self._subscribe(SubscriptionQueue(options, reports_gaps=on_gap is not None))
 

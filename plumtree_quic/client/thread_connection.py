@@ -40,7 +40,7 @@ class ThreadConnection(Connection):
     async def next_item(
         self, queue: "SubscriptionQueue", deadline: float
     ) -> "tuple[bool, Message | None]":
-        """Return (True, message or None for a gap), or (False, None) on timeout or close."""
+        """Return (has_item, message), where a gap is (True, None). Timeout or close: no item."""
         if not queue.pending:
             await self.wait_readable(queue, deadline)
         if queue.pending:

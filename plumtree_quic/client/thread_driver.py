@@ -1,8 +1,8 @@
 """Runs the connection of a blocking `Client` in the threads or greenlets that call it.
 
-Each caller runs its coroutine one step at a time under a shared lock, which it releases to wait.
-One waiting caller polls the sockets for all of them, while the others sleep until woken (the
-leader/followers pattern).
+Each caller runs its coroutine under a shared lock, and releases the lock to wait. A step is the
+execution between two waits. One waiting caller, the leader, polls the sockets for everyone, while
+the others, the followers, sleep until woken (the leader/followers pattern).
 """
 
 import _socket
@@ -24,8 +24,8 @@ _T = TypeVar("_T")
 
 # A signal handler can suspend the leader indefinitely, so followers poll too, at these intervals.
 _SIGNAL_POLL_INTERVAL_S = 0.001  # a follower in the leader's thread, such as that signal handler
-_FOLLOWER_POLL_INTERVAL_S = 0.05  # callers with a deadline; multiplied by the number of followers
-_IDLE_POLL_INTERVAL_S = 1.0  # callers without a deadline
+_FOLLOWER_POLL_INTERVAL_S = 0.05  # a follower with a deadline; multiplied by the follower count
+_IDLE_POLL_INTERVAL_S = 1.0  # every other caller; also the upper limit
 
 
 class Interrupted(Exception):
@@ -66,9 +66,9 @@ class _Sleeper:
 class ThreadDriver(ClientDriver):
     """A driver that runs in its callers' threads or greenlets, and has no thread of its own.
 
-    It looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates with
-    gevent no matter when gevent patches them. `_lock` is a native lock, which is safe because a
-    greenlet never switches while holding it.
+    The driver looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates
+    with gevent no matter when gevent patches them. `_lock` is a native lock, which is safe because
+    a greenlet never switches while holding it.
     """
 
     def __init__(self) -> None:
@@ -78,8 +78,7 @@ class ThreadDriver(ClientDriver):
         self._followers: dict[_Sleeper, None] = {}
         self._callbacks: deque[Callable[[], object]] = deque()
         self._logs: deque[Callable[[], object]] = deque()
-        # Sockets to close once the leader wakes, so that no descriptor is reused while it is being
-        # polled.
+        # Closed once the leader wakes, so that no descriptor is reused while it is being polled.
         self._sockets_to_close: list[_socket.socket] = []
         # A socket pair used to wake the leader.
         self._wakeup_pair: tuple[_socket.socket, ...] = ()
@@ -93,7 +92,7 @@ class ThreadDriver(ClientDriver):
     def run(
         self, coroutine: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
     ) -> _T:
-        """Run `coroutine` in this thread. It is canceled if a wait raises, as it does on Ctrl-C."""
+        """Run `coroutine` in this thread. An exception in a wait, such as Ctrl-C, cancels it."""
         if self.is_forked_copy or self._lock._is_owned():
             coroutine.close()
             raise self._unusable_error()
@@ -182,11 +181,11 @@ class ThreadDriver(ClientDriver):
             self._leader = None
 
     def _read_all(self, sleeper: _Sleeper) -> None:
-        # While there is a leader, a pending wakeup is meant for it and must not be consumed.
-        pair = self._wakeup_pair
-        if self._leader is None and pair and pair[0].fileno() in sleeper.ready:
+        # While there is a leader, leave any wakeup byte unread: it is meant for the leader.
+        wakeup_pair = self._wakeup_pair
+        if self._leader is None and wakeup_pair and wakeup_pair[0].fileno() in sleeper.ready:
             with contextlib.suppress(BlockingIOError):
-                pair[0].recv(4096)
+                wakeup_pair[0].recv(4096)
         if sleeper.ready or not sleeper.is_woken:
             for session in tuple(self.sockets):
                 self.read(session)

@@ -34,7 +34,7 @@ class SubscriberThread:
     def start(self, *, can_raise: bool) -> None:
         """Start the thread, unless this subscriber already has one.
 
-        At the thread limit, raise RuntimeError if `can_raise`, and otherwise retry later.
+        If no thread can be created, raise RuntimeError if `can_raise`. Otherwise, retry later.
         """
         connection, worker = self._connection, self._worker
         if connection.subscriber_workers.setdefault(self._subscriber, worker) is not worker:
@@ -76,7 +76,7 @@ class SubscriberThread:
         return await self._connection.next_item(self._queue, math.inf)
 
     def _call(self, message: Message | None) -> None:
-        """Call the function, or `on_gap` if `message` is None, and log any error."""
+        """Call the subscriber, or `on_gap` if `message` is None (a gap), and log any error."""
         subscriber, error = self._subscriber, None
         try:
             if message is not None:

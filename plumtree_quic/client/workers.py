@@ -8,8 +8,8 @@ processes are unrelated to `Worker`.
 import _thread
 import atexit
 
-# Pre-fork hooks run in reverse order of registration. Import this first, so that `_pause` runs
-# before `concurrent.futures` locks all thread pools in its own hook.
+# Pre-fork hooks run in reverse order of registration. Import this module first, so that `_pause`
+# runs before `concurrent.futures` locks all thread pools in its own hook.
 import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
@@ -41,7 +41,7 @@ current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", defau
 """The worker that the current code is running in."""
 
 _workers: set["Worker"] = set()
-# The workers and other threads that are forking or exiting. Workers run only while this is empty.
+# Each `Worker` (or other thread's ID) that is forking or exiting. Any entry pauses all workers.
 _pausing: set[object] = set()
 _pid = os.getpid()
 _is_uwsgi_worker = False
@@ -72,8 +72,8 @@ class Worker:
         self._step = step
         self._wake = wake
         self._thread: threading.Thread | None = None
-        # Non-empty while no thread is running. Used instead of a lock, which a fork or a signal
-        # handler could leave held.
+        # Holds one token while no thread is running; `start` pops it atomically. This replaces a
+        # lock, which a fork or a signal handler could leave held.
         self._idle_token = [True]
         _workers.add(self)
 
@@ -126,7 +126,7 @@ class Worker:
                         time.sleep(RETRY_DELAY_S)
         finally:
             self._idle_token.append(True)
-        self.start_or_defer()  # a fork may have finished since the last check
+        self.start_or_defer()  # restart if the fork finished while this thread was exiting
 
 
 def retry_unstarted() -> None:
@@ -144,7 +144,7 @@ def join(workers: Collection[Worker]) -> None:
     for worker in workers:
         worker._wake()
     for worker in workers:
-        # `Thread.join` cannot wait for a native thread once gevent has patched the process.
+        # Poll, because `Thread.join` cannot wait for a native thread after gevent's patching.
         can_wait = worker is not current_worker.get()
         while can_wait and not worker._idle_token and worker not in _pausing:
             if time.monotonic() >= deadline:
@@ -218,7 +218,7 @@ def _uwsgi() -> Any:
 
 
 def is_uwsgi_loading() -> bool:
-    """Whether uWSGI has yet to fork its workers, which would hang if a thread were running."""
+    """Whether uWSGI has yet to fork. Its workers would hang if a thread were running then."""
     uwsgi = _uwsgi()
     if uwsgi is None or _is_uwsgi_worker:
         return False
@@ -236,7 +236,7 @@ def check_thread_support() -> None:
 
 
 class _UwsgiModule(ModuleType):
-    """Chains this module's hook after any `uwsgi.post_fork_hook` that the application sets."""
+    """Makes our post-fork hook run after any `uwsgi.post_fork_hook` that the application sets."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         def hook() -> None:
