@@ -156,8 +156,8 @@ _NAMES_BY_MODULE = {
 }
 _LAZY_EXPORTS = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
-# Maps each module of release 0.1.0 to the modules that now define its names. The deprecation
-# warning mentions only the first of them.
+# Maps each module of release 0.1.0 to the modules that now hold its contents. The deprecation
+# warning names only the first module in each tuple.
 _MOVED = {
     "delegate": ("api.delegate",),
     "losses": ("observe.losses",),
@@ -184,12 +184,12 @@ def __dir__() -> list[str]:
 
 
 class _MovedModuleFinder:
-    """An import finder and loader for the deprecated module paths in `_MOVED`."""
+    """An import finder and loader for the deprecated module paths in `_MOVED_MODULES`."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
         package, _, module = name.partition(".")
-        is_known = package == __name__ and module in _MOVED
-        return ModuleSpec(name, self) if is_known else None  # type: ignore[arg-type]
+        is_moved_module = package == __name__ and module in _MOVED
+        return ModuleSpec(name, self) if is_moved_module else None  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         """Use the default module creation."""
@@ -198,7 +198,7 @@ class _MovedModuleFinder:
         targets = [f"{__name__}.{target}" for target in _MOVED[module.__name__.partition(".")[2]]]
         for target in reversed(targets):
             namespace = vars(importlib.import_module(target))
-            vars(module).update({key: namespace[key] for key in namespace if key[0] != "_"})
+            vars(module).update({name: namespace[name] for name in namespace if name[0] != "_"})
         warnings.warn(
             f"{module.__name__} has moved to {targets[0]}; prefer importing public classes "
             f"directly from {__name__}",
@@ -216,7 +216,7 @@ class _WindowsImportGuard:
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> None:
         package, _, module = name.partition(".")
-        # Allow these: the CLI reports the error itself, and pytest always imports the plugin.
+        # Let the CLI load, because it reports the error itself, and the plugin, which pytest needs.
         if package == __name__ and module not in ("__main__", "testing", "testing.plugin"):
             raise _UnsupportedPlatform(
                 "plumtree-quic needs Linux or macOS; on Windows, run it in WSL 2 (`wsl --install`) "

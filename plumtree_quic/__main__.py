@@ -12,10 +12,10 @@ def main() -> int:
     try:
         from plumtree_quic.cli.signals import exit_on_signals
 
-        # Install the handlers first: a command's imports can take up to a second.
+        # Install the signal handlers first: a command's imports can take up to a second.
         exit_on_signals(is_service=sys.argv[1:2] == ["node"])
         return _run()
-    except PlumtreeError as error:  # raised by the import on Windows
+    except PlumtreeError as error:  # on Windows, the import above raises this
         print(f"error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
@@ -47,7 +47,6 @@ def _reopen_closed_stdio() -> None:
             os.fstat(fd)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is `fd`
-    # These stay open for the life of the process.
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, closefd=False)
     if sys.stdout is None:

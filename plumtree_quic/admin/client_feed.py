@@ -1,7 +1,7 @@
 """Forwards a subscription's messages to a client on the node's Unix socket, with flow control.
 
 Broadcasts from local clients are sent under the node's ID, so a client's own messages are
-recognized by their sequence numbers. Unless the client asks for them, they are not echoed back.
+recognized by their sequence numbers. They are echoed back only if the client asks for that.
 """
 
 import asyncio
@@ -17,8 +17,8 @@ from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscrip
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import GapReached
 
-# The limit applies per subscription. Beyond it, the oldest messages can no longer be acknowledged,
-# and will be redelivered.
+# Per subscription. Beyond this limit, the oldest unacknowledged messages can no longer be
+# acknowledged, and will be redelivered.
 MAX_UNACKED_MESSAGES = 16_384
 # The maximum number of sequence number ranges to track for echo suppression. Beyond this, the
 # client's oldest broadcasts are echoed back to it.
@@ -33,9 +33,9 @@ class Forwarder:
     """Forwards one subscription to a client.
 
     Args:
-        number: the number of the call that created the subscription.
+        number: the ID of the client's subscribe call. Every frame sent to the client carries it.
         own: whether the client also wants its own broadcasts.
-        window: the maximum number of bytes sent but not yet read, or None for no limit.
+        window: the flow control window (bytes sent but not yet read), or None for no limit.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Forwarder:
         self._call_number = number
         self._subscription = messages
         self._include_own = own
-        # The client's own broadcasts that have not reached this subscription yet.
+        # Sequence numbers of the client's own broadcasts that have not reached this subscription.
         self._pending_echoes = Intervals()
         self._window = window
         self._unread_bytes = 0
@@ -62,13 +62,13 @@ class Forwarder:
         self._last_ack_id = 0
         self._ack_callbacks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
 
-    def on_published(self, topic: str, first: int, last: int) -> None:
-        """Record the client's own broadcasts, so that they are not echoed back to it."""
+    def on_published(self, topic: str, first_seq: int, last_seq: int) -> None:
+        """Record the sequence numbers of the client's own broadcasts, to suppress their echoes."""
         if not self._include_own and self._subscription.matches(topic):
-            self._pending_echoes.add(first, last)
+            self._pending_echoes.add(first_seq, last_seq)
             if len(self._pending_echoes) > _MAX_ECHO_RANGES:
-                oldest = self._pending_echoes.lowest
-                self._pending_echoes.remove(oldest, self._pending_echoes.end_of(oldest))
+                oldest_seq = self._pending_echoes.lowest
+                self._pending_echoes.remove(oldest_seq, self._pending_echoes.end_of(oldest_seq))
 
     def on_bytes_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
@@ -102,15 +102,14 @@ class Forwarder:
             ConnectionError: the client disconnected.
             PlumtreeError: the client or the node was too slow.
         """
-        is_done = False
-        while not is_done:
+        has_ended = False
+        while not has_ended:
             while not self._may_send:
                 self._credit_received.clear()
                 await self._credit_received.wait()
-            frames, is_done = await self._next_frames()
+            frames, has_ended = await self._next_frames()
             if frames:
                 await self._send(b"".join(frames))
-            # Yield to other tasks.
             await asyncio.sleep(0)
 
     async def _send(self, frames: bytes) -> None:
@@ -126,7 +125,7 @@ class Forwarder:
 
     @property
     def _may_send(self) -> bool:
-        # During shutdown, stop only durable subscriptions, the only ones that assign ack IDs.
+        # Shutdown stops only durable subscriptions. A nonzero ack ID shows that this is one.
         if self._is_draining and self._last_ack_id:
             return False
         return self._window is None or self._unread_bytes < self._window
@@ -188,7 +187,7 @@ class Forwarder:
         if message.origin != self._node.id or not self._pending_echoes.covers(seq, seq):
             return False
         driver = driver_of(self._node)
-        # A stored message from an earlier epoch (run of the node) may have the same number.
+        # Sequence numbers restart in each epoch (process lifetime), so the epoch must match too.
         return driver is not None and driver.signer.epoch == message.epoch
 
 

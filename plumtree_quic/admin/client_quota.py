@@ -1,7 +1,7 @@
 """Memory limits for local clients: processes that use a node through its Unix socket.
 
-`MemoryBudget` limits the total size of the large calls (above `LARGE_FRAME_BYTES`) in progress.
-`ReplyBacklog` limits the total size of the replies that a client has not read.
+`MemoryBudget` limits the total size of large calls (requests above `LARGE_FRAME_BYTES`) in
+progress. `ReplyBacklog` limits the total size of the replies that a client has not read.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections import deque
 
 from plumtree_quic.errors import LocalProtocolError
 
-# Each limit is 8 times max_message_size, but at least 8 times 8 MiB.
+# Both limits are 8 times max_message_size, with a minimum of 64 MiB.
 _MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _GRACE_S, _MIN_UPLOAD_BYTES_PER_S = 5.0, 10_000_000
@@ -21,7 +21,7 @@ def upload_timeout(size: int) -> float:
 
 
 class MemoryBudget:
-    """A semaphore, counted in bytes, that clients with equal privileges share for large calls."""
+    """A byte-counting semaphore for large calls, shared by all clients of one privilege level."""
 
     def __init__(self, max_payload_bytes: int) -> None:
         self._available_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
@@ -45,14 +45,14 @@ class MemoryBudget:
             raise
 
     def release(self, size: int) -> None:
-        """Release `size` bytes and wake the waiters that now fit."""
+        """Release `size` bytes and wake the waiters whose reservations can now be granted."""
         self._available_bytes += size
         # A canceled waiter removes itself and then calls this method again.
         while self._waiters and self._waiters[0][0] <= self._available_bytes:
             if self._waiters[0][1].cancelled():
                 return
-            reserved, waiter = self._waiters.popleft()
-            self._available_bytes -= reserved
+            requested_bytes, waiter = self._waiters.popleft()
+            self._available_bytes -= requested_bytes
             waiter.set_result(None)
 
 

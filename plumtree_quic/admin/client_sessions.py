@@ -53,16 +53,16 @@ logger = logging.getLogger("plumtree_quic")
 
 # Connection limit for the owner (the node's user and root). Other users have a separate limit.
 MAX_CLIENTS = 256
-# Limits on a client's calls in progress; further calls wait in the socket. Large calls count
-# against the `MemoryBudget` instead of MAX_CALL_BYTES. The hello frame announces both limits.
+# Limits on a client's calls in progress, announced in the hello frame. Further calls wait in the
+# socket buffer. Large calls count against the `MemoryBudget` instead of MAX_CALL_BYTES.
 MAX_CALLS = 512
 MAX_CALL_BYTES = 4 << 20
 MAX_SUBSCRIPTIONS = 32
 # Limits on the node's buffer for each subscription, not counting the socket buffer.
 MAX_BUFFERED_MESSAGES = 16_384
 MAX_BUFFERED_BYTES = 8 << 20
-# The "covered" op asks which members have received a broadcast. It works only for this many of the
-# client's most recent broadcasts.
+# The "covered" op asks which members have received a broadcast. It needs the broadcast's receipt,
+# and the node keeps only this many receipts per client.
 MAX_RECEIPTS = 1_024
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
@@ -87,8 +87,8 @@ class ClientListener:
         self._access = access
         self._is_draining = False
         self._is_leaving = lambda: leaving.is_set() or self._is_draining
-        # Keyed by (is the owner, may send payloads). With a separate budget for each privilege
-        # level, a stalled upload cannot block the calls and acks of a more privileged user.
+        # Keyed by (is_owner, may publish or send requests). Each privilege level has its own
+        # budget, so that a stalled upload cannot block a more privileged user's calls and acks.
         self._budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
             partial(MemoryBudget, node.config.max_message_size)
         )
@@ -104,8 +104,8 @@ class ClientListener:
     def drain(self) -> bool:
         """Stop sending messages that need an ack, and return whether any acks are outstanding.
 
-        During a graceful shutdown, the node polls this method to wait for those acks. Only then
-        does it reject broadcasts and close its store.
+        During a graceful shutdown, the node polls this method until those acks have arrived, and
+        only then starts rejecting broadcasts and closes its store.
         """
         self._is_draining = True
         forwarders = [
@@ -129,7 +129,7 @@ class ClientListener:
         task = asyncio.current_task()
         assert task is not None
         self._sessions.add(task)
-        if hasattr(writer.transport, "max_size"):  # asyncio's own transports
+        if hasattr(writer.transport, "max_size"):  # only the standard event loop has this
             writer.transport.max_size = RECV_BYTES
         try:
             async with self._access.admit(writer) as permissions:
@@ -194,8 +194,8 @@ class _ClientSession:
         self.forwarders: dict[int, Forwarder] = {}
         self._forward_tasks: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
-        # (topic, first seq, last seq) of the client's recent broadcasts. A new subscription needs
-        # these to suppress the echoes of broadcasts that the node has not delivered yet.
+        # (topic, first seq, last seq) of the client's recent broadcasts. Some may still be
+        # undelivered when the client subscribes, and the new subscription must not echo them.
         self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
         self._handlers: dict[str, _OpHandler] = {
             "publish": self._publish,
@@ -204,8 +204,8 @@ class _ClientSession:
             "ack": self._ack,
             "request": self._request,
             "request_any": self._request_any,
-            # Same handler, but a separate op, so that older nodes reject the call instead of
-            # omitting the ID of the member that replied.
+            # An alias of "request_any". Older nodes do not report which member replied, so a client
+            # that needs to know uses this op, which those nodes reject as unknown.
             "request_any_reply": self._request_any,
             "request_all": self._request_all,
             "members": self._members,
@@ -250,7 +250,7 @@ class _ClientSession:
                 # Let the task start first, so that an ack we have received is still processed.
                 task.get_loop().call_soon(task.cancel)
             await asyncio.gather(*tasks, return_exceptions=True)
-            # One of those tasks may have started a subscription.
+            # A call may have started forwarding a subscription before it was canceled.
             for task in self._forward_tasks.values():
                 task.cancel()
             self._writer.close()
@@ -274,10 +274,9 @@ class _ClientSession:
                 task.add_done_callback(lambda _: self._budget.release(size))
 
     def _dispatch(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
-        """Start a call and return its task. Returns None for ops that are handled immediately.
+        """Start a call and return its task, or return None for the two ops that need no task.
 
-        Those are "cancel", and "read", which reports how many bytes of a subscription the client
-        has consumed.
+        "cancel" ends a call. "read" reports how many bytes of a subscription the client consumed.
         """
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
@@ -332,14 +331,14 @@ class _ClientSession:
                     _log_failure("call")
                     error = ReplyLost(f"the call failed in the node with {type(error).__name__}")
                 elif isinstance(error, NodeClosed) and self._is_leaving():
-                    # Report it the same way as a dropped connection.
+                    # The outcome is unknown, as it would be after a dropped connection.
                     error = ReplyLost("the node stopped during this call and may have executed it")
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
             await self._send_reply({"number": number, "answer": result}, result_payload)
             if len(self._calls) == 1:
-                # Flush now, so that the client can prepare its next call while the node signs and
-                # sends this one's messages.
+                # This is the client's only call, so flush now. The client can then prepare its next
+                # call while the node signs and sends any messages from this one.
                 self._writer.flush()
             if number in self.forwarders:
                 self._start_forwarding(number)
@@ -351,8 +350,8 @@ class _ClientSession:
 
     def _must_serve_while_leaving(self, op: object) -> bool:
         """Return whether this node must serve the call even though it is leaving."""
-        # A subscriber may need this call to finish processing a message. Deferring the call could
-        # block the subscriber until it is too late to ack.
+        # A subscriber may need this call to finish processing a message. If we told it to retry
+        # later, it could be blocked until it is too late to ack that message.
         has_pending_acks = any(forwarder.unacked_count for forwarder in self.forwarders.values())
         return op in _CONNECTION_BOUND_OPS or (has_pending_acks and op != "subscribe")
 
@@ -382,12 +381,12 @@ class _ClientSession:
         payloads = [payload] if sizes is None else _split_batch(payload, sizes)
         is_sequenced = False
 
-        def on_sequenced(first: int, last: int) -> None:
+        def on_sequenced(first_seq: int, last_seq: int) -> None:
             nonlocal is_sequenced
             is_sequenced = True
-            self._recent_broadcasts.append((topic, first, last))
+            self._recent_broadcasts.append((topic, first_seq, last_seq))
             for forwarder in self.forwarders.values():
-                forwarder.on_published(topic, first, last)
+                forwarder.on_published(topic, first_seq, last_seq)
 
         try:
             receipt = await broadcast_with_callback(
@@ -411,8 +410,8 @@ class _ClientSession:
         return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
 
     async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
-        # Wait until enough members have received a range of broadcasts. "publish" and "through" are
-        # the call numbers of the first and last broadcast.
+        # Wait until enough members have received a range of broadcasts. The "publish" field is the
+        # call number of the first broadcast, and "through" is that of the last.
         first = self._receipts.get(fields["publish"])
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
@@ -439,7 +438,7 @@ class _ClientSession:
     async def _request_any(
         self, _number: int, fields: dict[str, Any], payload: bytes
     ) -> ClientFrame:
-        # The caller is a client rather than this node, so this node may handle the request too.
+        # own=True makes this node a candidate too, because the real caller is the client.
         reply = await self._node.request_any_reply(
             payload,
             handler=fields["handler"],
@@ -530,22 +529,22 @@ class _ClientSession:
             )
         subscription = subscribe_with_options(self._node, options)
         if options.name and options.uid is not None:
-            # Log both values, because Node.forget_reader needs them to delete the subscription.
+            # Log the uid and name: Node.forget_reader needs both to delete the subscription.
             logger.info(
                 "uid %d opened its durable subscription %r",
                 options.uid,
                 options.name,
                 extra={"event": "program.subscribed", "uid": options.uid},
             )
-        own = bool(fields.get("own"))
+        include_own = bool(fields.get("own"))
         forwarder = self.forwarders[number] = Forwarder(
-            self._node, self._writer, number, subscription, own=own, window=window
+            self._node, self._writer, number, subscription, own=include_own, window=window
         )
         driver = driver_of(self._node)
-        assert driver is not None  # otherwise subscribe_to would have raised
-        for topic, first, last in self._recent_broadcasts:
-            if not driver.publisher.is_durable(last):
-                forwarder.on_published(topic, first, last)
+        assert driver is not None  # otherwise subscribe_with_options would have raised
+        for topic, first_seq, last_seq in self._recent_broadcasts:
+            if not driver.publisher.is_durable(last_seq):
+                forwarder.on_published(topic, first_seq, last_seq)
         return {}, b""
 
     async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
@@ -593,5 +592,5 @@ def _split_batch(payload: bytes, sizes: object) -> list[bytes]:
         or sum(sizes) != len(payload)
     ):
         raise ConfigError("sizes must be a list of integers that add up to the payload size")
-    ends = list(accumulate(sizes))
-    return [payload[end - size : end] for end, size in zip(ends, sizes, strict=True)]
+    end_offsets = list(accumulate(sizes))
+    return [payload[end - size : end] for end, size in zip(end_offsets, sizes, strict=True)]

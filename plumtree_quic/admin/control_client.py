@@ -22,7 +22,7 @@ CONDITIONS = ("healthy", "ready", "converged", "peers=N")
 # A working node answers a ping immediately. This timeout lets a command report an unresponsive node
 # within 5 s of starting, even on a busy machine.
 PING_TIMEOUT_S = 3.0
-# The response timeout is extended by one second for every 64 KiB of payload.
+# The response timeout is extended by one second for every 64 KiB of request payload.
 RESPONSE_TIMEOUT_S = 30.0
 _PAYLOAD_BYTES_PER_S = 65_536
 # Extra time for the process to exit after its shutdown_timeout.
@@ -54,8 +54,8 @@ def socket_path(state_dir: str | Path) -> Path:
 def check_condition(text: str) -> None:
     """Raise ConfigError unless `text` matches one of CONDITIONS."""
     name, _, count = text.partition("=")
-    is_count = name == "peers" and count.isascii() and count.isdigit()
-    if text not in CONDITIONS[:-1] and not is_count:
+    is_peer_count = name == "peers" and count.isascii() and count.isdigit()
+    if text not in CONDITIONS[:-1] and not is_peer_count:
         raise ConfigError(f"{text!r}: must be healthy, ready, converged or peers=N (e.g. peers=3)")
 
 
@@ -76,7 +76,7 @@ def send_request(
         LinkError: no node is listening at `path`, or the node stopped.
         NodeUnresponsive: the node's process is unresponsive.
         NotAllowed: this user lacks the required permission.
-        PlumtreeError: the node rejected the request. Carries the node's error message.
+        PlumtreeError: the node rejected the request. The text is the node's error message.
     """
     ping_timeout_s = min(PING_TIMEOUT_S, timeout_s)
     with _connect(path, ping_timeout_s) as connection, connection.makefile("rb") as lines:
@@ -94,8 +94,8 @@ def leave(path: Path) -> bool:
     with _connect(path) as connection, connection.makefile("rb") as lines:
         _send(connection, {"op": "leave"})
         response = _read_response(lines, path)
-        # The node sends nothing more, and closes the socket as its last step. "within_s" is its
-        # shutdown_timeout.
+        # "within_s" is the node's shutdown_timeout. The node sends nothing more and closes the
+        # socket as the last step of its shutdown, so wait for EOF.
         connection.settimeout(response["within_s"] + _EXIT_GRACE_S)
         try:
             lines.readline()
@@ -120,7 +120,7 @@ def stream(
         order: "fifo" yields each sender's messages in order. If some do not arrive in time, an
             object with a ``gap`` key is yielded in their place.
         since: also yield stored messages broadcast since this Unix time; 0 for all of them.
-        own: include broadcasts by the node and its local clients. Ignored by version 0.1 nodes.
+        own: include broadcasts by the node and its local clients. Nodes of release 0.1 ignore it.
 
     Raises:
         LinkError: no node is listening at `path`.
@@ -149,7 +149,7 @@ def _connect(path: Path, ping_timeout_s: float = PING_TIMEOUT_S) -> socket.socke
 
 
 def _ping(connection: socket.socket, path: Path) -> None:
-    """Ping the node. Version 0.1 nodes reply with an error, which also shows they are alive."""
+    """Ping the node. Release 0.1 replies with an error, which also shows that it is alive."""
     _send(connection, {"op": "ping"})
     try:
         # Read byte by byte, so as not to consume any of the next response.
@@ -165,20 +165,20 @@ def _ping(connection: socket.socket, path: Path) -> None:
 def _unresponsive_error(connection: socket.socket, path: Path) -> NodeUnresponsive:
     pid = get_peer_pid(connection)
     node_name = f"the node at {path}" + (f" (process {pid})" if pid else "")
-    text = f"{node_name} has not responded for {connection.gettimeout():.3g} s: "
+    prefix = f"{node_name} has not responded for {connection.gettimeout():.3g} s: "
     if not pid:
-        return NodeUnresponsive(f"{text}it is suspended, blocked or starved of CPU")
+        return NodeUnresponsive(f"{prefix}it is suspended, blocked or starved of CPU")
     match system.process_state(pid):
         case "T" | "t":  # process states, as shown by `ps`
             hint = f"it was stopped by a signal or a debugger; resume it with `kill -CONT {pid}`"
-            return NodeUnresponsive(text + hint, is_suspended=True)
+            return NodeUnresponsive(prefix + hint, is_suspended=True)
         case "D":
             return NodeUnresponsive(
-                f"{text}it is blocked on disk I/O; check `dmesg` and its volumes"
+                f"{prefix}it is blocked on disk I/O; check `dmesg` and its volumes"
             )
     cpu_command = system.SHOW_CPU.format(pid=pid)
     return NodeUnresponsive(
-        f"{text}its event loop is blocked or it is starved of CPU; check its CPU usage with "
+        f"{prefix}its event loop is blocked or it is starved of CPU; check its CPU usage with "
         f"`{cpu_command}` and its stack with `py-spy dump --pid {pid}` (pip install py-spy)"
     )
 
@@ -203,8 +203,8 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
             "loop is blocked or the process is suspended"
         )
     # Suggest subdirectories that contain a socket, such as those of other worker processes.
-    directories = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
-    hint = f"; there are nodes in {', '.join(directories[:5])}" if directories else ""
+    node_dirs = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
+    hint = f"; there are nodes in {', '.join(node_dirs[:5])}" if node_dirs else ""
     if isinstance(error, ConnectionRefusedError):
         return LinkError(
             f"no node is listening at {path}: it crashed or was killed; check the end of its log "

@@ -1,10 +1,10 @@
 """The node's control socket, ``STATE_DIR/admin.sock``, which speaks newline-delimited JSON.
 
 Root and the node's user have full access; permissions.py governs other users. Each request has an
-``op`` field and gets one response, which has an ``ok`` field. ``subscribe`` then streams one object
-per message and, if ``order`` is "fifo", one per gap. ``publish`` and ``request`` carry their
-payload either as base64 in ``payload``, or raw after the request line, with its length in
-``bytes``.
+``op`` field and gets one response, which has an ``ok`` field. After its response, ``subscribe``
+streams one object per message and, if ``order`` is "fifo", one per gap. ``publish`` and ``request``
+take their payload in one of two forms: as base64 in the ``payload`` field, or as raw bytes after
+the request line, with their length in the ``bytes`` field.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ logger = logging.getLogger("plumtree_quic")
 
 # Enough for 64 KiB of payload in base64 plus the other fields.
 _MAX_LINE_BYTES = 128 * 1024
-# A subscriber that falls further behind is disconnected with an error. The values are not tuned.
+# A subscriber whose backlog exceeds either limit is disconnected with an error. Not tuned.
 _MAX_SUBSCRIPTION_MESSAGES = 1_024
 _MAX_SUBSCRIPTION_BYTES = 64 << 20
 _REPORTS = {
@@ -58,7 +58,7 @@ _REPORTS = {
 
 
 class StateDirInUse(ConfigError):
-    """Another process is using this state directory, possibly a predecessor shutting down."""
+    """Another process is using this state directory, possibly a previous node still stopping."""
 
 
 class ControlServer:
@@ -197,11 +197,11 @@ class ControlServer:
         match request.get("op"):
             case "ping":
                 return {}
-            case "status" | "members" | "peers" | "tree" | "pulse" as name:
-                return _REPORTS[name](node)
+            case "status" | "members" | "peers" | "tree" | "pulse" as report_name:
+                return _REPORTS[report_name](node)
             case "update_order":  # the best order for a rolling restart
                 return {"update_order": reports.update_order(node)}
-            case "lacks":  # for `plumtree-quic wait`: why the "wanted" condition does not hold yet
+            case "lacks":  # for `plumtree-quic wait`: why the condition in "wanted" is not met
                 return {"lacks": reports.unmet_conditions(node, str(request.get("wanted")))}
             case "publish":
                 payload = await self._read_payload(request, reader)
@@ -209,18 +209,18 @@ class ControlServer:
                 receipt = await node.broadcast(payload, topic, headers=headers)
                 return {"id": str(receipt.id)}
             case "describe":  # set the node's metadata
-                data = request.get("data")
-                if not isinstance(data, dict):
+                metadata = request.get("data")
+                if not isinstance(metadata, dict):
                     raise ValueError("data must be an object")
-                await node.describe(**data)
+                await node.describe(**metadata)
                 return {}
             case "request":
                 return await _send_rpc(node, request, await self._read_payload(request, reader))
             case "reload":
                 await read_crls_of(node)
                 reloaded = node.reload_credentials()
-                if problems := credentials_of(node).revocation.unusable:
-                    raise ConfigError("; ".join(problems))
+                if crl_problems := credentials_of(node).revocation.unusable:
+                    raise ConfigError("; ".join(crl_problems))
                 expires_at = node.stats()["certificate_not_after"]
                 not_after = datetime.datetime.fromtimestamp(expires_at, datetime.UTC).isoformat()
                 fingerprint = credentials_of(node).leaf.fingerprint(SHA256()).hex()
@@ -228,7 +228,7 @@ class ControlServer:
                     "reloaded": reloaded,
                     "not_after": not_after,
                     "sha256": fingerprint,
-                    "cas": _trusted_cas(node),  # certificate authorities
+                    "cas": _trusted_cas(node),
                 }
             case "drain":
                 # "acknowledged" is whether the peers confirmed receipt of all pending messages.
@@ -244,7 +244,7 @@ class ControlServer:
         size = request.get("bytes")
         if size is None:
             try:
-                # The default is invalid base64, so that a missing payload fails too.
+                # "!" is invalid base64, so a missing payload is rejected too.
                 return base64.b64decode(request.get("payload", "!"), validate=True)
             except (binascii.Error, TypeError):
                 raise ValueError("payload is missing or not base64")
@@ -267,16 +267,16 @@ class ControlServer:
         async with self._open_subscription(request) as messages:
             # The client sends nothing more. Watch for EOF so that the subscription ends even if no
             # message ever arrives.
-            eof = asyncio.ensure_future(reader.read(1))
-            eof.add_done_callback(lambda _: messages.close())
+            eof_task = asyncio.ensure_future(reader.read(1))
+            eof_task.add_done_callback(lambda _: messages.close())
             try:
                 await _write(writer, {"ok": True})
                 async for item in messages:
                     encoded = _encode_gap(item) if isinstance(item, Gap) else _encode_message(item)
                     await _write(writer, encoded)
             finally:
-                eof.cancel()
-                await asyncio.gather(eof, return_exceptions=True)
+                eof_task.cancel()
+                await asyncio.gather(eof_task, return_exceptions=True)
 
     def _open_subscription(self, request: dict[str, Any]) -> Subscription | OrderedSubscription:
         topic, order = request.get("topic"), request.get("order", "unordered")
@@ -298,7 +298,7 @@ class ControlServer:
 
 
 async def _send_rpc(node: Node, request: dict[str, Any], payload: bytes) -> dict[str, Any]:
-    """Send an RPC request to the member `to`, to all members (`all`), or to any member."""
+    """Send an RPC to every member if "all" is set, else to the member in "to", else to any."""
     options = {
         "handler": str(request.get("handler", "")),
         "timeout": request.get("timeout", 10.0),

@@ -1,8 +1,8 @@
 """Data for the live page (web dashboard): one node's view of the cluster and its recent history.
 
 http.py serves the data and admin/page renders it. The data is bounded in size: above MAX_MEMBERS
-members, only this node, its neighbors and suspect or dead members are listed, and the rest are
-counted by zone.
+members, it lists only this node, its neighbors, and suspect or dead members. A "branch" is this
+node's position (parent and children) in one publisher's broadcast tree.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ MAX_DETAIL_CHARACTERS = 300
 # Keep five minutes of history, so that operators can see what happened before they opened the page.
 SAMPLE_INTERVAL_S = 2.0
 MAX_SAMPLES = 150
-# Latency percentiles are computed over this many samples, which is one minute.
+# Latency percentiles cover this many of the most recent samples, which is one minute.
 LATENCY_SAMPLES = 30
 
 _RATE_COUNTERS = {
@@ -101,7 +101,7 @@ class HistoryRecorder:
 
     def rates(self) -> dict[str, list[float]]:
         """Return the per-second rates between consecutive samples, oldest first."""
-        pairs = list(itertools.pairwise(self._samples))
+        sample_pairs = list(itertools.pairwise(self._samples))
         return {
             name: [
                 round(
@@ -109,7 +109,7 @@ class HistoryRecorder:
                     / (after.taken_at - before.taken_at),
                     1,
                 )
-                for before, after in pairs
+                for before, after in sample_pairs
             ]
             for index, name in enumerate(_RATE_COUNTERS)
         }
@@ -122,9 +122,9 @@ class HistoryRecorder:
         """Return the cumulative delivery latency histogram for the last minute."""
         if not self._samples:
             return []
-        recent = list(self._samples)[-LATENCY_SAMPLES:]
-        pairs = zip(recent[0].latencies, recent[-1].latencies, strict=True)
-        return [(bound, after - before) for (bound, before), (_, after) in pairs]
+        recent_samples = list(self._samples)[-LATENCY_SAMPLES:]
+        bucket_pairs = zip(recent_samples[0].latencies, recent_samples[-1].latencies, strict=True)
+        return [(bound, after - before) for (bound, before), (_, after) in bucket_pairs]
 
 
 def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
@@ -135,13 +135,13 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     """
     health, stats, members = node.health(), node.stats(), node.members()
     # A link to a failed member lingers for a few seconds but is unusable.
-    failed = {member.node_id for member in members if member.state is MemberState.DEAD}
-    links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed}
+    failed_ids = {member.node_id for member in members if member.state is MemberState.DEAD}
+    links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed_ids}
     branches = node.tree()
-    # A link is active if we push messages on it, or if the peer is our parent in some tree.
-    active = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
-    local = next(member for member in members if member.node_id == node.id)
-    shown = _members_to_show(members, links, local)
+    # A link is active if we push messages on it, or if the peer is our parent in a broadcast tree.
+    active_ids = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
+    local_member = next(member for member in members if member.node_id == node.id)
+    shown_members = _members_to_show(members, links, local_member)
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()
@@ -151,7 +151,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
         "id": node.id,
         "name": node.id.name,
         "address": node.address,
-        "zone": local.zone,
+        "zone": local_member.zone,
         "health": {"status": health.status.value, "reasons": list(health.reasons)},
         "not_ready": list(node.readiness()),
         "certificate_ends": expires_at,  # when the certificate expires, in Unix time
@@ -159,7 +159,8 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
             expires_at - time.time(), lifetime_s, node.config.health
         ),
         "members": [
-            _member(member, links.get(member.node_id), member.node_id in active) for member in shown
+            _member(member, links.get(member.node_id), member.node_id in active_ids)
+            for member in shown_members
         ],
         "members_alive": stats["members_alive"],
         "members_known": len(members),
@@ -190,24 +191,24 @@ def _sample(node: Node) -> _Sample:
 
 
 def _count_lost(stats: Mapping[str, int]) -> int:
-    # Skip bundles (message batches) that the policy rejected, because the tree_refused counter
-    # already includes them.
+    # Skip bundles_not_allowed (message batches that the policy rejected), because those are also
+    # counted in tree_refused, another of the LOSSES.
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 
 def _members_to_show(
-    members: Sequence[Member], links: Mapping[NodeId, Peer], local: Member
+    members: Sequence[Member], links: Mapping[NodeId, Peer], local_member: Member
 ) -> list[Member]:
     """Return all members or, in a large cluster, this node, its neighbors and failing members."""
     if len(members) <= MAX_MEMBERS:
         return list(members)
     neighbors = [member for member in members if member.node_id in links]
-    failing = [
+    failing_members = [
         member
         for member in members
         if member.node_id not in links and member.state in (MemberState.SUSPECT, MemberState.DEAD)
     ]
-    return [local, *neighbors, *failing][:MAX_MEMBERS]
+    return [local_member, *neighbors, *failing_members][:MAX_MEMBERS]
 
 
 def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
@@ -239,17 +240,17 @@ def _branch(branch: Branch) -> dict[str, Any]:
 
 def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
     """Count the known and alive members of each zone, largest zone first."""
-    known = Counter(member.zone for member in members)
-    alive = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
+    known_counts = Counter(member.zone for member in members)
+    alive_counts = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
     return [
-        {"zone": zone, "known": count, "alive": alive[zone]}
-        for zone, count in known.most_common(MAX_ZONES)
+        {"zone": zone, "known": count, "alive": alive_counts[zone]}
+        for zone, count in known_counts.most_common(MAX_ZONES)
     ]
 
 
 def _percentile_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> float | None:
-    bound = quantile_bound(quantile, latencies)
-    return None if bound is None else bound * 1000
+    upper_bound_s = quantile_bound(quantile, latencies)
+    return None if upper_bound_s is None else upper_bound_s * 1000
 
 
 def _event(event: ClusterEvent) -> dict[str, Any] | None:

@@ -52,7 +52,7 @@ def exit_status(error: BaseException) -> int:
     if isinstance(error, IdentityConflict):
         return CONFLICT
     if isinstance(error, LinkError) and isinstance(error.__context__, PermissionError):
-        return MISCONFIGURED  # privileged port
+        return MISCONFIGURED  # not permitted to bind a privileged port
     if isinstance(error, StoreError) and _is_store_damaged(error):
         return MISCONFIGURED
     if not isinstance(error, ConfigError) or isinstance(error, CredentialsError | StateDirInUse):

@@ -1,7 +1,7 @@
 """Read-only HTTP server for a node: health checks, metrics and the live dashboard page.
 
-There is no authentication: anyone who can reach the address can read. Only the Unix socket
-(control_server.py) can modify a node. The Host header is validated to prevent DNS rebinding.
+There is no authentication: anyone who can reach the address can read everything served. A node can
+be modified only through its Unix socket. The Host header is checked to stop DNS rebinding.
 
 Slow clients must not delay the node, so each connection carries one request and is closed after
 REQUEST_TIMEOUT_S. At the connection limit, the oldest connection is dropped.
@@ -44,16 +44,16 @@ EXAMPLE_HTTP_PORT = 9464  # suggested in error messages
 # Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
 REQUEST_TIMEOUT_S = 10.0
 MAX_CONNECTIONS = 64
-# Connections accepted per event loop iteration. Each takes up to a millisecond, so the rest wait in
-# the kernel's backlog while the node handles its packets.
+# Connections accepted per event loop iteration. Each takes up to a millisecond to serve, so further
+# connections wait in the kernel's backlog while the node processes QUIC packets.
 ACCEPT_BATCH = 4
 LISTEN_BACKLOG = 128
 # Limit on buffered response bytes across all connections. A large cluster's status is a few MB.
 MAX_UNSENT_BYTES = 16 << 20
 MAX_HEADER_BYTES = 8_190
 MAX_HEADERS = 64
-# A response's cache TTL is its build time multiplied by this factor. Each path then uses at most 2%
-# of the event loop's time, regardless of the number of clients or the size of the cluster.
+# A response is cached for this many times as long as it took to build. Each path then uses at most
+# 2% of the event loop's time, regardless of the number of clients or the size of the cluster.
 CACHE_TTL_FACTOR = 50
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -76,7 +76,7 @@ _SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Server": "plumtree-quic",
 }
-# Otherwise aiohttp logs a traceback for every malformed request.
+# Silences aiohttp, which would log a traceback for every malformed request.
 _NULL_LOGGER = logging.Logger("plumtree_quic.http", level=logging.CRITICAL + 1)
 
 
@@ -98,8 +98,8 @@ class HttpServer:
 
     Args:
         listen: "host:port". The host defaults to 127.0.0.1, or to all interfaces with
-            `probes_only`. Port 0 picks a free port. If the node has an instance name, other
-            instances may use the same setting, so it tries the next 15 ports if the port is in use.
+            `probes_only`. Port 0 picks a free port. A node with an instance name (one of several
+            processes that share settings) tries the next 15 ports if the port is in use.
         probes_only: serve only PROBE_PATHS, for remote clients such as the kubelet and Prometheus.
         names: additional accepted Host values, besides loopback, the bound address and the node's
             advertised address.
@@ -130,9 +130,9 @@ class HttpServer:
         self._allowed_hosts.add(_normalize_host(parse_address(self._node.address)[0]))
         self._web_server = web.Server(self._respond)
         try:
-            shared = bool(self._node.id.instance)
+            is_port_shared = bool(self._node.id.instance)
             self._server = await open_server(
-                self._create_connection, self._bind_address, shared=shared
+                self._create_connection, self._bind_address, shared=is_port_shared
             )
         except PlumtreeError:
             await self._web_server.shutdown(0)
@@ -140,8 +140,8 @@ class HttpServer:
         for sock in self._server.sockets:
             # asyncio also uses `backlog` as its accept batch size, so the server was created with
             # ACCEPT_BATCH. Call listen() again to set the kernel's backlog.
-            with sock.dup() as listening:
-                listening.listen(LISTEN_BACKLOG)
+            with sock.dup() as duplicate:
+                duplicate.listen(LISTEN_BACKLOG)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
         if self._recorder is not None:
             self._recorder.start()
@@ -173,7 +173,7 @@ class HttpServer:
 
     def _create_connection(self) -> "_Connection":
         if len(self._connections) >= MAX_CONNECTIONS:
-            # Drop the oldest, so that health checks succeed even if others hog every slot.
+            # Drop the oldest connection, so that slow clients cannot lock out health checks.
             next(iter(self._connections)).abort()
         assert self._web_server is not None
         connection = _Connection(self._web_server, self._connections)
@@ -195,11 +195,11 @@ class HttpServer:
 
     def _make_room_for_response(self, size: int) -> None:
         """Close the connections with the most unsent bytes until `size` more bytes fit."""
-        total = size + sum(connection.unsent_bytes for connection in self._connections)
+        total_unsent_bytes = size + sum(connection.unsent_bytes for connection in self._connections)
         for connection in sorted(self._connections, key=lambda each: -each.unsent_bytes):
-            if total <= MAX_UNSENT_BYTES or not connection.unsent_bytes:
+            if total_unsent_bytes <= MAX_UNSENT_BYTES or not connection.unsent_bytes:
                 return
-            total -= connection.unsent_bytes
+            total_unsent_bytes -= connection.unsent_bytes
             connection.abort()
 
     def _route(self, request: web.BaseRequest) -> _Response:
@@ -243,13 +243,13 @@ class HttpServer:
         return sockname is not None and host == _normalize_host(sockname[0])
 
     def _cached(self, key: str, build: Callable[[], _Response]) -> _Response:
-        now = time.monotonic()
+        started_at = time.monotonic()
         entry = self._cache.get(key)
-        if entry is None or now >= entry.expires_at:
-            result = build()
+        if entry is None or started_at >= entry.expires_at:
+            response = build()
             built_at = time.monotonic()
-            expires_at = built_at + CACHE_TTL_FACTOR * (built_at - now)
-            entry = self._cache[key] = _CacheEntry(result, expires_at)
+            expires_at = built_at + CACHE_TTL_FACTOR * (built_at - started_at)
+            entry = self._cache[key] = _CacheEntry(response, expires_at)
         return entry.response
 
 
@@ -264,39 +264,39 @@ async def open_server(
 ) -> asyncio.Server:
     """Listen on an address returned by `listen_address`.
 
-    With `shared`, other processes may use the same setting, so try the next 15 ports if the port is
-    in use.
+    Set `shared` if other processes may be configured with the same port. The next 15 ports are then
+    tried if that port is in use.
 
     Raises:
         ConfigError: the host name is invalid.
         LinkError: the address is in use, is not local, or does not resolve.
     """
     host, port = address
-    *ports, last = candidate_ports(port) if shared else (port,)
-    for candidate in ports:
+    *earlier_ports, last_port = candidate_ports(port) if shared else (port,)
+    for candidate_port in earlier_ports:
         try:
-            return await _open_server(protocol_factory, host, candidate)
+            return await _open_server(protocol_factory, host, candidate_port)
         except LinkError as error:
             if not is_address_in_use(error):
                 raise
-    return await _open_server(protocol_factory, host, last)
+    return await _open_server(protocol_factory, host, last_port)
 
 
 async def _open_server(
     protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int
 ) -> asyncio.Server:
-    prefix = f"cannot serve HTTP at {host}:{port}"
+    error_prefix = f"cannot serve HTTP at {host}:{port}"
     try:
         return await asyncio.get_running_loop().create_server(
             protocol_factory, host, port, backlog=ACCEPT_BATCH
         )
     except OSError as error:
         # Avoid asyncio's message, which repeats the address. Negative codes are resolver errors.
-        code = error.errno or 0
-        reason = os.strerror(code) if code > 0 else error.strerror or error
-        raise LinkError(f"{prefix}: {reason}; choose a local address and a free port")
+        error_code = error.errno or 0
+        reason = os.strerror(error_code) if error_code > 0 else error.strerror or error
+        raise LinkError(f"{error_prefix}: {reason}; choose a local address and a free port")
     except UnicodeError:
-        raise ConfigError(f"{prefix}: invalid host name; use an IP address")
+        raise ConfigError(f"{error_prefix}: invalid host name; use an IP address")
 
 
 class _Connection(web.RequestHandler):
@@ -313,7 +313,7 @@ class _Connection(web.RequestHandler):
             max_line_size=MAX_HEADER_BYTES,
             max_field_size=MAX_HEADER_BYTES,
             max_headers=MAX_HEADERS,
-            # Requests have no body.
+            # We never read a request body, so do not wait for one or buffer much of it.
             lingering_time=0,
             read_bufsize=MAX_HEADER_BYTES,
         )

@@ -4,7 +4,7 @@
     prometheus_client.REGISTRY.register(NodeMetrics(node))  # alongside the application's metrics
 
 docs/monitoring.md explains each metric. A bundle is a batch of messages from one publisher (its
-origin), and a lane is the QUIC stream that a link uses for one priority class.
+origin), a link is a connection to a peer, and a lane is a link's QUIC stream for one priority.
 """
 
 import time
@@ -40,10 +40,7 @@ _LANES = tuple(lane.name.lower() for lane in Lane)
 
 @attrs.frozen
 class _StatsMetric:
-    """A metric taken from `Node.stats()`.
-
-    `source` is the stats key. For a labeled metric, it maps each label value to a stats key.
-    """
+    """A metric from `Node.stats()`. `source` is a stats key, or maps label values to stats keys."""
 
     name: str
     help: str
@@ -58,10 +55,10 @@ class _StatsMetric:
         sources = {"": self.source} if isinstance(self.source, str) else self.source
         # Emit no samples if all keys are absent, e.g. when there is no store. If only some are
         # absent, report those as 0.
-        if stats is None or not any(key in stats for key in sources.values()):
+        if stats is None or not any(stats_key in stats for stats_key in sources.values()):
             return family
-        for value, key in sources.items():
-            family.add_metric((value,) if self.label else (), stats.get(key, 0))
+        for label_value, stats_key in sources.items():
+            family.add_metric((label_value,) if self.label else (), stats.get(stats_key, 0))
         return family
 
 
@@ -77,7 +74,7 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_messages_received_total",
-        "Message copies received by eager push, as chunks, or as repairs",
+        "Message copies received by eager push, as chunks of large messages, or as repairs",
         {"gossip": "copies_gossip", "bulk": "copies_bulk", "sync": "copies_repair"},
         "lane",
     ),
@@ -200,7 +197,7 @@ _STATS_METRICS = (
     _StatsMetric("plumtree_cache_bytes", "Bytes in the repair cache", "cache_bytes"),
     _StatsMetric(
         "plumtree_seen_map_size",
-        "Streams (one per origin and epoch) tracked for deduplication",
+        "Message streams (one per origin and epoch) tracked for deduplication",
         "streams",
     ),
     # --- compression
@@ -448,38 +445,38 @@ class NodeMetrics(Collector):
         yield health
         try:
             stats, measures = node.stats(), node.measures()
-            states = Counter(member.state for member in node.members())
+            state_counts = Counter(member.state for member in node.members())
         except PlumtreeError:
             return
-        yield from _families(stats, measures, states)
+        yield from _families(stats, measures, state_counts)
 
 
 def _health_family() -> GaugeMetricFamily:
-    text = "0 healthy, 1 degraded, 2 unhealthy; see Node.health() for the reasons"
-    return GaugeMetricFamily("plumtree_health_status", text)
+    help_text = "0 healthy, 1 degraded, 2 unhealthy; see Node.health() for the reasons"
+    return GaugeMetricFamily("plumtree_health_status", help_text)
 
 
 def _families(
     stats: Mapping[str, int] | None,
     measures: Measures | None,
-    states: Mapping[MemberState, int] | None,
+    state_counts: Mapping[MemberState, int] | None,
 ) -> Iterator[Metric]:
-    """Yield every metric except health. Arguments that are None produce no samples."""
+    """Yield every metric family except health. A family has no samples if its source is None."""
     for metric in _STATS_METRICS:
         yield metric.family(stats)
-    members = GaugeMetricFamily(
+    members_gauge = GaugeMetricFamily(
         "plumtree_members", "Known members, including this node", labels=["state"]
     )
-    if states is not None:
+    if state_counts is not None:
         for state in MemberState:
-            members.add_metric((state.name.lower(),), states[state])
-    yield members
-    pause = GaugeMetricFamily(
+            members_gauge.add_metric((state.name.lower(),), state_counts[state])
+    yield members_gauge
+    pause_gauge = GaugeMetricFamily(
         "plumtree_loop_pause_seconds", "Longest event loop stall in the last minute, if above 0.1 s"
     )
     if measures is not None:
-        pause.add_metric((), measures.pauses.largest(time.monotonic()))
-    yield pause
+        pause_gauge.add_metric((), measures.pauses.largest(time.monotonic()))
+    yield pause_gauge
     for name, (help_text, get_histogram) in _HISTOGRAMS.items():
         family = HistogramMetricFamily(name, help_text)
         if measures is not None:

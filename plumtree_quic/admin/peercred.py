@@ -22,15 +22,15 @@ class PeerUser(NamedTuple):
 def untrusted_reason() -> str:
     """Return why peer credentials cannot be trusted on this system, or "" if they can."""
     try:
-        end, other_end = socket.socketpair()
-        with end, other_end, socket.socket(socket.AF_UNIX) as unconnected:
-            pid, credentials = system.peer_pid(end), system.peer_credentials(end)
+        local_end, remote_end = socket.socketpair()
+        with local_end, remote_end, socket.socket(socket.AF_UNIX) as unconnected:
+            pid, credentials = system.peer_pid(local_end), system.peer_credentials(local_end)
             unconnected_uid = system.peer_credentials(unconnected).uid
     except OSError as error:
         return f"{system.CREDENTIALS_OPTION} fails ({error.strerror or error})"
     uid, gid = credentials.uid, credentials.gids[0]
     is_correct = (pid, uid, gid) == (os.getpid(), os.geteuid(), os.getegid())
-    # A kernel that reports a user even for an unconnected socket cannot be reporting the peer.
+    # An unconnected socket has no peer, so a kernel that reports a user for one is inventing it.
     if not is_correct or unconnected_uid != NO_ID:
         return f"{system.CREDENTIALS_OPTION} does not report the real peer, as in some sandboxes"
     if os.geteuid() == system.overflow_id("uid"):

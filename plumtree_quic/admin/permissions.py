@@ -46,7 +46,7 @@ _REQUIRED_PERMISSION = {
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY_PERMISSION),
 }
 MAX_GUEST_CONNECTIONS = 240
-"""Connection limit shared fairly among all guests. The owner's connections do not count."""
+"""The total for all guests, divided fairly by eviction. The owner's connections do not count."""
 # A guest with no permissions may connect briefly, so that it can be told why it is denied.
 _MAX_UNAUTHORIZED_CONNECTIONS = 16
 _UNAUTHORIZED_TIMEOUT_S = 5.0
@@ -110,8 +110,8 @@ class AccessControl:
             _Group(_gid_of(name), name, frozenset(permissions))
             for name, permissions in parse_groups(groups).items()
         ]
-        # The uid of each guest connection, oldest first. Each connection is keyed by its asyncio
-        # timeout, so that we can evict it by making that timeout expire.
+        # Maps each guest connection to its uid, oldest first. A connection is represented by its
+        # asyncio timeout, so that we can evict the connection by making the timeout expire.
         self._guest_connections: dict[asyncio.Timeout, int] = {}
         self._unauthorized_count = 0
 
@@ -173,20 +173,20 @@ class AccessControl:
             self._guest_connections.pop(timeout, None)
             self._unauthorized_count -= is_unauthorized
             if writer.transport.get_write_buffer_size():
-                # Abort, because a graceful close would keep the socket open until the peer read the
-                # buffered data, and the socket no longer counts toward the connection limit.
+                # A graceful close would keep the socket open until the peer read the buffered data.
+                # The socket no longer counts toward the connection limit, so abort it instead.
                 writer.transport.abort()
 
     def _evict_to_make_room(self, uid: int) -> bool:
         """Make room for `uid` by evicting another guest's connection, and return whether we did.
 
-        The victim is the newest connection of the guest with the most connections, provided that
-        this guest has at least two more than `uid`.
+        The victim is the newest connection of the guest with the most connections. Nothing is
+        evicted unless that guest has at least two more connections than `uid`.
         """
-        counts = Counter(self._guest_connections.values())
-        max_count = max(counts.values(), default=0)
+        connections_by_uid = Counter(self._guest_connections.values())
+        max_count = max(connections_by_uid.values(), default=0)
         for timeout, other_uid in reversed(self._guest_connections.items()):
-            if counts[uid] + 1 < counts[other_uid] == max_count:
+            if connections_by_uid[uid] + 1 < connections_by_uid[other_uid] == max_count:
                 del self._guest_connections[timeout]
                 if not timeout.expired():
                     timeout.reschedule(0)
@@ -201,9 +201,9 @@ class AccessControl:
         return False
 
     def _permissions_of(self, peer: PeerUser) -> Permissions:
-        if groups := [group for group in self._groups if group.gid in peer.gids]:
-            names = ", ".join(group.name for group in groups)
-            granted = frozenset().union(*(group.permissions for group in groups))
+        if matching_groups := [group for group in self._groups if group.gid in peer.gids]:
+            names = ", ".join(group.name for group in matching_groups)
+            granted = frozenset().union(*(group.permissions for group in matching_groups))
             allowed = ", ".join(name for name in PERMISSIONS if name in granted)
             hint = f"socket_group gives members of {names} only these permissions: {allowed}"
             return Permissions(granted, peer.uid, hint)
@@ -225,8 +225,8 @@ class AccessControl:
         Args:
             state_dir: the configured state directory.
             node_dir: the directory with this node's sockets: `state_dir` or a subdirectory.
-            is_shared: whether several nodes may use `state_dir`. If so, the groups also get read
-                permission on it, so that clients can find the nodes' subdirectories.
+            is_shared: whether several nodes may use `state_dir`. If so, the groups may also list
+                that directory, so that clients can find the nodes' subdirectories.
 
         Raises:
             ConfigError: this process may not change the directory, or the change would expose other
@@ -237,16 +237,16 @@ class AccessControl:
         for directory in dict.fromkeys((state_dir, node_dir)):
             if stat.S_IMODE(directory.stat().st_mode) & 0o011 == 0:
                 _check_files_are_private(directory)
-            bits = 0o5 if is_shared and directory == state_dir else 0o1  # r-x or --x
-            self._grant_access(directory, bits)
+            mode_bits = 0o5 if is_shared and directory == state_dir else 0o1  # r-x or --x
+            self._grant_access(directory, mode_bits)
         self._warn_if_unreachable(state_dir)
 
     @property
     def socket_mode(self) -> int:
         """The file mode for the sockets.
 
-        A file can belong to only one group. If several are configured, the mode therefore lets
-        anyone connect, and only `admit` enforces access.
+        A file can belong to only one group. With several groups, the mode therefore lets anyone
+        connect, and only `admit` enforces access.
         """
         return (0o600, 0o660, 0o666)[min(len(self._groups), 2)]
 
@@ -259,14 +259,14 @@ class AccessControl:
     def _grant_access(self, directory: Path, mode_bits: int) -> None:
         """Give the groups the access in `mode_bits` (an rwx triple) to `directory`.
 
-        If exactly one group is configured, the directory is assigned to it, unless that would take
-        access away from its current group. In all other cases, every user gets this access.
+        With exactly one group configured, the directory is assigned to that group. With several, or
+        if reassigning it would take access away from its current group, every user gets the access.
         """
         with self._translate_os_errors(directory), _directory_fd(directory) as fd:
-            info, gid = os.fstat(fd), self._groups[0].gid
-            mode = stat.S_IMODE(info.st_mode)
-            if len(self._groups) == 1 and (info.st_gid == gid or not mode & 0o070):
-                if info.st_gid != gid:
+            dir_stat, gid = os.fstat(fd), self._groups[0].gid
+            mode = stat.S_IMODE(dir_stat.st_mode)
+            if len(self._groups) == 1 and (dir_stat.st_gid == gid or not mode & 0o070):
+                if dir_stat.st_gid != gid:
                     os.fchown(fd, -1, gid)
                 new_mode = mode | mode_bits << 3
             else:
@@ -290,8 +290,8 @@ class AccessControl:
     def _warn_if_unreachable(self, directory: Path) -> None:
         for group in self._groups:
             for parent in reversed(directory.resolve().parents):
-                info = parent.stat()
-                if not info.st_mode & (0o010 if info.st_gid == group.gid else 0o001):
+                parent_stat = parent.stat()
+                if not parent_stat.st_mode & (0o010 if parent_stat.st_gid == group.gid else 0o001):
                     logger.warning(
                         "group %s cannot reach the node because it cannot traverse %s: choose "
                         "another state directory, or run `chmod o+x %s`",
@@ -329,9 +329,9 @@ def _gid_of(name: str) -> int:
     except KeyError:
         if name.isascii() and name.isdigit() and int(name) < NO_ID:
             return int(name)
-        create = system.CREATE_GROUP.format(group=name)
+        command = system.CREATE_GROUP.format(group=name)
         raise ConfigError(
-            f"this host has no group {name!r}; create it with `{create}` or correct the name"
+            f"this host has no group {name!r}; create it with `{command}` or correct the name"
         )
 
 

@@ -41,7 +41,7 @@ def members(node: Node) -> dict[str, Any]:
 
 
 def peers(node: Node) -> dict[str, Any]:
-    """Return the links of this node."""
+    """Return this node's links (connections to peers)."""
     return {"peers": [_peer(peer) for peer in node.peers()]}
 
 
@@ -58,10 +58,10 @@ def tree(node: Node) -> dict[str, Any]:
 def pulse(node: Node) -> dict[str, Any]:
     """Return a sample of the fast-changing values (for `top`), without the full member list.
 
-    "latency" is a cumulative histogram of the time from signing to delivery, as [upper bound in
-    seconds, count] pairs. It covers the node's whole run, and the last bound is None. "at" is the
-    node's monotonic clock. "losses" lists the nonzero loss and delay counters, each with a
-    description ("what") and whether the messages are permanently lost ("final").
+    - "latency": a cumulative histogram of the time from signing to delivery since the node started,
+      as [upper bound in seconds, count] pairs. The last bound is None.
+    - "losses": the nonzero loss and delay counters. "what" describes the counter, and "final" is
+      true if the messages are permanently lost.
     """
     stats = node.stats()
     return {
@@ -95,8 +95,8 @@ def update_order(node: Node) -> list[str]:
 
     1. Whether the member is one of this node's seeds. Seeds come last, so that restarted nodes can
        rejoin.
-    2. The number of other publishers whose messages it relays to this node. For this node itself,
-       the number of other publishers whose messages it forwards.
+    2. The number of other publishers whose messages the member relays to this node or, if the
+       member is this node, whose messages it relays to others.
     3. The number of trees that use its link to this node.
     4. Its node ID.
     """
@@ -161,7 +161,7 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "eager": peer.eager,
         "rtt_ms": round(peer.rtt_s * 1000, 3),
         "wire": peer.version,  # the wire protocol version
-        "undialable": peer.undialable,  # its advertised address, if that is unreachable
+        "undialable": peer.undialable,  # the peer's advertised address, if that is unreachable
         "engine": peer.engine,
         "key_exchange": peer.key_exchange,
     }

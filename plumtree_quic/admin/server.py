@@ -36,8 +36,8 @@ class AdminServer:
     with `async with`, or to get an error instead of a warning when a server cannot start. Your
     instance then replaces the automatic one.
 
-    Enter its context before the node's, so that it outlives the node. Health checks then keep
-    working during shutdown, and `plumtree-quic leave` waits until the node has stopped::
+    Enter the server's context before the node's, so that the server outlives the node. Health
+    checks then work during shutdown, and `plumtree-quic leave` waits until the node has stopped::
 
         async with AdminServer(node, settings) as admin, node:
             await admin.start()
@@ -45,7 +45,7 @@ class AdminServer:
             await admin.leave_asked.wait()
 
     Args:
-        node: the node to serve. Pass it before starting it, to detect invalid settings early.
+        node: the node to serve. Pass it before it is started, to detect invalid settings early.
         settings: supplies `state_dir`, `socket_group`, `http`, `http_probes` and `http_names` from
             `settings.node`.
 
@@ -53,7 +53,7 @@ class AdminServer:
         leave_asked: an event that is set by `plumtree-quic leave` or when the node stops. The
             application must then shut down.
         control: the Unix socket server, or None without `state_dir`.
-        http: the servers for `http` and `http_probes`.
+        http: the HTTP servers, one for each of the settings `http` and `http_probes` that is set.
 
     Raises:
         ConfigError: a setting is invalid, or HTTP is enabled without the `admin` extra.
@@ -70,9 +70,9 @@ class AdminServer:
         self.http: list[HttpServer] = []
         with self._error_handler("the control socket"):
             self.control = _control_server(node, settings)
-        for key in ("http", "http_probes"):
-            with self._error_handler(key):
-                self.http += _http_servers(node, settings, key)
+        for setting_name in ("http", "http_probes"):
+            with self._error_handler(setting_name):
+                self.http += _http_servers(node, settings, setting_name)
         self.leave_asked = self.control.leave_asked if self.control else asyncio.Event()
         admin_service_of(node).has_own_server |= not isinstance(self, AutomaticServer)
 
@@ -108,7 +108,7 @@ class AdminServer:
                 await self.control.start()
 
     def _error_handler(self, _component: str, /) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager to wrap a server's setup. A subclass may suppress errors."""
+        """Return a context manager for a server's setup. Override it to suppress errors."""
         return contextlib.nullcontext()
 
     async def close(self) -> None:
@@ -166,14 +166,14 @@ def _control_server(node: Node, settings: Settings) -> ControlServer | None:
     return None
 
 
-def _http_servers(node: Node, settings: Settings, key: str) -> "list[HttpServer]":
-    """Return [server] for the setting `key`, or [] if it is unset."""
-    listen = getattr(settings.node, key)
+def _http_servers(node: Node, settings: Settings, setting_name: str) -> "list[HttpServer]":
+    """Return a list of the one server that this setting configures, or [] if it is unset."""
+    listen = getattr(settings.node, setting_name)
     if listen is None:
         return []
     # Imported here because it needs an optional extra.
     from plumtree_quic.admin.http import HttpServer
 
     names = (settings.node.http_names or "").split(",")
-    with settings.naming(key):
-        return [HttpServer(node, listen, probes_only=key == "http_probes", names=names)]
+    with settings.naming(setting_name):
+        return [HttpServer(node, listen, probes_only=setting_name == "http_probes", names=names)]

@@ -15,7 +15,7 @@ class ClusterEvent:
 
     Attributes:
         kind: the name of the corresponding Delegate method.
-        node_id: the member passed to that method, or None.
+        node_id: the node ID passed to that method, or None if it takes none.
         at: when this node reported the event (`time.monotonic`).
         detail: the fields of a `Loss` or security event. For a member that joined or was updated,
             the key "data" holds its `Member.data`.
@@ -58,7 +58,7 @@ class Delegate:
         """A new member joined, or one that had failed or left came back."""
 
     def on_member_left(self, node_id: NodeId) -> None:
-        """A member left, or was evicted because more than `max_instances` share its identity."""
+        """A member left, or was evicted because over `max_instances` nodes share its identity."""
 
     def on_member_failed(self, node_id: NodeId) -> None:
         """A suspected member did not refute the suspicion in time."""
@@ -66,7 +66,7 @@ class Delegate:
     def on_member_updated(self, node_id: NodeId) -> None:
         """A member refuted a suspicion, or changed its address, zone or metadata.
 
-        Also called when a member restarts without having been seen to leave or fail.
+        Also called when a member restarts before this node has seen it leave or fail.
         """
 
     def on_member_suspected(self, node_id: NodeId) -> None:
@@ -94,7 +94,7 @@ class Delegate:
         """This node sent a PRUNE, asking this peer to stop pushing an origin's messages."""
 
     def on_graft_failed(self, origin: NodeId | None) -> None:
-        """This node gave up requesting some announced messages from this origin.
+        """This node gave up requesting messages from `origin` that peers had announced (IHAVE).
 
         Anti-entropy, if enabled, can still recover them.
         """
@@ -114,9 +114,9 @@ class Delegate:
     def on_request(self, sender: NodeId, payload: bytes) -> bytes:
         """Handle a `Node.request` that names no handler, and return the reply.
 
-        If this method raises or does not return bytes, the sender gets a RemoteError with the
-        exception's name and message, truncated to 1,024 bytes. If it is not overridden, the sender
-        gets NoHandler. A sender running release 0.1.0 times out in both cases.
+        If this method raises, the sender gets a RemoteError with the exception's name and message,
+        truncated to 1,024 bytes. Returning anything but bytes also causes a RemoteError. Without an
+        override, the sender gets NoHandler. Release 0.1.0 senders time out in all these cases.
         """
         raise NotImplementedError
 

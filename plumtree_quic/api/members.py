@@ -16,7 +16,7 @@ class Member:
     """A cluster member, as seen by this node.
 
     Attributes:
-        epoch: identifies one run of the member; its start time in Unix milliseconds.
+        epoch: the member's start time in Unix milliseconds. It changes with every restart.
         incarnation: the SWIM incarnation number.
         meta: the encoded form of `data`.
         handlers: the names of the member's RPC handlers.
@@ -51,12 +51,12 @@ class Peer:
     Attributes:
         eager: whether this node pushes at least one origin's messages over this link.
         rtt_s: the smoothed round-trip time.
-        score: 1 / (1 + mean frame round-trip time in milliseconds, including retransmissions).
+        score: 1 / (1 + t), where t is the mean frame round trip in ms, including retransmissions.
         zone: the peer's zone, or "" if it has none or it is not known yet.
         version: the negotiated wire protocol version, such as "1.0". The older node determines it.
         undialable: the peer's advertised "ip:port", if the peer connected from a different address
             and this node could not dial the advertised one. Otherwise "".
-        engine: the link's packet engine, such as "qh3".
+        engine: the QUIC implementation that handles the link's packets, such as "qh3".
         key_exchange: the TLS key exchange group: the post-quantum "X25519MLKEM768", or "X25519"
             with releases before 0.3.0.
 
@@ -83,8 +83,9 @@ class Branch:
     """This node's position in the broadcast tree of one origin (publisher).
 
     Attributes:
-        parent: the peer expected to push the messages; None at the origin or if there is none.
-        children: the peers that this node pushes the messages to.
+        parent: the peer expected to push the origin's messages to this node, or None if there is
+            no such peer (as at the origin itself).
+        children: the peers that this node pushes those messages to.
         hops: the hop count of the last accepted live (not replayed) message; 0 at the origin.
         age_s: seconds since that message arrived.
 

@@ -22,7 +22,7 @@ class Message:
 
     Attributes:
         origin: the node that published it. Together with `epoch` and `seq`, this forms its `id`.
-        hops: the number of links it crossed. Often reported as 0 to `Delegate.validate`.
+        hops: the number of links it crossed. In `Delegate.validate`, this is often 0 regardless.
         received_at: when it arrived or was read back from the store (`time.monotonic`).
         redelivered: whether an earlier subscription may have received it without acknowledging it.
         trace: the W3C ``traceparent`` set by the origin, or None.
@@ -80,7 +80,7 @@ class Message:
         return MessageId(self.origin, self.epoch, self.seq)
 
     def __reduce__(self) -> tuple[type["Message"], tuple[object, ...]]:
-        """Pickle the message. `ack` only works in the process that received it."""
+        """Pickle the message. The unpickled copy cannot be acknowledged."""
         *values, acknowledge, headers = (getattr(self, f.name) for f in attrs.fields(Message))
         # Omit empty headers, so that release 0.1.0 can unpickle the message.
         optional = (headers,) if headers else ()
@@ -94,7 +94,8 @@ class Message:
 class Gap:
     """A range of messages that did not arrive in time and that a FIFO subscription skipped.
 
-    It covers sequence numbers `first` to `last` from one run (`epoch`) of `origin`, on any topic.
+    It covers sequence numbers `first` to `last` in one `epoch` (process lifetime) of `origin`. The
+    skipped messages may be on any topic.
     """
 
     origin: NodeId
@@ -110,7 +111,7 @@ def _acknowledge_elsewhere() -> NoReturn:
 
 
 class _Draft(Draft, Message):
-    """A mutable `Message`, which is faster to construct. See frozen.py."""
+    """A mutable `Message` that is faster to fill in, then converted to one. See frozen.py."""
 
     __slots__ = ()
 

@@ -38,8 +38,8 @@ class Coverage:
     This is not cryptographic proof: a member that relays confirmations could forge them.
 
     Attributes:
-        count: the number of members that confirmed receipt, including any that rejected it.
-        missing: the members that have not confirmed it.
+        count: the number of members that confirmed receipt, even if they rejected the message.
+        missing: the members that have not confirmed receipt.
 
     Example::
 

@@ -25,7 +25,7 @@ from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
 
-# Default buffer limits for a subscription. The values are estimates.
+# Default buffer limits for a subscription. Not measured.
 MAX_SUBSCRIPTION_MESSAGES = 262_144
 MAX_SUBSCRIPTION_BYTES = 256 << 20
 
@@ -46,9 +46,9 @@ class SubscribeOptions:
 
     Attributes:
         topic: one or more topics or patterns, or None for all topics.
-        gap_timeout_s: None for the default.
-        since_ms: Unix time in milliseconds, or None.
-        name: empty unless ack="manual".
+        gap_timeout_s: how long a FIFO subscription waits for a gap to fill; None for the default.
+        since_ms: replay stored messages from this Unix time in milliseconds; None for no replay.
+        name: the name of a durable subscription. Empty unless ack="manual".
         reads_from_store: whether the subscription reads from the store.
         uid: the local user who owns `name`, or None for the node's own user.
     """
@@ -84,13 +84,13 @@ class SubscribeOptions:
         uid: int | None = None,
     ) -> "SubscribeOptions":
         """Validate the arguments. Raises ConfigError."""
-        is_manual = check_choice("ack", ack, ("auto", "manual")) == "manual"
-        if name is not None or is_manual:
+        is_manual_ack = check_choice("ack", ack, ("auto", "manual")) == "manual"
+        if name is not None or is_manual_ack:
             name = check_string("name", name)
-        if is_manual and not name:
+        if is_manual_ack and not name:
             raise ConfigError(f'name={name!r}: ack="manual" requires a non-empty name')
         since_ms = _since_ms(since)
-        reads_from_store = since_ms is not None or is_manual or when_full == "wait"
+        reads_from_store = since_ms is not None or is_manual_ack or when_full == "wait"
         if when_full is None:
             when_full = "wait" if reads_from_store else "disconnect"
         when_full = check_choice("when_full", when_full, get_args(WhenFull))
@@ -121,7 +121,7 @@ class SubscribeOptions:
             gap_timeout_s=gap_timeout,
             when_full=cast(WhenFull, when_full),
             since_ms=since_ms,
-            name=str(name) if is_manual else "",
+            name=str(name) if is_manual_ack else "",
             reads_from_store=reads_from_store,
             on_gap=cast("OnGap | None", on_gap),
             uid=uid,
@@ -152,8 +152,8 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
             f"topic has {len(value):,} entries: the limit is {MAX_SUBSCRIPTION_PATTERNS:,} topics "
             "and patterns per subscription; use wildcards"
         )
-    # Sort patterns first, so that deduplication keeps a pattern over a literal `Topic` with the
-    # same text. The pattern matches that topic too.
+    # Put patterns first. If a pattern and a literal `Topic` have the same text, deduplication then
+    # keeps the pattern, which also matches that topic.
     patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
     topics = tuple(dict.fromkeys(patterns_first))
     _warn_about_unsupported_wildcards(topics)
