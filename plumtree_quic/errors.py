@@ -119,7 +119,7 @@ def _is_number(value: object) -> bool:
 def quote_name(name: str) -> str:
     """Format an unrecognized name for an error message, cut off at the first invalid character.
 
-    If the separator in `name=value` was mistyped, the rest is the value, which may be a secret.
+    If the separator in `name=value` was mistyped, the name includes the value, possibly a secret.
     """
     shown = re.split(r"[^\w.\[\]-]", redact(name)[:80], maxsplit=1)[0]
     return shown if shown == name else f"{shown}..."
@@ -132,7 +132,7 @@ class PlumtreeError(Exception):
 class ConfigError(PlumtreeError, ValueError):
     """A setting or argument is invalid."""
 
-    # Redact the message: a secret may end up in any setting by mistake, and errors get logged.
+    # Redact the message, because errors are logged and any setting may hold a secret by mistake.
     def __str__(self) -> str:
         return redact(super().__str__())
 
@@ -145,7 +145,7 @@ class CredentialsError(ConfigError):
 
 
 class LocalProtocolError(PlumtreeError):
-    """The API was misused, or a subscription lost messages, for example due to a slow reader."""
+    """The API was misused, or a subscription lost messages, for example by reading too slowly."""
 
 
 class MessageTooLarge(LocalProtocolError):
@@ -175,13 +175,13 @@ class WireError(RemoteProtocolError):
 
 
 class IdentityError(PlumtreeError):
-    """This node rejected a peer's identity, or vice versa. Calls raise only IdentityConflict."""
+    """This node rejected a peer's identity, or vice versa. The API raises only IdentityConflict."""
 
 
 class IdentityConflict(IdentityError):
     """This node stopped because another process with the same ID has a later start time.
 
-    If the clock was set back before a restart, that process may be this node's previous run.
+    If the clock was set back before a restart, the "other process" may be this node's predecessor.
     """
 
 
@@ -205,7 +205,7 @@ class StoreError(PlumtreeError):
     """The store is unusable, or it rejected a subscription name."""
 
 
-# Subclasses TimeoutError for compatibility: version 0.1 timed out in this case.
+# Subclasses TimeoutError for compatibility: in version 0.1, a failed handler caused a timeout.
 class RemoteError(PlumtreeError, TimeoutError):
     """The remote handler raised an exception, or its reply was too large or not bytes.
 
@@ -233,7 +233,7 @@ class TimedOut(PlumtreeError, TimeoutError):
 
 
 class ReplyLost(TimedOut):
-    """The reply can no longer arrive from the member, or from a client's node.
+    """The reply can no longer arrive from the member or, for a client, from its local node.
 
     The call may have been executed.
     """

@@ -153,9 +153,9 @@ def member_key(node_id: NodeId) -> MemberKey:
 class MessageId:
     """The unique ID of a message: its origin, the origin's epoch, and a sequence number.
 
-    `epoch` identifies one run of the origin. It is normally the start time in Unix milliseconds,
-    but can be later. `seq` starts at 1 in each epoch, and a large message uses several sequence
-    numbers.
+    `epoch` identifies one process lifetime of the origin (the publishing node). It is normally the
+    start time in Unix milliseconds, but can be later. `seq` starts at 1 in each epoch, and a large
+    message uses several sequence numbers.
 
     Example::
 

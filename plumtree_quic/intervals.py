@@ -132,7 +132,7 @@ class Intervals:
         if first == ends[-1] + 1:
             ends[-1] = last
             return
-        # Merge the ranges from low to high - 1, which overlap or touch first .. last.
+        # Merge the ranges at indexes low to high - 1, which overlap or touch first .. last.
         low = bisect_left(ends, first - 1)
         high = bisect_right(starts, last + 1)
         if low < high:
@@ -172,7 +172,7 @@ _T = TypeVar("_T", bound=_HasRange)
 
 
 class BundleIndex(Generic[_T]):
-    """The bundles from one run of one publisher, sorted by sequence number.
+    """The bundles from one epoch (process lifetime) of one publisher, sorted by sequence number.
 
     Optimized for appending the newest bundle and removing the oldest.
 
@@ -207,7 +207,7 @@ class BundleIndex(Generic[_T]):
             index += 1
 
     def put(self, entry: _T) -> None:
-        """Add `entry`, which must not overlap another one."""
+        """Add `entry`, which must not overlap an existing entry."""
         first = entry.first
         firsts = self._firsts
         if not firsts or first > firsts[-1]:
@@ -224,7 +224,7 @@ class BundleIndex(Generic[_T]):
         first = entry.first
         index = bisect_left(self._firsts, first, self._head)
         if index == self._head:
-            # Drop the reference so that the bundle is freed. Slots are deleted later, in batches.
+            # Overwrite the slot so that the bundle is freed. Slots are deleted later, in batches.
             self._entries[index] = self._entries[-1]
             self._head += 1
             if self._head == len(self._firsts) or (

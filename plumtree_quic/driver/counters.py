@@ -31,29 +31,29 @@ class Counters:
     pieces_received: int = 0
     pieces_dropped: int = 0
     pieces_stalled: int = 0  # transfers aborted because their pieces stopped arriving
-    # Copies received, including duplicates: pushed messages, chunks, and retransmitted messages.
+    # Copies received, including duplicates. gossip: pushed, bulk: chunks, repair: retransmitted.
     copies_gossip: int = 0
     copies_bulk: int = 0
     copies_repair: int = 0
     bundles_delivered: int = 0
     bundles_malformed: int = 0
     bundles_not_allowed: int = 0  # denied by the policy
-    grafts_busy: int = 0  # grafts rejected because the link had a retransmission backlog
+    grafts_busy: int = 0  # retransmission requests rejected because the link was backlogged
     strikes: int = 0  # protocol violations by peers
     frames_throttled: int = 0
     lanes_paused: int = 0
-    peers_demoted: int = 0  # no longer used as a tree parent, for exceeding a quota
+    peers_demoted: int = 0  # peers dropped as tree parents for exceeding a quota
     peers_cut: int = 0  # disconnected for exceeding a quota
     blocked: int = 0  # times that a lane filled up
     congested: int = 0  # times that a lane stayed full for too long
     links_up: int = 0
     dials_refused: int = 0  # failed because a certificate was rejected
     dials_failed: int = 0  # failed for any other reason
-    packed_messages: int = 0  # "packed" means compressed
+    packed_messages: int = 0  # messages sent in compressed ("packed") bundles
     packed_bytes_in: int = 0
     packed_bytes_saved: int = 0
     store_full: int = 0  # times that the store's write backlog triggered backpressure
-    turns: int = 0  # iterations of the driver
+    turns: int = 0  # iterations of the driver's I/O loop
     errors: int = 0
     _links_down: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(LINK_DOWN_REASONS, 0))
 

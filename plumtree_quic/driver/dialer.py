@@ -25,7 +25,7 @@ logger = logging.getLogger("plumtree_quic")
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
 MIN_REJECTED_BACKOFF_S = 30.0
-# Dial failures to remember. An estimate: enough for one dial per second until a seed is retried.
+# Dial failures to remember. Not measured: enough for one dial per second until a seed is retried.
 MAX_FAILURES = 256
 # Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after DIAL_BURST dials, so
 # that a long seed list does not block the event loop.
@@ -47,7 +47,7 @@ class Dialer:
         self_seeds: seeds that turned out to be this node.
         seed_addresses: the addresses that each seed last resolved to.
         last_seed_error: the error of the most recent failed seed dial.
-        dials: seed dials in progress, each with its seed. `poll` checks them.
+        seed_dials: the seed of each dial in progress. `poll` checks these dials.
     """
 
     _driver: DriverContext
@@ -72,13 +72,12 @@ class Dialer:
     _was_self: bool = False
     # The last failure for each address, oldest first. Cleared when a link comes up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
-    # Scheduled DNS retries, by member.
     _lookup_retries: dict[NodeId, Timer] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._resolver = self._make_resolver(self._on_slow_lookup)
 
-    # --- seeds and members from the previous run --------------------------------------------------
+    # --- seeds, and members known before a restart ------------------------------------------------
 
     @property
     def seeds(self) -> list[str]:
@@ -119,9 +118,9 @@ class Dialer:
         return seed in self._dials_by_seed
 
     def missing_members(self) -> list[NodeId]:
-        """Return the members from the previous run that the node is still trying to reach.
+        """Return the members known before the restart that the node is still trying to reach.
 
-        The list is empty once any link has come up, because the member table then has the answer.
+        The list is empty once any link has come up, because the member table is then authoritative.
         """
         has_expired = self._driver.loop.time() - self._remembered_at >= DEAD_TTL_S
         if self._driver.counters.links_up or has_expired:
@@ -141,15 +140,15 @@ class Dialer:
 
     def connect(self, peer: NodeId, addresses: Sequence[str], now: float) -> None:
         """Have the endpoint connect to `peer` and keep the link up."""
-        numeric = [resolved for resolved in map(numeric_address, addresses) if resolved is not None]
-        if numeric:
-            self._driver.endpoint.maintain_link(peer, numeric, now)
+        known_ips = [ip for ip in map(numeric_address, addresses) if ip is not None]
+        if known_ips:
+            self._driver.endpoint.maintain_link(peer, known_ips, now)
 
         def on_resolved(results: list[Address]) -> None:
-            numeric.extend(results)
+            known_ips.extend(results)
             # The core may have dropped the peer during the lookup.
             if self._driver.core.overlay.wants(peer):
-                self._driver.endpoint.maintain_link(peer, numeric, self._driver.loop.time())
+                self._driver.endpoint.maintain_link(peer, known_ips, self._driver.loop.time())
 
         for address in addresses:
             if numeric_address(address) is None:
@@ -177,8 +176,8 @@ class Dialer:
             return False
 
         def dial(resolved: list[Address]) -> None:
-            for numeric in resolved:
-                self._driver.endpoint.dial(numeric, peer, self._driver.loop.time())
+            for ip_address in resolved:
+                self._driver.endpoint.dial(ip_address, peer, self._driver.loop.time())
 
         for address in record.addresses:
             self._resolve(address, ("member", peer), dial)
@@ -188,7 +187,7 @@ class Dialer:
     def dial_address(self, address: str) -> None:
         """Dial `address` without expecting a particular peer.
 
-        Used for seeds, dead members, and members that this node has only heard of from other nodes.
+        Used for seeds, dead members, and members that this node knows only through gossip.
         """
 
         def on_error(error: LinkError) -> None:
@@ -227,27 +226,27 @@ class Dialer:
         self._driver.schedule_turn()
 
     def _dial_resolved(self, address: str, resolved: list[Address]) -> None:
-        # Track configured seeds only: peers could supply any number of other addresses.
-        is_seed, is_name = address in self._seeds, numeric_address(address) is None
+        # Track configured seeds only, because peers could supply any number of other addresses.
+        is_seed, is_hostname = address in self._seeds, numeric_address(address) is None
         seeds, now = self._driver.core.seeds, self._driver.loop.time()
         if is_seed:
             self.seed_addresses[address] = tuple(join_address(*item[:2]) for item in resolved)
-        remote = [item for item in resolved if item not in self._own_addresses]
-        if not remote:
+        remote_ips = [item for item in resolved if item not in self._own_addresses]
+        if not remote_ips:
             if is_seed:
                 # All nodes may share one seed list, which then includes their own addresses.
                 self.self_seeds.add(address)
-                if is_name:
+                if is_hostname:
                     # Retry: the name may later resolve to other nodes as well.
                     seeds.on_failed(address, now)
             self._driver.listener.on_join_progress()
-        elif is_name:
+        elif is_hostname:
             # Skip the addresses of members that are already known.
-            remote = [item for item in remote if not seeds.has_member_at(join_address(*item[:2]))]
-            if not remote:
+            remote_ips = [ip for ip in remote_ips if not seeds.has_member_at(join_address(*ip[:2]))]
+            if not remote_ips:
                 seeds.on_connected(address, now)
-        for numeric in remote:
-            link = self._driver.endpoint.dial(numeric, None, now)
+        for ip_address in remote_ips:
+            link = self._driver.endpoint.dial(ip_address, None, now)
             self.dials[link] = address
             self._dials_by_seed.setdefault(address, set()).add(link)
 
@@ -264,9 +263,9 @@ class Dialer:
 
         Repeated requests by the same `caller` for a pending name result in a single callback.
         """
-        numeric = numeric_address(address)
-        if numeric is not None:
-            on_resolved([numeric])
+        ip_address = numeric_address(address)
+        if ip_address is not None:
+            on_resolved([ip_address])
             return
 
         def on_result(result: list[Address] | LinkError) -> None:
@@ -294,7 +293,7 @@ class Dialer:
     # --- dial results -----------------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
-        """Complete seed dials that reached an already connected peer, and so produced no LinkUp."""
+        """Complete seed dials that produced no LinkUp because the peer was already connected."""
         for link, seed in tuple(self.dials.items()):
             if link.was_established and link.peer == self._driver.core.local_id:
                 self.on_own_identity(link, now, is_self=self._was_self)
@@ -304,10 +303,10 @@ class Dialer:
                 self._driver.listener.on_join_progress()
 
     def on_own_identity(self, link: LinkProtocol, now: float, *, is_self: bool = False) -> None:
-        """Handle a link whose peer has this node's ID, if it was dialed as a seed.
+        """Handle a seed dial that reached a peer with this node's ID. Other links are ignored.
 
-        `is_self` means that the peer is this very process, reached at an address that it did not
-        recognize as its own.
+        `is_self` means that the peer is this very process, reached at an address that the node did
+        not recognize as its own.
         """
         self._was_self = is_self
         if link not in self.dials:
@@ -400,7 +399,7 @@ class Dialer:
         return None
 
     def dial_error(self) -> PlumtreeError | None:
-        """Return the latest dial error for a live member, unless a link has come up since."""
+        """Return the latest dial error for a live member that has not connected since."""
         table = self._driver.core.table
         for failure in reversed(self._failures.values()):
             state = table.state_of(member_key(failure.peer)) if failure.peer is not None else None

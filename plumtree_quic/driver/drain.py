@@ -1,7 +1,7 @@
 """Graceful shutdown: waits until other members have this node's messages, so that none is lost.
 
-Also runs coverage queries, which ask the cluster which members have a range of messages. A turn is
-one iteration of the driver, and a lane is one QUIC stream of a link.
+Also runs coverage queries, which ask the cluster which members have received a range of messages. A
+turn is one iteration of the driver's I/O loop, and a lane is one QUIC stream of a link.
 """
 
 import asyncio
@@ -50,15 +50,15 @@ class Drain:
     ) -> tuple[bytes, ...]:
         """Ask the cluster which members have this node's messages `first` to `last`.
 
-        Returns the member key prefixes of those that confirmed within `timeout_s`. A `wide` query
-        is flooded on all links instead of following the broadcast tree.
+        Returns a prefix of the member key (hashed ID) of each member that confirmed in time. A
+        `wide` query is flooded on all links instead of following the broadcast tree.
         """
         now = self._driver.loop.time()
-        number, effects = self._driver.core.tracker.query_message(
+        query_number, effects = self._driver.core.tracker.query_message(
             epoch, first, last, timeout_s, now, wide=wide
         )
         future: asyncio.Future[tuple[bytes, ...]] = self._driver.loop.create_future()
-        self._queries[number] = future
+        self._queries[query_number] = future
         try:
             self._driver.perform(effects, now)
             self._driver.schedule_turn()
@@ -67,7 +67,7 @@ class Drain:
         except TimeoutError:
             return ()
         finally:
-            del self._queries[number]
+            del self._queries[query_number]
 
     def on_covered(self, effect: Covered) -> None:
         """Resolve a pending coverage query with its result."""
@@ -78,10 +78,10 @@ class Drain:
     async def wait(self, timeout_s: float) -> bool:
         """Wait until the node can leave without losing a message. Return False on timeout.
 
-        First, everything accepted so far must be stored, and acknowledged by the peers. Second, any
-        message that a full or broken link may have dropped must have reached at least one member.
-        The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its messages,
-        because the few members that have them could leave next.
+        First, every message published so far must be stored, and acknowledged by the peers. Second,
+        any message that a full or broken link may have dropped must have reached at least one
+        member. The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its
+        messages, because the few members that have them could leave next.
 
         This does not wait for messages relayed after the call, since a busy node always has some.
         """
@@ -125,11 +125,11 @@ class Drain:
         """Wait until at least one member has each message that may have been dropped."""
         core = self._driver.core
         while (seqs := core.tracker.unreplicated_range()) is not None:
-            remaining = deadline - self._driver.loop.time()
-            if remaining <= 0 or self._closed:
+            left_s = deadline - self._driver.loop.time()
+            if left_s <= 0 or self._closed:
                 return False
             epoch = core.record.epoch
-            if await self.query_coverage(epoch, *seqs, min(remaining, QUERY_TIMEOUT_S), wide=True):
+            if await self.query_coverage(epoch, *seqs, min(left_s, QUERY_TIMEOUT_S), wide=True):
                 core.tracker.mark_replicated(seqs[1])
             else:
                 await asyncio.sleep(QUERY_RETRY_S)
@@ -149,22 +149,22 @@ class Drain:
     async def _wait_until(self, is_done: Callable[[], bool], deadline: float) -> bool:
         """Check `is_done` after each turn. Return False on timeout or close."""
         while not is_done():
-            remaining = deadline - self._driver.loop.time()
-            if remaining <= 0 or self._closed:
+            left_s = deadline - self._driver.loop.time()
+            if left_s <= 0 or self._closed:
                 return False
-            await self.turn_waiters.wait(min(remaining, POLL_INTERVAL_S))
+            await self.turn_waiters.wait(min(left_s, POLL_INTERVAL_S))
         return True
 
-    def _is_in_flight(self, link: LinkProtocol, lane: Lane, written: int) -> bool:
-        """Return whether the peer has yet to acknowledge `written` bytes of this lane."""
-        if link.acknowledged(lane) >= written or link not in self._driver.endpoint.links():
+    def _is_in_flight(self, link: LinkProtocol, lane: Lane, end_offset: int) -> bool:
+        """Return whether the peer has yet to acknowledge this lane up to `end_offset`."""
+        if link.acknowledged(lane) >= end_offset or link not in self._driver.endpoint.links():
             return False
         # A dead peer will never acknowledge.
         state = self._driver.core.table.state_of(member_key(link.peer))
         return state not in (MemberState.DEAD, MemberState.LEFT)
 
     def unsent_bytes(self) -> int:
-        """Return the number of bytes accepted but not yet sent."""
+        """Return the number of bytes that are queued in the publisher or on links."""
         links, lanes = self._driver.endpoint.links(), (Lane.GOSSIP, Lane.DIRECT, Lane.BULK)
         backlog = sum(link.backlog(lane) for link in links for lane in lanes)
         return self._publisher.unsent_bytes() + backlog

@@ -6,7 +6,8 @@ driver, called a turn, drains the socket, feeds the endpoint's events to the cor
 resulting effects, flushes each link once and sets a single timer. A turn never awaits.
 
 A bundle is a signed batch of broadcast messages, and a record is a member's signed identity and
-addresses. An epoch is a node's start time, which distinguishes the runs of one node ID.
+addresses. An epoch is a node's start time, which distinguishes restarts under the same node ID. A
+lane is one QUIC stream of a link. A strike is a protocol violation counted against a peer.
 """
 
 import asyncio
@@ -113,7 +114,7 @@ from plumtree_quic.store.factory import max_message_age_s
 
 logger = logging.getLogger("plumtree_quic")
 
-# Maximum retransmission backlog per link. Further grafts (requests for more) are rejected as busy.
+# Maximum retransmission backlog per link. Beyond it, a graft (retransmission request) is rejected.
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLES = (Gossip, Chunk, Repair)
@@ -190,7 +191,6 @@ class Driver:
         self.signer = MessageSigner(keys, config, epoch, self._recovered, self._machine.wall_ms)
         self._epoch_corrector = EpochCorrector(self._machine.wall_ms)
         self._store = store
-        # When data last arrived on any link.
         self._last_received_at = inf
         self.counters = Counters()
         self.penalties = Penalties(self, keys)
@@ -207,7 +207,7 @@ class Driver:
         self._bundle_sender: NodeId | None = None
         # Whether this turn has received a repair (a retransmitted bundle).
         self._has_received_repair = False
-        # Whether this turn is handling datagrams, and whether they held RPC and non-RPC frames.
+        # Whether this turn is handling incoming datagrams, and which kinds of frames they held.
         self._is_reading = self._has_rpc_frames = self._has_other_frames = False
 
     # --- lifecycle --------------------------------------------------------------------------------
@@ -266,8 +266,8 @@ class Driver:
         self._timer = DriverTimer(self, self._machine.clocks, settings.idle_s)
 
     def _request_pieces(self, transfer: IncomingTransfer) -> None:
-        flag = bytes((transfer.is_reply,))
-        self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, flag))
+        is_reply = bytes((transfer.is_reply,))
+        self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, is_reply))
 
     def _init_protocol(self) -> None:
         self.persistence = Persistence(
@@ -310,8 +310,8 @@ class Driver:
     def set_policy(self, policy: Policy) -> None:
         """Replace the authorization policy and apply it to existing links."""
         self.admission.set_policy(policy)
-        relays = policy.may_relay(self.keys.node_id)
-        self.perform(self.core.broadcasts.set_relaying(relays), self.loop.time())
+        may_relay = policy.may_relay(self.keys.node_id)
+        self.perform(self.core.broadcasts.set_relaying(may_relay), self.loop.time())
         self.revalidate()
 
     def set_policy_digest(self, digest: bytes) -> None:
@@ -411,7 +411,8 @@ class Driver:
         self._turn()
         self._is_reading = False
         if self._has_received_repair:
-            # The pacer's cost includes packet processing and time when other processes had the CPU.
+            # Charge this time to the pacer that limits how fast the node pulls missed messages. It
+            # includes packet processing and any time when other processes had the CPU.
             self.core.broadcasts.puller.pacer.record_work(self.loop.time() - now)
 
     def on_timer(self) -> None:
@@ -437,19 +438,19 @@ class Driver:
         now = self.loop.time()
         self.counters.turns += 1
         # This turn makes any scheduled turn redundant.
-        scheduled, self._scheduled_turn = self._scheduled_turn, None
+        scheduled_turn, self._scheduled_turn = self._scheduled_turn, None
         self._run_step(self._process, now)
         if self._is_reading and self._has_rpc_frames and not self._has_other_frames:
             # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
             # piggybacked on the replies.
             if self._scheduled_turn is None:
-                self._scheduled_turn = scheduled or self.loop.call_soon(self._defer_turn)
+                self._scheduled_turn = scheduled_turn or self.loop.call_soon(self._defer_turn)
                 return
         else:
             self._run_step(self._transmit, now)
             self._run_step(self._set_timer, now)
-        if scheduled is not None:
-            scheduled.cancel()
+        if scheduled_turn is not None:
+            scheduled_turn.cancel()
 
     def _set_timer(self, _now: float) -> None:
         self._timer.arm()
@@ -549,7 +550,7 @@ class Driver:
     def _on_event(self, event: Event, now: float) -> None:
         match event:
             case FrameReceived(link, peer, message) | DatagramReceived(link, peer, message):
-                # Ignore frames from this node itself, or from a duplicate with the same ID.
+                # Ignore frames from this node itself, or from another process with the same ID.
                 if peer != self.keys.node_id:
                     self._on_frame(link, peer, message, now)
             case PeerActive(link, peer):
@@ -674,7 +675,7 @@ class Driver:
     def _on_link_with_own_id(
         self, link: LinkProtocol, record: Record, is_dialer: bool, now: float
     ) -> None:
-        """Handle a link to a process with this node's ID: either this node or a duplicate.
+        """Handle a link to a peer with this node's ID: either this process or a duplicate.
 
         If neither process knows another member, no third node can detect the conflict, so they
         resolve it themselves: the process that started later wins.
@@ -682,7 +683,7 @@ class Driver:
         peer_run_id, local_run_id = (record.epoch, record.addresses), self.signer.run_id
         self.dialer.on_own_identity(link, now, is_self=peer_run_id == local_run_id)
         if peer_run_id == local_run_id:
-            # The node dialed itself. The dialing end sees the link come up last, so it closes it.
+            # The node dialed itself. The dialing end is the last to see the link, so it closes it.
             if is_dialer:
                 link.close(CloseCode.GOING_AWAY, "connected to itself", now)
             return
@@ -690,7 +691,7 @@ class Driver:
         if peer_run_id > local_run_id:
             self.listener.on_superseded(Superseded(record.epoch, address))
             return
-        # The other process ("that one") stops once it receives this node's Hello.
+        # The other process stops once it receives this node's Hello. "that one" refers to it.
         self.listener.on_security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
@@ -705,7 +706,7 @@ class Driver:
         self.renew_record()
         now = self.loop.time()
         if self.core.table.alive_count() == 1:
-            # Without signatures, a link comes up even if both ends reject each other's records.
+            # With signing off, a link comes up even if each end rejects the other's record.
             self._close_links("clock stepped", now)
         self.dialer.restart(now)
 
@@ -724,18 +725,18 @@ class Driver:
             return False
         if self._has_connected:
             return True
-        # `receiver_record` is the peer's record of this node, which may come from a previous run.
+        # `receiver_record` is the peer's record of this node, possibly from before a restart.
         max_epoch, previous = self._epoch_corrector.max_valid_epoch(hello), hello.receiver_record
         signer = self.signer
         if previous is None or previous.epoch > max_epoch or not signer.is_superseded_by(previous):
-            # Drop messages from future epochs. Drop those of other origins only if this node has
-            # had to abandon a future epoch itself, which shows that its clock was wrong.
+            # Drop this node's messages from future epochs. Drop other publishers' too only if this
+            # node has abandoned a future epoch of its own, which shows that its clock was wrong.
             local_only = self._epoch_corrector.abandoned_epoch is None
             streams = self.core.broadcasts.streams
             self.perform(streams.drop_future_epochs(max_epoch, local_only=local_only), now)
             return True
         if self.publisher.last_seq:
-            # This run has already published messages, so it stops in favor of the newer process.
+            # This process has already published messages, so it stops in favor of the newer one.
             address = next(iter(previous.addresses), "")
             self.listener.on_superseded(Superseded(previous.epoch, address))
         else:
@@ -750,11 +751,11 @@ class Driver:
         for entry in self.core.table:
             if self.core.overlay.wants(entry.node_id):
                 self.endpoint.release_link(entry.node_id, now)
-        previous, self.signer.epoch, self._has_connected = self.core.broadcasts, epoch, False
+        old_broadcasts, self.signer.epoch, self._has_connected = self.core.broadcasts, epoch, False
         self.listener.on_epoch_changed(epoch)
         self.core = self._make_core()
         self.publisher.restart(self.core.tracker.flow)
-        self.perform(self.core.broadcasts.streams.inherit(previous.streams), now)
+        self.perform(self.core.broadcasts.streams.inherit(old_broadcasts.streams), now)
         if self._recovered.joined:
             self.core.broadcasts.baseline.mark_rejoined()
         self.perform(self.core.start(now), now)

@@ -1,9 +1,9 @@
 """Decides when a running node must replace its epoch because its clock was wrong. No I/O.
 
-The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future. If
-an epoch is lower than the node's previous one, they assume that it belongs to a stale process. The
-epoch is corrected only when a peer's Hello frame arrives, because a node cannot tell on its own
-whether its clock was just fixed or just broken.
+The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future,
+and they treat an epoch lower than the node's previous epoch as that of a stale process. The epoch
+is corrected only when a peer's Hello frame arrives, because a node cannot tell on its own whether a
+clock step made its clock right or wrong.
 """
 
 from collections.abc import Callable, Iterable
@@ -39,7 +39,7 @@ class EpochCorrector:
 
         `member_epochs` holds the epochs of the other known members.
         """
-        # `receiver_record` is the peer's record of this node.
+        # `hello.receiver_record` is the peer's record of this node.
         max_epoch, record, wall_ms = (
             self.max_valid_epoch(hello),
             hello.receiver_record,

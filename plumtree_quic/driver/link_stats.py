@@ -1,6 +1,6 @@
 """Per-link statistics: last activity, packet loss, and what the peer is known to have received.
 
-A push is a broadcast payload that is sent eagerly, as in Plumtree.
+A push is a broadcast payload that is sent eagerly, as in Plumtree. PTO is QUIC's probe timeout.
 """
 
 import attrs
@@ -61,9 +61,9 @@ class LinkStats:
     ) -> tuple[bool, float | None]:
         """Summarize what the peer of a closed link has received.
 
-        Returns whether any push is unacknowledged, and the time until which the peer is known to
-        have received everything. The time is None if the peer is still running and can detect gaps
-        itself.
+        Returns whether any push is unacknowledged, and a time before which the peer is known to
+        have received every push. That time is None if the peer is still running, because it can
+        then detect its own gaps.
         """
         has_unacked, path = _has_unacked(link), link.path()
         self._rtt_s = path.rtt_s
@@ -80,8 +80,8 @@ class LinkStats:
 
     def _last_active_at(self, link: LinkProtocol) -> float:
         """Return the latest time at which the peer is known to have been running."""
-        active_at, sent_at = link.last_ack_at, self._received_at - self._rtt_s
-        return active_at if active_at > sent_at else sent_at
+        last_ack_at, last_frame_sent_at = link.last_ack_at, self._received_at - self._rtt_s
+        return last_ack_at if last_ack_at > last_frame_sent_at else last_frame_sent_at
 
 
 def mean_delay_s(link: LinkProtocol) -> float:

@@ -8,7 +8,7 @@ from plumtree_quic.proto.core import Core
 
 # A seed that has just started may know no members, so wait this long for the other seeds too.
 SEED_GRACE_S = 0.25
-# Give up if no new member appears for this long. Exceeds one request timeout in record_fetch.py.
+# Give up if no new member appears for this long. Longer than a request timeout in record_fetch.py.
 STALL_TIMEOUT_S = 3.0
 MAX_SYNC_S = 10.0
 
@@ -31,13 +31,13 @@ class MemberSync:
 
     def advance(self, core: Core, now: float, *, is_dialing: bool) -> None:
         """End the sync if it is complete or has timed out. Pending seed dials delay completion."""
-        members = core.table.alive_count()
-        if members > self._member_count:
-            self._member_count, self._last_progress_at = members, now
+        member_count = core.table.alive_count()
+        if member_count > self._member_count:
+            self._member_count, self._last_progress_at = member_count, now
         if now >= self._seed_deadline:
             self._seed_deadline = inf
-        awaits_seeds = is_dialing and self._seed_deadline < inf
-        is_complete = not awaits_seeds and core.is_synced and core.has_synced_with_seeds
+        is_waiting_for_seeds = is_dialing and self._seed_deadline < inf
+        is_complete = not is_waiting_for_seeds and core.is_synced and core.has_synced_with_seeds
         self.is_pending = not is_complete and now < self._deadline
 
     @property

@@ -1,10 +1,12 @@
 """Persistence: coordinates the core, the message store and the application. Does no I/O itself.
 
-A bundle (a batch of messages from one origin) is delivered only once it is durable, and a local
-broadcast counts as accepted only then. Without a store, every bundle is delivered immediately.
-Durable bundles are also retransmitted to peers that request them; these are called repairs.
+A bundle (a batch of messages from one publisher, its origin) is delivered only once it is durable,
+and a local broadcast counts as accepted only then. Without a store, delivery is immediate. A repair
+is a stored bundle that is retransmitted to a peer, which requests it with a graft.
 
-The store identifies each write by a ticket, an increasing number, and commits writes in order.
+The store identifies each write by a ticket, an increasing number, and commits writes in order. A
+stream is the messages of one origin and epoch (process lifetime), not a QUIC stream. Its floor is
+the set of messages that predate this node's join.
 """
 
 import asyncio
@@ -42,13 +44,13 @@ from plumtree_quic.store.contract import (
 PERSISTENCE_EFFECTS = (Skipped, FloorMoved, BaselineSet, EpochExpired, RepairFromStore)
 """Effects that the driver routes to `Persistence`."""
 
-# Apply backpressure to all links when this much is waiting to be written. An estimate of what a
-# fast link delivers in a second.
+# Apply backpressure to all links when this much is waiting to be written. Not measured: it is
+# roughly what a fast link delivers in a second.
 MAX_WRITE_BACKLOG_BYTES = 8 << 20
 # Maximum size of one store read for a peer. Reading pauses while more than this is queued on the
-# link's sync lane, which carries repairs.
+# link's sync lane, the QUIC stream that carries repairs.
 PAGE_BYTES = 64 << 10
-# Maximum requested ranges queued per link. A peer sends one or two frames of 64 ranges at a time.
+# Maximum requested ranges queued per link. A peer requests at most 128 at a time (two frames).
 MAX_REPAIR_RANGES = 256
 MAX_HOP = 255
 # Check for expired bundles this many times per retention period, but at most once a second.
@@ -88,7 +90,7 @@ class Persistence:
     _callbacks: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
     # Unresolved futures returned by `when_durable`.
     _futures: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
-    # The uncommitted sequence numbers of each stream, that is, each (origin, epoch).
+    # The uncommitted sequence numbers of each stream.
     _pending: dict[StreamKey, Intervals] = attrs.field(factory=dict)
     _repairs: dict[NodeId, _RepairQueue] = attrs.field(factory=dict)
 
@@ -118,11 +120,11 @@ class Persistence:
 
     def store_received(self, effect: Deliver, origin: NodeId) -> None:
         """Store a received bundle, and deliver it once it is durable."""
-        bundle, hop, sender = effect.bundle, effect.hop, effect.peer
+        bundle, hops, sender = effect.bundle, effect.hop, effect.peer
         if self._store is None:
-            self.deliver_now(StoredBundle(0, bundle, hop, origin, link=sender))
+            self.deliver_now(StoredBundle(0, bundle, hops, origin, link=sender))
         else:
-            self._put(bundle, origin, hop, history=effect.history, sender=sender)
+            self._put(bundle, origin, hops, history=effect.history, sender=sender)
 
     def store_published(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         """Store a local bundle, and call `on_durable` once it is durable."""
@@ -134,27 +136,27 @@ class Persistence:
             self.call_when_durable(self._put(bundle, node_id, 0, history=False), on_durable)
 
     def _put(
-        self, bundle: Bundle, origin: NodeId, hop: int, history: bool, sender: NodeId | None = None
+        self, bundle: Bundle, origin: NodeId, hops: int, history: bool, sender: NodeId | None = None
     ) -> int:
         assert self._store is not None
         chain = self._keys.verifier.chain(bundle.key_id) or ()
         ticket, offset = self._store.put(
-            bundle, origin, hop, self._wall_ms(), chain=chain, history=history
+            bundle, origin, hops, self._wall_ms(), chain=chain, history=history
         )
-        key = (bundle.origin, bundle.epoch)
-        self._pending.setdefault(key, Intervals()).add(bundle.first, bundle.last)
-        stored = StoredBundle(offset, bundle, hop, origin, history, sender)
+        stream = (bundle.origin, bundle.epoch)
+        self._pending.setdefault(stream, Intervals()).add(bundle.first, bundle.last)
+        stored = StoredBundle(offset, bundle, hops, origin, history, sender)
         self.call_when_durable(ticket, lambda: self._on_durable(stored))
         return ticket
 
     def _on_durable(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
-        key = (bundle.origin, bundle.epoch)
-        pending = self._pending[key]
+        stream = (bundle.origin, bundle.epoch)
+        pending = self._pending[stream]
         pending.remove(bundle.first, bundle.last)
         if not pending:
-            del self._pending[key]
-        self._driver.core.broadcasts.streams.on_stored(key, bundle.first, bundle.last)
+            del self._pending[stream]
+        self._driver.core.broadcasts.streams.on_stored(stream, bundle.first, bundle.last)
         self.deliver_now(stored)
 
     def apply(
@@ -221,8 +223,8 @@ class Persistence:
         while self.has_ready_callbacks:
             self._callbacks.popleft()[1]()
         broadcasts = self._driver.core.broadcasts
-        for key, (first, last) in commit.evicted:
-            broadcasts.streams.on_evicted(key, first, last)
+        for stream, (first, last) in commit.evicted:
+            broadcasts.streams.on_evicted(stream, first, last)
 
     @property
     def has_ready_callbacks(self) -> bool:
@@ -234,9 +236,9 @@ class Persistence:
         """Whether the write backlog is too large to accept more bundles."""
         return self._store is not None and self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES
 
-    def is_pending(self, key: StreamKey, seqs: Range | None = None) -> bool:
-        """Whether any of `seqs` is uncommitted in the stream `key`. None means the whole stream."""
-        pending = self._pending.get(key)
+    def is_pending(self, stream: StreamKey, seqs: Range | None = None) -> bool:
+        """Whether any of `seqs` is uncommitted in the given stream. None means the whole stream."""
+        pending = self._pending.get(stream)
         return pending is not None and (seqs is None or pending.overlaps(*seqs))
 
     @property
@@ -249,7 +251,7 @@ class Persistence:
         return not self._callbacks or self._callbacks[0][0] > ticket
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return the end of the unbroken range of seen and delivered messages starting at `seq`."""
+        """Return the last of the consecutive seen and delivered messages from `seq`, or seq - 1."""
         if self.is_pending((origin, epoch)):
             return seq - 1
         return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
@@ -258,20 +260,20 @@ class Persistence:
 
     def _queue_repairs(self, effect: RepairFromStore) -> None:
         queue = self._repairs.setdefault(effect.peer, _RepairQueue())
-        key = (effect.origin, effect.epoch)
+        stream = (effect.origin, effect.epoch)
         for seqs in effect.ranges:
             if len(queue.ranges) >= MAX_REPAIR_RANGES:
                 self.counters.ranges_unserved += 1
-                self._refuse_graft(effect.peer, key, seqs, GraftRefusedReason.BUSY)
-            elif (key, seqs) not in queue.ranges:
-                # Skip duplicates: a peer may repeat a request before the first reply is sent.
-                queue.ranges.append((key, seqs))
+                self._refuse_graft(effect.peer, stream, seqs, GraftRefusedReason.BUSY)
+            elif (stream, seqs) not in queue.ranges:
+                # A peer may repeat a request before the first reply is sent, so queue it only once.
+                queue.ranges.append((stream, seqs))
         self._send_repairs(effect.peer, queue)
 
     def _refuse_graft(
-        self, peer: NodeId, key: StreamKey, seqs: Range, reason: GraftRefusedReason
+        self, peer: NodeId, stream: StreamKey, seqs: Range, reason: GraftRefusedReason
     ) -> None:
-        self._reply(peer, GraftRefused(*key, (seqs,), reason))
+        self._reply(peer, GraftRefused(*stream, (seqs,), reason))
 
     def _reply(self, peer: NodeId, message: Repair | GraftRefused) -> None:
         link = self._driver.endpoint.link(peer)
@@ -305,10 +307,10 @@ class Persistence:
                 return
             if link.backlog(Lane.SYNC) > PAGE_BYTES:
                 return
-            key, (first, last) = queue.ranges[0]
+            stream, (first, last) = queue.ranges[0]
             queue.reading = True
             self._store.read(
-                key, first, last, PAGE_BYTES, lambda page: self._on_page(peer, queue, page)
+                stream, first, last, PAGE_BYTES, lambda page: self._on_page(peer, queue, page)
             )
         if not queue.ranges and self._repairs.get(peer) is queue:
             del self._repairs[peer]
@@ -317,26 +319,26 @@ class Persistence:
         queue.reading = False
         if self._repairs.get(peer) is not queue or not queue.ranges:
             return
-        key, (first, last) = queue.ranges[0]
+        stream, (first, last) = queue.ranges[0]
         bundles, has_more = page.kept, page.more
         if has_more and not bundles:
             # The read failed. The store reports the error itself.
             queue.ranges.popleft()
-            self._refuse_graft(peer, key, (first, last), GraftRefusedReason.BUSY)
+            self._refuse_graft(peer, stream, (first, last), GraftRefusedReason.BUSY)
         for stored in bundles:
             bundle = stored.bundle
             if bundle.first > first:
                 # These messages were evicted after they were announced.
-                self._refuse_graft(peer, key, (first, bundle.first - 1), GraftRefusedReason.GONE)
+                self._refuse_graft(peer, stream, (first, bundle.first - 1), GraftRefusedReason.GONE)
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
             self._reply(peer, Repair(min(stored.hop + 1, MAX_HOP), bundle))
         if has_more and bundles:
-            queue.ranges[0] = (key, (first, last))
+            queue.ranges[0] = (stream, (first, last))
         elif not has_more:
             queue.ranges.popleft()
             if first <= last:
-                self._refuse_graft(peer, key, (first, last), GraftRefusedReason.GONE)
+                self._refuse_graft(peer, stream, (first, last), GraftRefusedReason.GONE)
         if self._is_durable:
             # A durable store reads asynchronously, so the loop in `_send_repairs` must be resumed.
             self._send_repairs(peer, queue)

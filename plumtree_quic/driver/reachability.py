@@ -23,12 +23,12 @@ logger = logging.getLogger("plumtree_quic")
 
 @attrs.define(eq=False)
 class Reachability:
-    """Dials back this node's peers, and tracks which of them cannot dial its own `address`.
+    """Dials back peers, and tracks which peers cannot dial this node at `address`.
 
     Attributes:
         undialable: the advertised address of each peer that this node could not dial.
         completed_dials: the number of completed dial-backs.
-        dials: dial-backs in progress, which `poll` checks.
+        dial_backs: dial-backs in progress, which `poll` checks.
     """
 
     _driver: DriverContext
@@ -41,9 +41,9 @@ class Reachability:
     def on_accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
         """Dial back `peer` if it does not advertise `source`, the address it connected from."""
         advertised = next(iter(record.addresses), "")
-        numeric = numeric_address(advertised)
-        if numeric is not None and source not in record.addresses:
-            self.dials[self._driver.endpoint.dial(numeric, peer, now)] = (peer, advertised)
+        ip_address = numeric_address(advertised)
+        if ip_address is not None and source not in record.addresses:
+            self.dials[self._driver.endpoint.dial(ip_address, peer, now)] = (peer, advertised)
 
     def poll(self, now: float) -> None:
         """Process the dial-backs that have finished."""

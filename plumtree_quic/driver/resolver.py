@@ -43,7 +43,7 @@ class Resolver:
     _loop: Loop
     _family: int
     _on_slow: Callable[[str, LinkError], None]
-    # The callbacks of each pending name, by caller.
+    # For each name that is being resolved, one callback per caller.
     _callbacks: dict[str, dict[Hashable, Callable[[LookupResult], None]]] = attrs.field(
         factory=dict
     )

@@ -21,8 +21,8 @@ HEARTBEAT_S = 1.0
 STALL_THRESHOLD_S = 0.1
 # Back off after an internal error, so that a repeated failure does not spin the event loop.
 ERROR_BACKOFF_S = 0.1
-# The driver is busy if its last two turns ran within BUSY_WINDOW_S. Another is then likely to
-# follow soon, so the endpoint's deadlines are recomputed only if one is due within DUE_SOON_S.
+# The driver is busy if its last two turns ran within BUSY_WINDOW_S. Another turn is then likely
+# soon, so the endpoint's deadlines are recomputed only if the earliest is within DUE_SOON_S.
 BUSY_WINDOW_S = 0.03
 DUE_SOON_S = 0.012
 
@@ -34,10 +34,10 @@ class TimerOwner(DriverContext, Protocol):
         """Return when the next turn is due."""
 
     def on_timer(self) -> None:
-        """Handle the timer firing. Must call `DriverTimer.mark_fired`."""
+        """Handle expiry of the timer. Must call `DriverTimer.mark_fired`."""
 
     def on_clock_step(self, stepped_s: float) -> None:
-        """Handle a step of the wall clock, negative if backward."""
+        """Handle a wall clock step. `stepped_s` is negative if the clock moved backward."""
 
 
 @attrs.define(eq=False)
@@ -66,7 +66,7 @@ class DriverTimer:
         if self._handle is not None:
             if self.fires_at == deadline:
                 return
-            # Replace the timer, because letting it fire needlessly costs far more.
+            # Rearming the timer is far cheaper than letting it fire needlessly.
             self._handle.cancel()
         self.fires_at = max(deadline, now)
         self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
@@ -114,14 +114,14 @@ class DriverTimer:
 
     def _on_jump(self, jump: ClockJump, now: float) -> None:
         """Account for time that passed for the peers but not for this node's timers."""
-        slept_s = max(jump.slept_s, abs(jump.stepped_s))
+        missed_time_s = max(jump.slept_s, abs(jump.stepped_s))
         logger.warning(
             "clock jump detected: suspended for %.1f s, wall clock stepped by %.1f s",
             jump.slept_s,
             jump.stepped_s,
             extra={"event": "clock.jumped", "slept_s": jump.slept_s, "stepped_s": jump.stepped_s},
         )
-        self._driver.core.swim.on_suspend(slept_s, now)
+        self._driver.core.swim.on_suspend(missed_time_s, now)
         self._driver.listener.on_pause(jump.slept_s)
         self._driver.on_clock_step(jump.stepped_s)
         if jump.slept_s >= self._idle_timeout_s:

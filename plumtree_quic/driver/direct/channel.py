@@ -17,7 +17,7 @@ from plumtree_quic.messages.link import Lane
 
 @attrs.define(eq=False)
 class DirectChannel:
-    """Sends frames on each link's direct lane (a QUIC stream). `waiting` holds blocked senders."""
+    """Sends frames on each link's direct lane, the QUIC stream for point-to-point messages."""
 
     _driver: DriverContext
     waiting: dict[NodeId, Waiters] = attrs.field(factory=dict)
@@ -35,8 +35,7 @@ class DirectChannel:
         """Queue a message. Return False if there is no link to `peer`.
 
         Raises:
-            ConfigError, MessageTooLarge: the peer could not decode the message and would close the
-                link.
+            ConfigError, MessageTooLarge: the message is invalid, so the peer would close the link.
         """
         if message.kind is not DirectKind.CALL:
             # The payload of a CALL (an RPC request) was already checked, before it was encoded.

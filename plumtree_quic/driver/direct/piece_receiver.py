@@ -18,8 +18,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Piece
 from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, MAX_PARTIALS_PER_NODE
 
-# Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times the longest
-# pause of the sender's pacer.
+# Abort a peer's transfers if no piece arrives for this long. Not measured: it is 40 times the
+# longest pause that the sender makes between bursts of pieces.
 STALL_TIMEOUT_S = 10.0
 
 _Key = tuple[NodeId, bool, int]
@@ -84,7 +84,7 @@ class PieceReceiver:
         request_pieces: asks the sender to start a transfer.
 
     Attributes:
-        due: when `advance` must next be called. Infinity while no transfer is active.
+        next_check_at: when `advance` must next be called. Infinity while no transfer is active.
     """
 
     _max_bytes: int
@@ -94,7 +94,7 @@ class PieceReceiver:
     # Transfers with a reservation, and those waiting for one.
     _active: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
     _waiting: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
-    # Reserved bytes, keyed by `is_reply`: in total, and per peer.
+    # Reserved bytes in total and per peer. The bool in each key is `is_reply`.
     _total_bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
     _usage: dict[tuple[NodeId, bool], _Usage] = attrs.field(factory=dict)
 
@@ -135,7 +135,7 @@ class PieceReceiver:
                 # A peer that is over its budget does not block other peers.
                 continue
             if self._total_bytes[is_reply] + size > MAX_PARTIALS_PER_NODE * self._max_bytes:
-                # Hold back later transfers too, so that small ones cannot starve this one.
+                # Hold back later transfers too, so that small transfers cannot starve a large one.
                 is_full[is_reply] = True
                 continue
             del self._waiting[key]

@@ -18,8 +18,8 @@ from plumtree_quic.messages.direct import Piece
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
 
-# Leave this much of the lane's send capacity for large broadcasts, which are sent in chunks. If one
-# of their chunks filled the lane, the rest would only be announced with IHAVE, not pushed eagerly.
+# Leave this much of the lane's send capacity for large broadcasts, which are sent in chunks. If a
+# chunk filled the lane, the remaining chunks would only be announced (IHAVE), not pushed eagerly.
 HEADROOM_BYTES = 2 * wire.PIECE_BYTES
 
 
@@ -77,7 +77,7 @@ class _PeerQueue:
 
 @attrs.define(eq=False)
 class PieceSender:
-    """Sends a node's large calls and replies. `active_queues` holds those that peers requested."""
+    """Sends a node's large calls and replies. `active_queues` holds the requested transfers."""
 
     _driver: DriverContext
     active_queues: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
@@ -123,7 +123,7 @@ class PieceSender:
                 self._idle_queues[peer] = self.in_flight_queues[peer] = queue
 
     def advance(self, now: float) -> None:
-        """Send one piece to each eligible peer. Further pieces wait for the next call."""
+        """Send one piece to each peer that pacing allows. Each further piece takes another call."""
         for peer, queue in tuple(self.in_flight_queues.items()):
             link = self._driver.endpoint.link(peer)
             if link is None or not queue.poll_in_flight(link, now):

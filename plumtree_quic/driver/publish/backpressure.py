@@ -18,11 +18,10 @@ from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
 # How long a full link may block others. Without a limit, nodes relaying to each other can deadlock.
 BLOCKED_S = 0.25
-# The limit that applies instead while the full link is still making progress. An estimate.
+# Replaces BLOCKED_S while the full link is still making progress. Not measured.
 MAX_BLOCKED_S = 1.0
 
 _PeerLane = tuple[NodeId, Lane]
-"""One lane of the link to a peer."""
 _PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
 
 
@@ -41,7 +40,7 @@ class Backpressure:
 
     Attributes:
         is_store_backlogged: whether the store is too far behind, so that no peer gets credit.
-        due: when `advance` must next be called. Infinity while no lane is full or paused.
+        next_check_at: when to call `advance` next. Infinity while no lane is full or paused.
     """
 
     _endpoint: EndpointProtocol
@@ -65,36 +64,36 @@ class Backpressure:
             return True
         if self.is_blocked(lane):
             return False
-        congested = sum(other is lane for _, other in self._congested)
-        return congested * 2 <= len(self._endpoint.links())
+        congested_count = sum(congested_lane is lane for _, congested_lane in self._congested)
+        return congested_count * 2 <= len(self._endpoint.links())
 
     def is_blocked(self, lane: Lane) -> bool:
         """Return whether any link is full on `lane`. A link blocks for at most MAX_BLOCKED_S."""
-        return any(other is lane for _, other in self._blocked)
+        return any(blocked_lane is lane for _, blocked_lane in self._blocked)
 
     def is_congested(self, peer: NodeId, lane: Lane) -> bool:
         """Return whether the link to `peer` has been full on `lane` for too long."""
         return (peer, lane) in self._congested
 
     def on_full(self, link: LinkProtocol, lane: Lane, source: NodeId | None, now: float) -> None:
-        """Record that a bundle filled `link`. `source` is its sender, or None if local."""
-        key = (link.peer, lane)
-        if key not in self._blocked:
-            self._blocked[key] = _Blocked(now, now, link.progress(lane))
+        """Record that a bundle filled `link`. `source` is the upstream peer, or None if local."""
+        peer_lane = (link.peer, lane)
+        if peer_lane not in self._blocked:
+            self._blocked[peer_lane] = _Blocked(now, now, link.progress(lane))
             self.due = min(self.due, now + BLOCKED_S)
             self._counters.blocked += 1
         if source is not None:
-            self._sources.setdefault(key, {})[source] = None
+            self._sources.setdefault(peer_lane, {})[source] = None
             if (source, lane) not in self._withheld:
                 self._withheld.add((source, lane))
                 self._apply_to(source)
 
     def on_writable(self, peer: NodeId, lane: Lane) -> bool:
         """Record that a lane is writable again, and return whether it was congested."""
-        key = (peer, lane)
-        self._unblock(key)
-        was_congested = key in self._congested
-        self._congested.discard(key)
+        peer_lane = (peer, lane)
+        self._unblock(peer_lane)
+        was_congested = peer_lane in self._congested
+        self._congested.discard(peer_lane)
         return was_congested
 
     def pause(self, peer: NodeId, lane: Lane, until: float) -> None:
@@ -114,30 +113,30 @@ class Backpressure:
 
     def advance(self, now: float) -> list[_PeerLane]:
         """End expired pauses, and return the lanes that have just become congested."""
-        for key, until in tuple(self._paused.items()):
+        for peer_lane, until in tuple(self._paused.items()):
             if until <= now:
-                del self._paused[key]
-                self._apply_to(key[0])
-        congested = []
-        for key, state in tuple(self._blocked.items()):
+                del self._paused[peer_lane]
+                self._apply_to(peer_lane[0])
+        newly_congested = []
+        for peer_lane, state in tuple(self._blocked.items()):
             if state.checked_at + BLOCKED_S > now:
                 break
-            peer, lane = key
+            peer, lane = peer_lane
             link = self._endpoint.link(peer)
             progress = link.progress(lane) if link is not None else 0
             if progress > state.progress and now < state.since + MAX_BLOCKED_S:
                 # The link is slow but making progress, so this is not a deadlock.
-                del self._blocked[key]
-                self._blocked[key] = _Blocked(state.since, now, progress)
+                del self._blocked[peer_lane]
+                self._blocked[peer_lane] = _Blocked(state.since, now, progress)
                 continue
-            self._unblock(key)
-            self._congested.add(key)
+            self._unblock(peer_lane)
+            self._congested.add(peer_lane)
             self._counters.congested += 1
-            congested.append(key)
+            newly_congested.append(peer_lane)
         oldest = next(iter(self._blocked.values()), None)
-        due = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")
-        self.due = min((due, *self._paused.values()))
-        return congested
+        next_check_at = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")
+        self.due = min((next_check_at, *self._paused.values()))
+        return newly_congested
 
     def set_store_backlogged(self, is_backlogged: bool) -> None:
         """Withhold credit from all peers if the store is backlogged, or else grant it again."""
@@ -154,10 +153,10 @@ class Backpressure:
         link.withhold_credit(Lane.SYNC, self.is_store_backlogged)
         link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
 
-    def _unblock(self, key: _PeerLane) -> None:
-        self._blocked.pop(key, None)
-        lane = key[1]
-        for source in self._sources.pop(key, ()):
+    def _unblock(self, peer_lane: _PeerLane) -> None:
+        self._blocked.pop(peer_lane, None)
+        lane = peer_lane[1]
+        for source in self._sources.pop(peer_lane, ()):
             has_other_backlog = any(
                 source in sources for (_, other), sources in self._sources.items() if other is lane
             )

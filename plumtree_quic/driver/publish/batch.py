@@ -37,7 +37,7 @@ def check_message(topic: str, payload: bytes, trace_context: bytes, max_bytes: i
 
 
 class Batch:
-    """Collects messages until the bundle is full or the linger time ends at `due`.
+    """Collects messages until the bundle is full or the batching delay (linger) ends at `flush_at`.
 
     `clock` returns monotonic seconds. `flush` is called when a message does not fit, and must send
     the batch and call `clear`.
@@ -64,7 +64,7 @@ class Batch:
     def add(self, topic: str, payload: bytes, trace_context: bytes, headers: bytes = b"") -> bool:
         """Validate and add a message, and return whether the batch is now full.
 
-        `trace_context` is the result of `wire.pack_trace`, and `headers` of `wire.pack_headers`.
+        `trace_context` comes from `wire.pack_trace`, and `headers` comes from `wire.pack_headers`.
 
         Raises:
             ConfigError, MessageTooLarge: as for `check_message`. The message was not added.
@@ -93,8 +93,8 @@ class Batch:
         if trace_context:
             self._traces.append((len(messages), trace_context))
         if headers:
-            first = self._headers.pop()[0] if shares_headers else len(messages)
-            self._headers.append((first, len(messages), headers))
+            first_index = self._headers.pop()[0] if shares_headers else len(messages)
+            self._headers.append((first_index, len(messages), headers))
         messages.append((topic, payload))
         if not is_topic_in_batch:
             topics.add(topic)
@@ -107,13 +107,13 @@ class Batch:
         return len(self._messages) >= self._max_messages or self.size >= self._max_bytes
 
     def _matches_last_headers(self, headers: bytes) -> bool:
-        """Whether the last message has these headers, so that the next one can share them."""
+        """Whether the last message has these headers, so that the next message can share them."""
         return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
 
     def add_same_topic(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
         """Add payloads with the last message's topic and headers, and return how many fit.
 
-        Stops at the first invalid payload. Passing that one to `add` raises the error.
+        Stops at the first invalid payload. Pass that payload to `add` to get the error.
         """
         messages, size = self._messages, self.size
         count_before, topic = len(messages), messages[-1][0]

@@ -1,8 +1,8 @@
 """Paces large payloads, so that they do not starve small messages. No I/O.
 
-A payload is sent in short bursts of pieces (called chunks in a broadcast). Once a burst is
-acknowledged, the sender idles for IDLE_RATIO times as long as it took. This always leaves some
-bandwidth and CPU free for small messages. All of a node's large broadcasts share one pacer.
+A payload is sent in short bursts of pieces (called chunks in a broadcast). After each burst, the
+sender idles for IDLE_RATIO times the time from the burst's start to its acknowledgment. This leaves
+bandwidth and CPU for small messages. All of a node's large broadcasts share one pacer.
 """
 
 from collections.abc import Callable
@@ -41,8 +41,8 @@ class Pacer:
             return True
         if self.poll_in_flight(now, is_acked) or now < self._idle_until:
             return False
-        low, high = BURST_PIECES
-        self._remaining = min(max(low, int(slowest_rtt_s() / RTT_PER_PIECE_S)), high)
+        min_pieces, max_pieces = BURST_PIECES
+        self._remaining = min(max(min_pieces, int(slowest_rtt_s() / RTT_PER_PIECE_S)), max_pieces)
         self._started_at = now
         return True
 
@@ -64,6 +64,6 @@ class Pacer:
         return self._is_in_flight
 
     def next_deadline(self, now: float) -> float | None:
-        """Return when the current timeout or idle period ends, or None if there is none."""
-        due = self._started_at + self._timeout_s if self._is_in_flight else self._idle_until
-        return due if due > now else None
+        """Return when the current timeout or idle period ends, or None if neither is running."""
+        deadline = self._started_at + self._timeout_s if self._is_in_flight else self._idle_until
+        return deadline if deadline > now else None

@@ -1,7 +1,7 @@
 """Assigns sequence numbers to a node's broadcasts, batches them into bundles, and sends them.
 
-A bundle is the unit that is signed and gossiped. Sequence numbers restart in each epoch (a run of
-the node). A lane is one QUIC stream of a link, and a turn is one iteration of the driver.
+A bundle is the unit that is signed and gossiped. Sequence numbers restart in each epoch (normally a
+process lifetime). A lane is one QUIC stream of a link, and a turn is one iteration of the driver.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ from plumtree_quic.proto.flow.controller import FlowController
 # delay small messages less but cost more, because each chunk is signed.
 CHUNK_BYTES = 32_768
 # A node's first bundle floods every link, and the resulting PRUNE replies form its broadcast tree.
-# That bundle holds a single message. The next one is delayed by four round trips, clamped to these
-# (min, max) bounds. The values are estimates, tested with 16 busy processes.
+# That bundle holds a single message. The next bundle waits four round trips, clamped to these (min,
+# max) bounds. The bounds were not measured, but work with 16 busy processes.
 TREE_FORMING_WAIT_S = (0.05, BLOCKED_S)
 TREE_FORMING_ROUND_TRIPS = 4
 
@@ -66,7 +66,7 @@ class Publisher:
 
     Attributes:
         flow: end-to-end flow control, which tracks whether members are keeping up.
-        stall: tracks how long broadcasts have been blocked.
+        stall: tracks how long publishing has been blocked.
     """
 
     _driver: DriverContext
@@ -89,7 +89,7 @@ class Publisher:
     # For each link, the bulk lane offset at which the last burst ends.
     _burst_ends: dict[LinkProtocol, int] = attrs.field(factory=dict)
     _epoch_changes: int = 0
-    # Messages are durable up to this position. The waiters are blocked on later positions.
+    # Messages are durable up to this position. Each waiter is waiting for a later position.
     _durable_through: _Position = (0, 0)
     _durable_waiters: deque[tuple[_Position, asyncio.Future[None]]] = attrs.field(factory=deque)
     _writable_waiters: Waiters = attrs.field(factory=Waiters)
@@ -130,8 +130,8 @@ class Publisher:
     @property
     def _is_throttled(self) -> bool:
         """Whether the store or the members have fallen too far behind."""
-        is_disk_full = self._backpressure.is_store_backlogged
-        return is_disk_full or not self.flow.is_writable(queued_bytes=self._batch.size)
+        is_store_backlogged = self._backpressure.is_store_backlogged
+        return is_store_backlogged or not self.flow.is_writable(queued_bytes=self._batch.size)
 
     def _is_tree_forming(self) -> bool:
         if self._driver.loop.time() < self._forming_until:
@@ -148,12 +148,12 @@ class Publisher:
         """
         deadline = self._driver.loop.time() + BLOCKED_S
         while not self._closed and not self.is_writable:
-            remaining = deadline - self._driver.loop.time()
-            if remaining <= 0 and not (
+            remaining_s = deadline - self._driver.loop.time()
+            if remaining_s <= 0 and not (
                 self._is_throttled or self._backpressure.is_blocked(Lane.GOSSIP)
             ):
                 return
-            await self._writable_waiters.wait(remaining if remaining > 0 else BLOCKED_S)
+            await self._writable_waiters.wait(remaining_s if remaining_s > 0 else BLOCKED_S)
 
     def accept(
         self, topic: str, payloads: Sequence[bytes], trace: bytes = b"", headers: bytes = b""
@@ -168,23 +168,23 @@ class Publisher:
         Raises:
             ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
         """
-        batch, accepted = self._batch, 1
+        batch, accepted_count = self._batch, 1
         is_full = batch.add(topic, payloads[0], trace, headers)
         # The first bundle forms the tree and holds a single message.
-        is_first = not self._has_sent_first_bundle and bool(self._driver.endpoint.links())
-        if len(payloads) > 1 and not is_full and not is_first:
-            accepted += batch.add_same_topic(payloads[1:], trace)
-            is_full = accepted < len(payloads) or batch.is_full
-        self._driver.counters.messages_accepted += accepted
-        queued = len(batch)
-        seq = self._next_seq + queued - 1
-        if is_full or is_first:
+        is_first_bundle = not self._has_sent_first_bundle and bool(self._driver.endpoint.links())
+        if len(payloads) > 1 and not is_full and not is_first_bundle:
+            accepted_count += batch.add_same_topic(payloads[1:], trace)
+            is_full = accepted_count < len(payloads) or batch.is_full
+        self._driver.counters.messages_accepted += accepted_count
+        queued_count = len(batch)
+        seq = self._next_seq + queued_count - 1
+        if is_full or is_first_bundle:
             self.flush()
             self._driver.schedule_turn()
-        elif queued == accepted:
+        elif queued_count == accepted_count:
             # The first message of a batch sets its deadline, so a turn must rearm the timer.
             self._driver.schedule_turn()
-        return seq, accepted, is_full
+        return seq, accepted_count, is_full
 
     def flush(self) -> None:
         """Send the current batch now."""
@@ -225,7 +225,7 @@ class Publisher:
     def accept_large(
         self, topic: str, payload: bytes, trace: bytes = b"", headers: bytes = b""
     ) -> tuple[int, int, asyncio.Future[bool]]:
-        """Queue a message that is too large for one bundle. No other may be in progress.
+        """Queue a message too large for one bundle. Await `wait_for_large_slot` first.
 
         The message reserves all its sequence numbers at once, and messages published in the
         meantime get later ones. Receivers therefore see a single gap that closes chunk by chunk.
@@ -241,13 +241,13 @@ class Publisher:
         check_message(topic, payload, trace, wire.MAX_MESSAGE_BYTES)
         self.flush()
         count = -(-len(payload) // CHUNK_BYTES)
-        first, self._next_seq = self._next_seq, self._next_seq + count
+        first_seq, self._next_seq = self._next_seq, self._next_seq + count
         done: asyncio.Future[bool] = self._driver.loop.create_future()
-        self._large = _LargeMessage(topic, payload, first, count, count, done, trace, headers)
+        self._large = _LargeMessage(topic, payload, first_seq, count, count, done, trace, headers)
         self._uncommitted_large.add(self._large)
         self._driver.counters.messages_accepted += 1
         self._driver.schedule_turn()
-        return first, self._next_seq - 1, done
+        return first_seq, self._next_seq - 1, done
 
     def _may_send_chunk(self, now: float) -> bool:
         return (
@@ -262,22 +262,22 @@ class Publisher:
     def _is_burst_acked(self) -> bool:
         links = self._driver.endpoint.links()
         return all(
-            link.acknowledged(Lane.BULK) >= written or link not in links
-            for link, written in self._burst_ends.items()
+            link.acknowledged(Lane.BULK) >= end_offset or link not in links
+            for link, end_offset in self._burst_ends.items()
             if not self._backpressure.is_congested(link.peer, Lane.BULK)
         )
 
     def _send_chunk(self, large: _LargeMessage) -> None:
-        """Send one chunk. The next waits for another turn, so small messages can go in between."""
-        index, total = large.next_index, len(large.payload)
-        span = chunk_span(index, large.count, total)
+        """Send one chunk per turn, so that small messages can be sent between chunks."""
+        index, total_bytes = large.next_index, len(large.payload)
+        span = chunk_span(index, large.count, total_bytes)
         assert span is not None
         bundle = self._signer.build_bundle(
             large.first + index,
             [(large.topic, large.payload[span[0] : span[1]])],
             [(0, large.trace)] if large.trace and index == 0 else (),
             [(0, 0, large.headers)] if large.headers and index == 0 else (),
-            (index, large.count, total),
+            (index, large.count, total_bytes),
         )
         large.next_index += 1
         self._driver.counters.chunks_sent += 1
@@ -309,14 +309,14 @@ class Publisher:
         if not large.done.done():
             large.done.set_result(is_durable)
 
-    def is_durable(self, last: int) -> bool:
-        """Whether the message ending at sequence number `last` is known to be sent and stored.
+    def is_durable(self, last_seq: int) -> bool:
+        """Whether the message ending at sequence number `last_seq` is known to be sent and stored.
 
         For a large message, this returns True only once a later small message is durable too.
         """
-        if any(0 <= last - large.first < large.count for large in self._uncommitted_large):
+        if any(0 <= last_seq - large.first < large.count for large in self._uncommitted_large):
             return False
-        return (self._epoch_changes, last) <= self._durable_through
+        return (self._epoch_changes, last_seq) <= self._durable_through
 
     async def wait_durable(self, seq: int) -> bool:
         """Wait until message `seq` is stored. Return False if the node closes first."""
