@@ -1,8 +1,8 @@
 """Fork safety: prevents a child process from using the nodes that its parent started.
 
 A child inherits a copy of each node, but not the threads and event loop that drive it. The copy
-cannot send anything, yet it would hold the parent's port and store open. The child therefore closes
-those, and "disowns" the copy: the copy's class is replaced by one that raises on every use.
+cannot send anything, yet it would hold the parent's sockets and files open. The child closes them
+and "disowns" the copy: it replaces the copy's class with one that raises on every use.
 """
 
 import contextlib
@@ -33,14 +33,14 @@ class NotPicklable:
         )
 
 
-# Linux, macOS and the BSDs list open descriptors here. Elsewhere, try the first _MAX_FILES.
+# Linux, macOS and the BSDs list open descriptors here. Elsewhere, check all below _FALLBACK_FDS.
 _FD_DIR = "/dev/fd"
 _MAX_FILES = 1_024
 
 _ForkHook = Callable[[], Iterable[OpenResource] | None]
 
-# Keyed by id(), because an application's subclass may be unhashable. The object and its hook are
-# stored separately instead of as a WeakMethod, whose callback can raise at exit in Python 3.14.
+# Maps id(owner) to (owner, unbound hook); id() because an application's subclass may be unhashable.
+# WeakMethod is not used, because its callback can raise at exit in Python 3.14.
 _watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]] = {}
 # The (device, inode) of each file that the parent had open at the time of the fork.
 _inherited: set[tuple[int, int]] = set()
@@ -52,9 +52,9 @@ def register_fork_hook(owner: object, after_fork: _ForkHook) -> None:
     `after_fork` is a bound method of `owner` that runs in the child. It returns the files and
     sockets to close, or None if `owner` remains usable there.
     """
-    key, unregister = id(owner), _watched.pop
-    function = after_fork.__func__  # type: ignore[attr-defined]
-    _watched[key] = (weakref.ref(owner, lambda _: unregister(key, None)), function)
+    owner_id, unregister = id(owner), _watched.pop
+    unbound_hook = after_fork.__func__  # type: ignore[attr-defined]
+    _watched[owner_id] = (weakref.ref(owner, lambda _: unregister(owner_id, None)), unbound_hook)
 
 
 def was_open_in_parent(path: Path) -> bool:
@@ -100,17 +100,17 @@ def _disowned_class(cls: type, parent_pid: int) -> type:
 
 def _after_fork() -> None:
     resources: list[OpenResource] = []
-    for key, (reference, after_fork) in list(_watched.items()):
-        owner = reference()
+    for owner_id, (owner_ref, after_fork) in list(_watched.items()):
+        owner = owner_ref()
         if owner is None:
             continue
-        owned: Iterable[OpenResource] | None = ()
-        # The fork may have happened during startup or shutdown.
+        owner_resources: Iterable[OpenResource] | None = ()
+        # The hook may fail if the fork happened while the node was starting or stopping.
         with contextlib.suppress(Exception):
-            owned = after_fork(owner)
-        if owned is not None:
-            resources += owned
-            del _watched[key]
+            owner_resources = after_fork(owner)
+        if owner_resources is not None:
+            resources += owner_resources
+            del _watched[owner_id]
             disown(owner)
     if resources:
         _close_inherited(resources)
@@ -123,31 +123,31 @@ def _close_inherited(resources: list[OpenResource]) -> None:
             with contextlib.suppress(OSError):
                 status = entry.stat()
                 _inherited.add((status.st_dev, status.st_ino))
-    names: set[object] = {str(entry) if isinstance(entry, Path) else entry for entry in resources}
+    addresses: set[object] = {str(item) if isinstance(item, Path) else item for item in resources}
     try:
         fds = [int(entry) for entry in os.listdir(_FD_DIR)]
     except OSError:
         fds = list(range(_MAX_FILES))
     devnull = os.open(os.devnull, os.O_RDWR)
     for fd in fds:
-        # The descriptor may be closed by now, or be a socket with another address format.
+        # The descriptor may be closed by now, or be a socket whose address has no port.
         with contextlib.suppress(OSError, TypeError, IndexError):
-            if fd != devnull and _is_inherited(fd, names):
+            if fd != devnull and _is_inherited(fd, addresses):
                 # Replace the descriptor instead of closing it. Its Python object will eventually
                 # close this number, which by then could belong to an unrelated file.
                 os.dup2(devnull, fd, inheritable=False)
     os.close(devnull)
 
 
-def _is_inherited(fd: int, names: set[object]) -> bool:
-    """Return whether `fd` is a file in `_inherited`, or a socket bound to one of `names`."""
+def _is_inherited(fd: int, addresses: set[object]) -> bool:
+    """Return whether `fd` is in `_inherited_inodes`, or is a socket bound to one of `addresses`."""
     status = os.fstat(fd)
     if not stat.S_ISSOCK(status.st_mode):
         return (status.st_dev, status.st_ino) in _inherited
     sock = socket.socket(fileno=fd)
     try:
-        name = sock.getsockname()
-        return (name if isinstance(name, str) else (sock.type, name[1])) in names
+        address = sock.getsockname()
+        return (address if isinstance(address, str) else (sock.type, address[1])) in addresses
     finally:
         sock.detach()
 

@@ -1,4 +1,4 @@
-"""An event loop in a background thread, and blocking calls into a loop from other threads."""
+"""Runs an event loop in a background thread, and lets other threads make blocking calls to it."""
 
 import asyncio
 import threading
@@ -37,7 +37,7 @@ class LoopThread:
 
 
 def wait_for(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, _T]) -> _T:
-    """Run `coro` on `loop` and block until it completes. Ctrl-C cancels it.
+    """Run `coro` on `loop` and block until it completes. Ctrl-C cancels the coroutine.
 
     Raises:
         LocalProtocolError: called from the loop's own thread, which would deadlock.

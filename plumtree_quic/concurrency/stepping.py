@@ -1,6 +1,6 @@
-"""Runs a user coroutine step by step in its own context, and detects when it blocks the loop.
+"""Drives a user coroutine in its own `contextvars` context, and detects when it blocks the loop.
 
-A task per call would also isolate the context, but costs two loop iterations per message.
+Creating a task per call would also isolate the context, but costs two loop iterations per message.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.concurrency.user_code import CallOutcome, call, current_call
 
 BLOCKING_THRESHOLD_S = 0.5
-"""A longer step counts as blocking the loop. Shorter delays may just be CPU contention."""
+"""A step that takes longer counts as blocking the loop. A shorter one may be CPU contention."""
 
 
 @attrs.frozen

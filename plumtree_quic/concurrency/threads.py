@@ -29,8 +29,7 @@ class DaemonThreadPool(Executor):
         self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._thread_count = 0
-        # The number of queued and running calls.
-        self._call_count = 0
+        self._call_count = 0  # queued and running calls
         self._is_closed = False
 
     def submit(
@@ -63,7 +62,7 @@ class DaemonThreadPool(Executor):
                 except BaseException as raised:
                     error = raised
             with self._lock:
-                # Decrement before setting the result, so that follow-up work can reuse this thread.
+                # Decrement first, so that a call triggered by the result can reuse this thread.
                 self._call_count -= 1
             if error is not None:
                 future.set_exception(error)
@@ -94,14 +93,14 @@ class _OneShotExecutor(Executor):
         self.thread: threading.Thread | None = None
 
     def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
-        result: Future[_T] = Future()
-        result.set_running_or_notify_cancel()
+        future: Future[_T] = Future()
+        future.set_running_or_notify_cancel()
 
         def run() -> None:
             try:
-                result.set_result(fn(*args, **kwargs))
+                future.set_result(fn(*args, **kwargs))
             except BaseException as error:
-                result.set_exception(error)
+                future.set_exception(error)
 
         thread = threading.Thread(target=run, name=self._name)
         try:
@@ -110,7 +109,7 @@ class _OneShotExecutor(Executor):
             run()
         else:
             self.thread = thread
-        return result
+        return future
 
 
 def in_thread(function: Callable[[], _T], name: str) -> asyncio.Future[_T]:
@@ -134,13 +133,13 @@ async def wait_shielded(future: asyncio.Future[_T], timeout_s: float) -> bool:
 
     Cancellation is deferred: CancelledError is raised only after the wait is over.
     """
-    cancelled: asyncio.CancelledError | None = None
+    cancellation: asyncio.CancelledError | None = None
     deadline = time.monotonic() + timeout_s
     while not future.done() and (remaining_s := deadline - time.monotonic()) > 0:
         try:
             await asyncio.wait([future], timeout=None if remaining_s == inf else remaining_s)
         except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation
     return future.done()

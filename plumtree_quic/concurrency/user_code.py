@@ -1,7 +1,7 @@
 """Validates and calls user code: the handlers and subscribers that an application registers.
 
-An `async def` runs on the node's event loop, and any other function in a thread. If the latter
-returns an awaitable, as a decorated `async def` does, the result is awaited on the loop.
+An `async def` runs on the node's event loop. Any other function runs in a thread, and if it returns
+an awaitable (as a decorated `async def` does), that is awaited on the loop.
 """
 
 import inspect
@@ -61,21 +61,21 @@ def discard(result: object) -> None:
 def check_function(label: str, function: object, *arguments: str) -> bool:
     """Validate a user function, and return whether it is an `async def`.
 
-    Raises ConfigError, prefixed with `label`, if it cannot be called with the named `arguments`.
+    Raises ConfigError, prefixed with `label`, unless it accepts one value per name in `arguments`.
     """
     if not callable(function):
         raise ConfigError(f"{label} is {quote(function)}: must be a function")
-    candidates = (function, getattr(function, "__call__", None))  # noqa: B004
-    if any(inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn) for fn in candidates):
+    callables = (function, getattr(function, "__call__", None))  # noqa: B004
+    if any(inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn) for fn in callables):
         raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
     try:
         inspect.signature(function).bind(*arguments)
     except TypeError:
-        signature = f"one argument, {arguments[0]}" if arguments else "no arguments"
-        raise ConfigError(f"{label}: {name_of(function)} must take {signature}")
+        expected_arguments = f"one argument, {arguments[0]}" if arguments else "no arguments"
+        raise ConfigError(f"{label}: {name_of(function)} must take {expected_arguments}")
     except ValueError:
         pass  # a C function without a signature
-    return any(inspect.iscoroutinefunction(candidate) for candidate in candidates)
+    return any(inspect.iscoroutinefunction(candidate) for candidate in callables)
 
 
 def check_subscriber(function: object, on_gap: object) -> bool:

@@ -4,7 +4,7 @@ import asyncio
 
 
 class Waiters:
-    """Coroutines that wait for a change and then recheck their condition."""
+    """Lets coroutines wait for a state change, after which each rechecks its own condition."""
 
     def __init__(self) -> None:
         self.futures: list[asyncio.Future[None]] = []

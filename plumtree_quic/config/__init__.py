@@ -4,7 +4,7 @@ Configuration objects are immutable and validated on construction. A `ConfigErro
 the value and the allowed values. `attrs.evolve` returns a modified, revalidated copy.
 
 Durations are floats in seconds. As strings they may have a unit: ``200ms``, ``1.5s``, ``2m``,
-``1h``. The string ``none`` means None. Whitespace and quotes left by env files and shells are
+``1h``. The string ``none`` means None. Stray whitespace and quotes from env files and shells are
 stripped, and ``~`` and ``$NAME`` in paths are expanded.
 
 Settings come from four sources, in order of precedence: command-line arguments, the environment,
@@ -24,7 +24,7 @@ environment variable is ``PLUMTREE_<FIELD>``, or ``PLUMTREE_<SECTION>__<FIELD>``
     sync_interval = "1m"
 
 Setting names and presets follow the deployment guide of the Rust crate memberlist-plumtree.
-Defaults marked "(guide)" come from there, and those marked "(estimate)" have not been measured.
+Defaults marked "(guide)" come from that guide. Those marked "(estimate)" have not been measured.
 """
 
 from plumtree_quic.config.node import NodeSettings, env_var_name, flag_name

@@ -69,8 +69,8 @@ def _quote_redacted(text: str) -> str:
 def _address_problem(text: str, example_port: int) -> str:
     """Explain what is wrong with an address and how to fix it."""
     host, separator, port = text.rpartition(":")
-    if reason := _syntax_problem(text):
-        return reason
+    if problem := _syntax_problem(text):
+        return problem
     if text.isdigit():
         return f"it is only a port; write :{text} or HOST:{text}"
     if _is_ipv6(text) or (text.count(":") > 1 and _IPV6_CHARACTERS.fullmatch(text)):
@@ -131,12 +131,12 @@ def numeric_address(text: str) -> Address | None:
 
 
 def join_address(host: str, port: int) -> str:
-    """Return "host:port", with brackets for an IPv6 address."""
+    """Return "host:port", with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def advertised_address(advertise: str, port: int) -> str:
-    """Return the "host:port" for other nodes to dial. The port defaults to the bound `port`.
+    """Return the "host:port" for other nodes to dial, using `port` if `advertise` has no port.
 
     Raises:
         ConfigError: `advertise` is neither "host" nor "host:port", or cannot be dialed.
@@ -212,7 +212,7 @@ def check_seeds(seeds: object) -> tuple[str, ...]:
 
 
 def check_addresses(settings: Settings) -> None:
-    """Validate the addresses in `settings`. Errors start with the source of the value."""
+    """Validate the addresses in `settings`. Errors name the flag, variable or file at fault."""
     node = settings.node
     with settings.naming("listen"):
         parse_address(node.listen)

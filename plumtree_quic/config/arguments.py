@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 class NegativeTimeout(TimedOut, ConfigError):
-    """A negative timeout. It may be a mistake or an expired deadline, so it subclasses both."""
+    """A negative timeout, which may be an expired deadline (TimedOut) or a bug (ConfigError)."""
 
 
 def invalid_argument(name: str, value: object, requirement: str) -> ConfigError:
@@ -45,16 +45,16 @@ def check_bytes(name: str, value: object) -> bytes:
         from plumtree_quic.config.encoding_advice import suggest_encoding
 
         example = suggest_encoding(name, value)
-        fix = f", like {example}" if example else "; serialize it first"
+        advice = f", like {example}" if example else "; serialize it first"
         # Name only the type, because errors are logged and payloads may be secret.
-        raise ConfigError(f"{name} is of type {type(value).__name__}: must be bytes{fix}")
+        raise ConfigError(f"{name} is of type {type(value).__name__}: must be bytes{advice}")
 
 
 def check_payloads(payloads: object) -> list[bytes]:
     """Convert a non-empty iterable of bytes-like objects to a list of bytes."""
     if isinstance(payloads, str | bytes | bytearray | memoryview):
         raise ConfigError("payloads is a single payload: pass a list, [payload], or call broadcast")
-    # Iterating over a dict or pydantic model yields its fields, which gives a misleading error.
+    # A dict or pydantic model is iterable, so the error would otherwise blame one of its fields.
     is_dict = isinstance(payloads, Mapping) and any(isinstance(key, str) for key in payloads)
     if is_dict or hasattr(payloads, "model_dump") or not isinstance(payloads, Iterable):
         raise ConfigError(f"payloads is of type {type(payloads).__name__}: must be a list of bytes")
@@ -68,7 +68,7 @@ def check_payloads(payloads: object) -> list[bytes]:
 
 
 def check_topic(topic: object) -> str:
-    """Require a possibly empty string of at most 255 bytes, with no control characters."""
+    """Require a string of at most 255 bytes, with no control characters. It may be empty."""
     if type(topic) is not str:
         if topic is None:
             raise invalid_argument("topic", topic, 'a string; use "" for no topic')
@@ -100,11 +100,11 @@ def check_strings(
     requirement = f"a list of strings, like [{example!r}]"
     if isinstance(values, bytes | bytearray | memoryview) or not isinstance(values, Iterable):
         raise invalid_argument(name, values, requirement)
-    texts = tuple(islice(values, max_items))
-    for item in texts:
+    strings = tuple(islice(values, max_items))
+    for item in strings:
         if not isinstance(item, str):
             raise invalid_argument(name, values, f"{requirement}; got {quote(item)}")
-    return tuple(str.__str__(item) for item in texts)
+    return tuple(str.__str__(item) for item in strings)
 
 
 def check_node_id(name: str, value: object) -> NodeId:
@@ -195,11 +195,11 @@ def check_path(name: str, value: object) -> str:
     return path
 
 
-def check_isinstance(name: str, value: Any, kind: type[_T], requirement: str) -> _T:
-    """Require an instance of `kind`. The error has a hint if `value` is the class itself."""
-    if isinstance(value, kind):
+def check_isinstance(name: str, value: Any, cls: type[_T], requirement: str) -> _T:
+    """Require an instance of `cls`. The error has a hint if `value` is the class itself."""
+    if isinstance(value, cls):
         return value
-    if isinstance(value, type) and issubclass(value, kind):
+    if isinstance(value, type) and issubclass(value, cls):
         raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
     raise invalid_argument(name, value, requirement)
 
@@ -207,10 +207,10 @@ def check_isinstance(name: str, value: Any, kind: type[_T], requirement: str) ->
 def check_methods(
     name: str, value: object, required: type | Sequence[str], requirement: str
 ) -> None:
-    """Require an object that has all methods of a protocol, or all the named methods."""
+    """Require an object with all `required` methods, given as a Protocol class or as names."""
     if isinstance(required, type):
         required = [key for key, attr in vars(required).items() if key[0] != "_" and callable(attr)]
-    missing = [key for key in required if not callable(getattr(value, key, None))]
+    missing = [method for method in required if not callable(getattr(value, method, None))]
     if isinstance(value, type) and not missing:
         raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
     if missing:

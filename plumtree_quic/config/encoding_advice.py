@@ -15,8 +15,8 @@ _SERIALIZERS = {
     "SerializeToString": "{}.SerializeToString()",  # Protocol Buffers
     "__struct_fields__": "msgspec.json.encode({})",
 }
-# Candidates for the `default` argument of json.dumps, as source text and as a function. Those that
-# preserve the most information come first.
+# Candidates for the `default` argument of json.dumps, mapping the source text to suggest to the
+# function to try. Those that preserve the most information come first.
 _JSON_DEFAULT_OPTIONS: dict[str, Callable[[Any], object] | None] = {
     "": None,
     ", default=dataclasses.asdict": dataclasses.asdict,
@@ -46,7 +46,7 @@ def suggest_encoding(name: str, value: object) -> str:
 
 
 def _to_json_type(name: str, value: Any) -> tuple[str, object]:
-    """Return an expression that converts `value` to a JSON type, and its result. May raise."""
+    """Convert `value` to a JSON type. Return (the code that does so, the result). May raise."""
     if dataclasses.is_dataclass(type(value)):
         return f"dataclasses.asdict({name})", dataclasses.asdict(value)
     if attrs.has(type(value)):

@@ -27,8 +27,8 @@ def number_field(
     default: float, low: float, high: float, unit: str, *, or_zero: bool = False
 ) -> Any:
     """A float from `low` to `high`. With `or_zero`, 0 is also allowed."""
-    zero = "0, or " if or_zero else ""
-    allowed = f"{zero}{low:g} to {high:g} {unit}"
+    zero_prefix = "0, or " if or_zero else ""
+    allowed = f"{zero_prefix}{low:g} to {high:g} {unit}"
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if type(value) is not float or not math.isfinite(value):
@@ -95,11 +95,11 @@ def flag_field(default: bool) -> Any:
 
 
 def validate_section(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
-    """Validate that a section field holds an instance of its declared type."""
-    kind = field.type
-    assert isinstance(kind, type)
-    if type(value) is not kind:
-        raise invalid_setting(field.name, value, f"a {kind.__name__}")
+    """Validate that a section (a nested configuration object) has the field's declared type."""
+    section_type = field.type
+    assert isinstance(section_type, type)
+    if type(value) is not section_type:
+        raise invalid_setting(field.name, value, f"a {section_type.__name__}")
 
 
 class UnknownSetting(ConfigError, TypeError):

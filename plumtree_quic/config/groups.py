@@ -13,7 +13,7 @@ _DEFAULT_PERMISSIONS = PERMISSIONS[:3]
 
 
 def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries. A RIGHT is one of PERMISSIONS.
+    """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries, where each RIGHT is one of PERMISSIONS.
 
     Returns each group's permissions, in the order of PERMISSIONS.
 
@@ -22,8 +22,8 @@ def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """
     groups: dict[str, set[str]] = {}
     for entry in entries:
-        group, equals, permission_list = entry.partition("=")
-        permissions = permission_list.lower().split(",") if equals else _DEFAULT_PERMISSIONS
+        group, separator, permission_list = entry.partition("=")
+        permissions = permission_list.lower().split(",") if separator else _DEFAULT_PERMISSIONS
         if not re.fullmatch(r"[^\s,;=/]+", group) or "" in permissions:
             raise ConfigError(
                 f"socket_group {entry!r} must be a group with optional permissions, like web or "
@@ -41,7 +41,7 @@ def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 
 def split_groups(text: str) -> tuple[str, ...]:
-    """Split a JSON list, or entries separated by whitespace or semicolons."""
+    """Split `text` into entries. It is a JSON list, or is separated by whitespace or semicolons."""
     try:
         entries = json.loads(text)
     except ValueError:

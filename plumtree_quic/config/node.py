@@ -34,8 +34,8 @@ def _setting(
 ) -> Any:
     """Define a NodeSettings field. `metavar` and `help_text` appear in ``--help``.
 
-    `flag` and `env_var` are derived from the field name by default. A field with `flag=None` has
-    neither a flag nor a configuration file key.
+    By default, `flag` and `env_var` are derived from the field name. With `flag=None`, the field
+    cannot be set on the command line or in a configuration file.
     """
     metadata = {"metavar": metavar, "help": help_text, "flag": flag, "env_var": env_var}
     options.setdefault("repr", lambda value: redact(repr(value)))
@@ -80,20 +80,21 @@ class NodeSettings:
     instance: str | None = _setting(
         None,
         "auto|NAME",
-        "Lets several processes share a certificate. Use a unique name, or auto to derive one from "
-        "the address.",
+        "A name that distinguishes processes that share a certificate. Use a unique name, or auto "
+        "to derive the name from the address.",
         validator=_validate_instance,
     )
     cert: str | None = _setting(None, "FILE", "This node's certificate.")
     key: str | None = _setting(None, "FILE", "This node's private key.")
     key_password: str | None = _setting(None, "", "", flag=None, repr=False)
-    """The key's password. It has no flag or file key, because other users could read those."""
+    """The private key's password. Environment only: other users can read flags and files."""
     ca: str | None = _setting(None, "FILE", "The CA certificates to trust.")
-    crl: str | None = _setting(None, "PATH", "CRLs, one from each CA: a file or a directory.")
+    crl: str | None = _setting(None, "PATH", "A file or directory with one CRL per CA.")
     crl_on_stale: str = _setting(
         "open",
         "[open|closed]",
-        "Accept (open, the default) or reject a certificate that no current CRL covers.",
+        "If no current CRL covers a certificate, open accepts it and closed rejects it. "
+        "Default: open.",
         validator=one_of(("open", "closed")),
     )
     policy: str | None = _setting(
@@ -116,8 +117,8 @@ class NodeSettings:
     socket_group: tuple[str, ...] = _setting(
         (),
         "GROUP[=RIGHT,...]",
-        "Grant a Unix group access to the node: publish,subscribe,request (the default), operate. "
-        "May be repeated.",
+        "Give a Unix group access to the node. The rights are publish, subscribe, request and "
+        "operate. Default: all except operate. May be repeated.",
         validator=_validate_groups,
     )
     log_format: str = _setting(
@@ -129,7 +130,7 @@ class NodeSettings:
     log_level: str = _setting(
         "warning",
         "[warning|info]",
-        "The log level. info adds links, dials and other details. Default: warning.",
+        "The log level. info also logs links, dials and other details. Default: warning.",
         validator=one_of(("warning", "info")),
     )
     tracing: str | None = _setting(
@@ -138,10 +139,10 @@ class NodeSettings:
     http: str | None = _setting(
         None,
         "HOST:PORT",
-        "Serve the dashboard, status, metrics and health. :PORT binds to localhost only.",
+        "Serve the dashboard, status, metrics and health. Without HOST, binds to localhost.",
     )
     http_probes: str | None = _setting(
-        None, "HOST:PORT", "Serve only health and metrics. :PORT binds to all interfaces."
+        None, "HOST:PORT", "Serve only health and metrics. Without HOST, binds to all interfaces."
     )
     http_names: str | None = _setting(
         None, "HOST,...", "Extra host names that clients use to reach --http and --http-probes."

@@ -1,8 +1,8 @@
 """Normalization of setting values: whitespace, quotes, lists and paths.
 
-`docker --env-file` keeps quotes and comments, Windows line endings leave a carriage return on each
-value, and only a shell expands ``$HOME``. The same rules apply to arguments, environment variables
-and configuration files.
+Values often arrive malformed: `docker --env-file` keeps quotes and comments, Windows line endings
+leave a carriage return, and only a shell expands ``$HOME``. Arguments, environment variables and
+configuration files are all normalized the same way.
 """
 
 import ipaddress
@@ -46,14 +46,14 @@ def clean(text: str) -> str:
 
 
 def normalize_text(text: str) -> str:
-    """Apply `clean` and normalize Unicode and spaces, because nodes compare names bytewise."""
+    """Apply `clean` and normalize Unicode and spaces, since nodes compare names byte by byte."""
     return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", clean(text)))
 
 
 def placeholder_problem(text: str) -> str:
     """Describe an unexpanded placeholder in `text`, with a hint, or return "".
 
-    An example is ``$(POD_IP)``, which Kubernetes expands only if it knows the variable.
+    For example, Kubernetes leaves ``$(POD_IP)`` unexpanded if the variable is not defined.
     """
     match = _PLACEHOLDER.search(redact(text))
     if match is None:
@@ -132,8 +132,8 @@ class ExpandedPath:
 def expand_path(text: str, environ: Mapping[str, str] | None = None) -> ExpandedPath:
     """Clean `text` and expand ``~`` and ``$NAME`` as a shell would.
 
-    If only the unexpanded path exists, it is used, because earlier releases did not expand paths
-    and so created directories named ``~``.
+    If only the unexpanded path exists, it is returned instead. Earlier releases did not expand
+    paths, so they may have created a directory literally named ``~``.
 
     Raises:
         ConfigError: A variable is not set, or `text` is not a path. The caller must prefix the
@@ -172,11 +172,11 @@ def _expand(path: str, variables: Mapping[str, str]) -> str:
     expanded = _VARIABLE.sub(substitute, path)
     if not expanded.startswith("~"):
         return expanded
-    user, slash, rest = expanded.partition("/")
-    home = (user == "~" and variables.get("HOME")) or os.path.expanduser(user)
+    tilde_prefix, slash, rest = expanded.partition("/")
+    home = (tilde_prefix == "~" and variables.get("HOME")) or os.path.expanduser(tilde_prefix)
     if home.startswith("~"):
         hint = f"write ./{path} for a file of that name"
-        raise ConfigError(f"is {path!r}, but there is no user {user[1:]!r}; {hint}")
+        raise ConfigError(f"is {path!r}, but there is no user {tilde_prefix[1:]!r}; {hint}")
     return home.rstrip("/") + slash + rest or "/"
 
 
@@ -222,7 +222,7 @@ def number_hint(text: str) -> str:
 
 
 def looks_like_pem(text: str) -> bool:
-    """Whether `text` looks like PEM data, possibly base64-encoded again or without its armor."""
+    """Whether `text` looks like PEM data, even if base64-encoded or missing its BEGIN line."""
     # DER starts with 0x30 and a length, which is "MC" to "MI" in base64. "LS0tLS1CRUdJTi" is the
     # base64 encoding of "-----BEGIN".
     is_base64_der = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", clean(text)) is not None

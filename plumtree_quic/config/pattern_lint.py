@@ -1,6 +1,6 @@
 """Detects topic and handler patterns that are written in another system's syntax.
 
-The only wildcards here are ``*`` and ``**``, so such a pattern would silently fail to match.
+plumtree-quic's only wildcards are ``*`` and ``**``, so such a pattern would silently never match.
 """
 
 import re
@@ -9,7 +9,7 @@ from itertools import islice
 
 from plumtree_quic.config.patterns import Topic
 
-# A subscription can have 65,536 patterns, so plain ones bypass the slower `lint_pattern`.
+# A subscription can have 65,536 patterns, so obviously valid ones skip the slower `lint_pattern`.
 _SEGMENT = r"(?:\*\*|(?:[\w/:-]|\*(?!\*))+)"
 _PLAIN_PATTERN = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
 _MAX_WARNINGS = 3

@@ -14,7 +14,7 @@ MAX_SUBSCRIPTION_PATTERNS = 65_536
 MAX_NODE_SEGMENTS = 524_288
 """The limit on pattern segments across a node's subscriptions. Each takes about 400 bytes."""
 MAX_GUEST_SEGMENTS = 65_536
-"""A separate limit for the local clients of each guest (an OS user other than the node's own)."""
+"""A separate segment limit for each guest's clients. A guest is any OS user but the node's own."""
 # Results are cached for this many strings, so that a frequently used topic costs one lookup.
 MAX_CACHED_MATCHES = 1_024
 
@@ -41,9 +41,9 @@ class _Shape:
     Such segments differ only in their prefix and suffix, so one dictionary lookup tests them all.
 
     Attributes:
-        prefix_length, suffix_length: The number of characters before the first ``*`` and after the
-            last.
-        middle: The literals between the wildcards.
+        prefix_length: The number of characters before the first ``*``.
+        suffix_length: The number of characters after the last ``*``.
+        inner_literals: The literals between the wildcards.
     """
 
     prefix_length: int
@@ -51,9 +51,9 @@ class _Shape:
     suffix_length: int
 
     def affixes(self, segment: str) -> str | None:
-        """Return the prefix and suffix of `segment`, joined, or None if it does not fit."""
+        """Return the prefix + suffix of `segment`, or None if it does not have this shape."""
         offset, end = self.prefix_length, len(segment) - self.suffix_length
-        # The first match of each part is sufficient, so no topic can cause backtracking.
+        # Taking the first occurrence of each literal is enough, so matching never backtracks.
         for part in self.middle:
             offset = segment.find(part, offset)
             if offset < 0:
@@ -70,7 +70,7 @@ class _Branch(Generic[_T]):
         is_globstar: Whether this segment is ``**``.
         items: The items stored under the pattern that ends here.
         literal: The children for literal segments.
-        wild: The children for wildcard segments, by shape and then by joined prefix and suffix.
+        wildcard: The children for wildcard segments, by shape and then by prefix + suffix.
     """
 
     is_globstar: bool = False
@@ -121,8 +121,8 @@ class PatternTree(Generic[_T]):
             branch = branches[key]
         branch.items.pop(item, None)
         for parent, shape, branches, key in reversed(path):
-            last = branches[key]
-            if last.items or last.literal or last.wild:
+            child = branches[key]
+            if child.items or child.literal or child.wild:
                 break
             del branches[key]
             if shape is not None and not branches:
@@ -148,16 +148,16 @@ class PatternTree(Generic[_T]):
 
     def _search(self, text: str) -> Iterable[_T]:
         # The set of branches that match the segments so far. Deduplication bounds the work.
-        reached: dict[_Branch[_T], None] = {self._root: None}
+        matching: dict[_Branch[_T], None] = {self._root: None}
         for segment in text.split(self._separator):
-            previous, reached = reached, {}
-            for branch in previous:
+            previously_matching, matching = matching, {}
+            for branch in previously_matching:
                 if branch.is_globstar:
-                    reached[branch] = None
-                if (literal := branch.literal.get(segment)) is not None:
-                    reached[literal] = None
+                    matching[branch] = None
+                if (literal_child := branch.literal.get(segment)) is not None:
+                    matching[literal_child] = None
                 for shape, branches in branch.wild.items():
                     affixes = shape.affixes(segment)
                     if affixes is not None and affixes in branches:
-                        reached[branches[affixes]] = None
-        return dict.fromkeys(item for branch in reached for item in branch.items)
+                        matching[branches[affixes]] = None
+        return dict.fromkeys(item for branch in matching for item in branch.items)

@@ -2,8 +2,8 @@
 
 Defaults marked "(guide)" come from the deployment guide of the Rust crate memberlist-plumtree, and
 those marked "(estimate)" have not been measured. A bundle is a signed batch of messages from one
-publisher (their origin). A link is a QUIC connection between two members. Unless the cluster is a
-full mesh, a node's neighbors are the members next to it on several hash rings.
+publisher (their origin). A link is a QUIC connection between two members. Members are placed on
+several hash rings, and outside a full mesh, a node's neighbors are the members next to it on those.
 """
 
 import os
@@ -48,7 +48,7 @@ class SyncConfig:
 
     sync_interval: float = seconds_field(30.0, 0.1, 86_400)
     """Average seconds between anti-entropy rounds with a random neighbor. A shorter interval
-    repairs sooner but sends the 2 KB hash frame more often. Default: 30 s (guide)."""
+    repairs sooner but sends the 2 KB of digest hashes more often. Default: 30 s (guide)."""
 
     max_batch_size: int = count_field(100, 1, 4_096)
     """Maximum number of message ranges requested from one peer at a time during anti-entropy. A
@@ -61,8 +61,8 @@ class StorageConfig:
     """The message store, which lets offline members and slow subscribers catch up."""
 
     enabled: bool = flag_field(False)
-    """Store delivered messages: on disk if the node has a `state_dir`, otherwise in memory. A
-    `store` passed to the node is used instead. Default: False (guide)."""
+    """Store delivered messages: on disk if the node has a `state_dir`, otherwise in memory. If a
+    `store` is passed to the node, that store is used instead. Default: False (guide)."""
 
     retention: float = seconds_field(300.0, 1, 30 * 86_400)
     """Seconds to retain a message, space permitting. A node may reject older messages, so use the
@@ -107,12 +107,12 @@ class HealthConfig:
     """Thresholds at which `Node.health()` returns DEGRADED or UNHEALTHY."""
 
     graft_failure_rate_unhealthy: float = number_field(0.8, 0, 1, "of the grafts")
-    """UNHEALTHY if more than this fraction of the last minute's repairs failed, given at least ten.
-    A fetched bundle counts as a success, and a range that no peer served as a failure.
+    """UNHEALTHY if at least ten repairs were made in the last minute and more than this fraction
+    failed. Each fetched bundle is a success, and each message range that no peer served a failure.
     Default: 0.8 (guide)."""
 
     graft_failure_rate_degraded: float = number_field(0.3, 0, 1, "of the grafts")
-    """DEGRADED if more than this fraction of those repairs failed. Default: 0.3 (guide)."""
+    """Like the previous setting, but for DEGRADED. Default: 0.3 (guide)."""
 
     pending_grafts_degraded: int = count_field(50, 0, 1_000_000)
     """DEGRADED if more than this many requested ranges are outstanding. Default: 50 (guide)."""
@@ -122,16 +122,16 @@ class HealthConfig:
     be evicted before other members fetch them. Default: 0.95 (guide)."""
 
     min_peers_degraded: int = count_field(3, 0, 256)
-    """At least DEGRADED with fewer links than this, if there are more members to connect to.
-    Default: 3 (guide)."""
+    """DEGRADED (or worse) if the node has fewer links than this although there are more members to
+    connect to. Default: 3 (guide)."""
 
     repair_rate_degraded: float = number_field(0.5, 0, 1, "of the bundles")
-    """DEGRADED if more than this fraction of the last minute's bundles had to be requested, given
-    at least 50. Default: 0.5 (estimate)."""
+    """DEGRADED if at least 50 bundles arrived in the last minute and more than this fraction of
+    them had to be requested. Default: 0.5 (estimate)."""
 
     loop_lag_degraded: float = seconds_field(2.0, 0.01, 3_600)
-    """DEGRADED if the event loop lagged by more than this many seconds (at least 0.1) in the last
-    minute. Default: 2 s (estimate)."""
+    """DEGRADED if the event loop lagged by more than this many seconds in the last minute. Lags
+    of up to 0.1 s are ignored. Default: 2 s (estimate)."""
 
     certificate_degraded: float = seconds_field(7 * 86_400.0, 0, 366 * 86_400)
     """DEGRADED this many seconds before the node's certificate expires, but only in the last
@@ -154,7 +154,7 @@ class HealthConfig:
 @suggest_on_typo
 @attrs.frozen(kw_only=True)
 class PlumtreeConfig:
-    """Protocol settings. All nodes of a cluster must agree on `sign`, and should on most others.
+    """Protocol settings. `sign` must match on all nodes of a cluster, and most others should.
 
     `PlumtreeConfig()` and the presets `lan()`, `wan()` and `large_cluster()` accept keyword
     arguments that override individual fields. A section such as `compression` is replaced as a
@@ -185,8 +185,8 @@ class PlumtreeConfig:
 
     eager_fanout: int = count_field(3, 1, 64)
     """Number of links within its zone on which a node initially pushes a new origin's messages. In
-    a full mesh (see `max_peers`), it uses most links. A higher value speeds up the first messages
-    but sends more duplicates. Default: 3 / 3 / 4 / 5 (guide; the Plumtree paper uses 4 or 5)."""
+    a full mesh (see `max_peers`), the node pushes on most links. A higher value speeds up the first
+    messages but sends more duplicates. Default: 3 / 3 / 4 / 5 (guide; Plumtree paper: 4 or 5)."""
 
     lazy_fanout: int = count_field(6, 1, 64)
     """Number of additional links for IHAVE announcements, unless the cluster is a full mesh. More
@@ -194,8 +194,8 @@ class PlumtreeConfig:
     Default: 6 / 6 / 8 / 10 (guide)."""
 
     ihave_interval: float = seconds_field(0.1, 0.001, 60)
-    """Seconds for which IHAVE announcements are batched, usually longer across zones and in a full
-    mesh. A longer interval sends fewer frames but delays repair.
+    """Seconds for which IHAVE announcements are batched. The delay is usually longer across zones
+    and in a full mesh. A longer interval sends fewer frames but delays repair.
     Default: 0.1 / 0.05 / 0.2 / 0.15 s (guide)."""
 
     message_cache_ttl: float = seconds_field(60.0, 0.1, 86_400)
@@ -204,8 +204,8 @@ class PlumtreeConfig:
     for longer. Default: 60 / 30 / 120 / 90 s (guide)."""
 
     message_cache_max_size: int = count_field(10_000, 1, 10_000_000)
-    """Cache size in messages. Above it, messages older than 15 s can be evicted. Above 96 MiB, the
-    oldest are evicted regardless of age. Default: 10,000 / 10,000 / 20,000 / 50,000 (guide)."""
+    """Cache size in messages. Beyond it, messages older than 15 s can be evicted. Beyond 96 MiB,
+    the oldest are evicted regardless of age. Default: 10,000 / 10,000 / 20,000 / 50,000 (guide)."""
 
     optimization_threshold: int = count_field(3, 0, 255)
     """A node can switch parents if another path is shorter by more than this many hops (Plumtree
@@ -227,8 +227,8 @@ class PlumtreeConfig:
     can use several times their size in memory. Default: 65,536 (guide)."""
 
     graft_rate_limit_per_second: float = number_field(10.0, 0.1, 100_000, "frames/s")
-    """Graft frames served per second for each peer. Grafts with replies of 16 KiB to 1 MiB count
-    for less. Excess Grafts get a `busy` reply. Default: 10 / 20 / 5 / 10 (guide)."""
+    """Graft frames served per second for each peer. A Graft with a 16 KiB to 1 MiB reply counts as
+    less than one. Excess Grafts get a `busy` reply. Default: 10 / 20 / 5 / 10 (guide)."""
 
     graft_rate_limit_burst: int = count_field(20, 1, 100_000)
     """Burst size of the Graft rate limit. Default: 20 / 40 / 15 / 30 (guide)."""
@@ -246,7 +246,7 @@ class PlumtreeConfig:
     Default: 0.5 / 0.2 / 1.0 / 0.75 s (guide)."""
 
     use_hash_ring: bool = flag_field(False)
-    """Enable protected neighbors (see the next two fields).
+    """Treat the nearest ring neighbors as protected neighbors (see the next two fields).
     Default: False / False / True / True (guide)."""
 
     protect_ring_neighbors: bool = flag_field(True)
@@ -254,8 +254,8 @@ class PlumtreeConfig:
     Default: True / False / True / True (guide)."""
 
     max_protected_neighbors: int = choice_field(4, (0, 2, 4))
-    """Number of protected neighbors on the first ring: none, or the nearest one (2) or two (4) on
-    each side. Default: 4 / 2 / 4 / 4 (guide)."""
+    """Number of protected neighbors, taken from the first hash ring. Half of them are on each side
+    of this node. Default: 4 / 2 / 4 / 4 (guide)."""
 
     max_eager_peers: int | None = count_field(None, 1, 4_096, optional=True)
     """Maximum number of eager links per origin. Protected neighbors and one link into each other
@@ -268,7 +268,7 @@ class PlumtreeConfig:
     Default: None / None / None / 50 (guide)."""
 
     max_instances: int = count_field(1_000, 1, 10_000)
-    """Maximum number of live instances of one identity. Beyond it, the most recently started are
+    """Maximum number of live instances (processes) with one identity. The newest beyond it are
     rejected or dropped, which limits the damage from a stolen key. Use the same value on all nodes.
     Default: 1,000 (estimate)."""
 
@@ -313,9 +313,9 @@ class PlumtreeConfig:
     the header and topics."""
 
     linger: float = seconds_field(0.0, 0, 10)
-    """Maximum seconds that a broadcast waits for others to share its bundle. With 0, it waits until
-    the end of the event loop iteration. A longer time gives fewer, larger bundles but adds latency.
-    With an on-disk store, `broadcast()` returns only after this wait. Default: 0 s."""
+    """Maximum seconds that a broadcast waits for more messages to fill its bundle. With 0, it waits
+    until the end of the event loop iteration. A longer time gives fewer, larger bundles but adds
+    latency. With an on-disk store, `broadcast()` returns only after this wait. Default: 0 s."""
 
     sign: str = choice_field("all", ("all", "off"))
     """With "all", the node signs its broadcasts and rejects those without a valid signature. "off"
@@ -331,7 +331,7 @@ class PlumtreeConfig:
     lane_window: int = count_field(262_144, 139_264, 16_777_216)
     """Flow control window in bytes for each data lane (QUIC stream) of a link, capped at 2 MiB. A
     larger window on both ends raises throughput on long paths but uses more memory.
-    Default: 262,144 (an estimated 20 MB/s at 10 ms)."""
+    Default: 262,144 (an estimated 20 MB/s at a 10 ms round-trip time)."""
 
     shutdown_timeout: float = seconds_field(10.0, 0.1, 300)
     """Seconds allowed for a graceful shutdown to finish work, flush and close.

@@ -52,7 +52,7 @@ class RawValue:
 
     Attributes:
         place: The source, such as ``--listen``, ``PLUMTREE_LISTEN`` or a key in a file.
-        subject: What error messages call this value. Defaults to `place`; override it if `place`
+        subject: How error messages refer to this value. Defaults to `place`; override it if `place`
             includes the value.
         note: A warning to log, or "".
     """
@@ -69,7 +69,7 @@ class RawValue:
     def normalized(self, kind: str, environ: Mapping[str, str]) -> Self:
         """Return a copy with surrounding whitespace and quotes stripped and paths expanded.
 
-        `kind` is "path", "secret", "domain", "host_list" or "text".
+        `kind` selects the rules: "path", "secret", "domain", "host_list" or "text".
 
         Raises:
             ConfigError: The value is invalid. The message starts with its source.
@@ -115,7 +115,7 @@ class RawValue:
             raise ConfigError(f"{self.subject} is too long: the limit is {limit:,} characters")
 
     def read(self, field: "attrs.Attribute[Any]") -> object:
-        """Convert a string to the type of `field`. Other values are left for the field to validate.
+        """Convert a string value to the type of `field`. Return any other value unchanged.
 
         Raises:
             ConfigError: The string cannot be converted.
@@ -142,7 +142,7 @@ class RawValue:
         raise ConfigError(f"{self.subject} is {quote(text)}, which is not {type_name}{hint}")
 
 
-Written = RawValue  # The name of RawValue in releases 0.1.0 and 0.2.0.
+Written = RawValue  # Alias: releases 0.1.0 and 0.2.0 used this name.
 
 
 @functools.cache
@@ -177,7 +177,7 @@ def unknown_name_error(prefix: str, name: str, valid_names: Mapping[str, str]) -
         # Other users can often read configuration files and command-line arguments.
         return ConfigError(f"{prefix} {name}; it can only be set with {ENV_PREFIX}KEY_PASSWORD")
     # Ignore case and the common prefix when comparing.
-    keys = {key.removeprefix(ENV_PREFIX).lower(): display for key, display in valid_names.items()}
-    nearest = difflib.get_close_matches(name.removeprefix(ENV_PREFIX).lower(), keys, n=1)
-    hint = f"; did you mean {keys[nearest[0]]}?" if nearest else ""
+    display_of = {key.removeprefix(ENV_PREFIX).lower(): text for key, text in valid_names.items()}
+    nearest = difflib.get_close_matches(name.removeprefix(ENV_PREFIX).lower(), display_of, n=1)
+    hint = f"; did you mean {display_of[nearest[0]]}?" if nearest else ""
     return ConfigError(f"{prefix} {name}{hint}")

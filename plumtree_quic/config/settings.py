@@ -1,7 +1,4 @@
-"""A node's effective settings, each with its source: a flag, variable, file key or preset.
-
-The public API calls a source a `place`.
-"""
+"""A node's effective settings, each with its source (`place`): a flag, variable, file or preset."""
 
 import contextlib
 import os
@@ -31,7 +28,7 @@ class Setting:
     """The effective value of one setting. Secrets are reported as None.
 
     Attributes:
-        table, key: Its location in a configuration file.
+        table, key: The setting's TOML table and key in a configuration file.
         place: Its source, such as ``--listen``, ``node.toml [node] listen`` or ``preset lan``.
     """
 
@@ -70,7 +67,7 @@ class Settings:
 
         Args:
             environ: Defaults to `os.environ`.
-            arguments: By path, like ``{"node.listen": RawValue("127.0.0.1:0", "--listen")}``.
+            arguments: Values by path, like ``{"node.listen": RawValue(":7946", "--listen")}``.
 
         Raises:
             ConfigError: The file cannot be read, a name is unknown, or a value is invalid. The
@@ -88,9 +85,9 @@ class Settings:
 
     @contextlib.contextmanager
     def naming(self, *keys: str) -> Iterator[None]:
-        """Prefix a ConfigError raised in the block with the source of these `node` fields.
+        """Prefix a ConfigError raised in the block with the source of the named `node` fields.
 
-        With several `keys`, only the fields that the message mentions are included.
+        If `keys` names several fields, only those that the error message mentions are included.
         """
         sources = {key: self.places[f"node.{key}"] for key in keys if f"node.{key}" in self.places}
         with prefix_errors_with_source(sources, always=len(keys) == 1):
@@ -106,12 +103,12 @@ class Settings:
             shown_value = None if is_secret else value
             yield Setting("node", field.name, shown_value, source or "default", is_secret)
         yield Setting("plumtree", "preset", self.preset, self.places.get("preset", "default"))
-        preset, default = make_preset(PlumtreeConfig, self.preset), PlumtreeConfig()
+        preset_config, default_config = make_preset(PlumtreeConfig, self.preset), PlumtreeConfig()
         for path in sorted(PROTOCOL_PATHS, key=lambda path: "." in path):
             section, dot, key = path.rpartition(".")
             value, preset_value, default_value = (
                 getattr(getattr(config, section) if dot else config, key)
-                for config in (self.config, preset, default)
+                for config in (self.config, preset_config, default_config)
             )
             implicit_source = (
                 "default" if preset_value == default_value else f"preset {self.preset}"
@@ -121,11 +118,11 @@ class Settings:
             )
 
 
-def _build_node_settings(raw: RawSettings) -> NodeSettings:
+def _build_node_settings(raw_settings: RawSettings) -> NodeSettings:
     """Build the node settings. An empty string selects the default."""
     values: dict[str, Any] = {}
     for field in attrs.fields(NodeSettings):
-        entry = raw.get(f"node.{field.name}")
+        entry = raw_settings.get(f"node.{field.name}")
         if entry is None or entry.value == "":
             continue
         if field.name == "seeds":
@@ -138,7 +135,7 @@ def _build_node_settings(raw: RawSettings) -> NodeSettings:
             raise invalid_setting(entry.subject, entry.value, "a string")
         else:
             values[field.name] = entry.value
-    with prefix_errors_with_source({name: raw[f"node.{name}"].place for name in values}):
+    with prefix_errors_with_source({name: raw_settings[f"node.{name}"].place for name in values}):
         return NodeSettings(**values)
 
 

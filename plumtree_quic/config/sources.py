@@ -32,7 +32,7 @@ PRESETS = ("default", "lan", "wan", "large_cluster")
 _Config = TypeVar("_Config")
 
 RawSettings = dict[str, RawValue]
-"""Raw values by setting path. The path "config" holds the name of the configuration file."""
+"""Raw values by setting path. The special entry "config" is the configuration file's name."""
 
 _NODE_FIELDS = {f"node.{field.name}": field for field in attrs.fields(NodeSettings)}
 _NODE_PATH_BY_ENV_VAR = {
@@ -196,21 +196,21 @@ def build_config(cls: type[_Config], raw: RawSettings) -> _Config:
     preset = raw.get("preset", RawValue("default", place="default"))
     if preset.value not in PRESETS:
         raise invalid_setting(preset.subject, preset.value, ", ".join(PRESETS))
-    base: Any = make_preset(cls, str(preset.value))
+    defaults: Any = make_preset(cls, str(preset.value))
     overrides: dict[str, Any] = {}
     overrides_by_section: dict[str, dict[str, Any]] = {}
     for path in setting_paths(cls):
         if path not in raw:
             continue
         section, _, key = path.rpartition(".")
-        field = attrs.fields_dict(type(getattr(base, section) if section else base))[key]
+        field = attrs.fields_dict(type(getattr(defaults, section) if section else defaults))[key]
         target = overrides_by_section.setdefault(section, {}) if section else overrides
         target[key] = raw[path].read(field)  # converts to the field's type
     for section, values in overrides_by_section.items():
         with prefix_errors_with_source({key: raw[f"{section}.{key}"].place for key in values}):
-            overrides[section] = attrs.evolve(getattr(base, section), **values)
+            overrides[section] = attrs.evolve(getattr(defaults, section), **values)
     with prefix_errors_with_source({key: raw[key].place for key in overrides if key in raw}):
-        return cast(_Config, attrs.evolve(base, **overrides))
+        return cast(_Config, attrs.evolve(defaults, **overrides))
 
 
 @contextlib.contextmanager

@@ -28,7 +28,7 @@ MAX_TOML_DEPTH = 32
 MAX_TOML_DOTS = 100_000
 """The maximum number of dots outside strings and comments. tomllib may allocate 1 KB for each."""
 
-# Longer marks come first, because the UTF-32 BOM starts with the UTF-16 BOM.
+# Longer byte order marks come first, because the UTF-32 mark starts with the UTF-16 mark.
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -37,7 +37,7 @@ _BOMS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
-# Strings and comments, which may be unterminated, and the punctuation outside them.
+# Matches a string or comment (possibly unterminated), or punctuation outside of those.
 _TOML_TOKEN = re.compile(
     r'"""(?:[^"\\]+|\\.|"(?!""))*"{0,5}|"(?:[^"\\\n]+|\\.)*"?'
     r"|'{3}(?:[^']+|'(?!''))*'{0,5}|'[^'\n]*'?"
@@ -90,7 +90,7 @@ def read_bytes(path: Path, size: int, timeout_s: float = PIPE_TIMEOUT_S) -> byte
     """Return the first `size` bytes of a file, pipe or device.
 
     Raises:
-        OSError: It cannot be read, or is a pipe or device that is still open after `timeout_s`.
+        OSError: The file is unreadable, or a pipe or device has not reached EOF after `timeout_s`.
     """
     if not (path.is_fifo() or path.is_char_device()):
         with path.open("rb") as file:
@@ -151,7 +151,7 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        # Numbers with thousands of digits raise ValueError.
+        # Not just TOMLDecodeError: a number with thousands of digits raises a plain ValueError.
         message = str(error)
     # Raise outside the handler: a chained TOMLDecodeError would quote the file.
     raise ConfigError(f"{name} is not valid TOML: {_explain_toml_error(text, message)}")
@@ -159,7 +159,7 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
 
 def _check_limits(text: str, name: str) -> None:
     """Raise ConfigError for a text that exceeds MAX_TOML_DEPTH or MAX_TOML_DOTS."""
-    depth, dots, stack = 0, 0, [0]
+    depth, dots, bracket_depths = 0, 0, [0]
     for token in _TOML_TOKEN.finditer(text):
         match token[0]:
             case ".":
@@ -167,11 +167,11 @@ def _check_limits(text: str, name: str) -> None:
                 dots += 1
             case "[" | "{":
                 depth += 1
-                stack.append(depth)
-            case "]" | "}" if len(stack) > 1:
-                depth = stack.pop() - 1
+                bracket_depths.append(depth)
+            case "]" | "}" if len(bracket_depths) > 1:
+                depth = bracket_depths.pop() - 1
             case "," | "\n":
-                depth = stack[-1]
+                depth = bracket_depths[-1]
         if dots > MAX_TOML_DOTS:
             raise ConfigError(
                 f"{name} has too many dotted keys and decimals: the limit is {MAX_TOML_DOTS:,} dots"
@@ -210,15 +210,15 @@ def _is_unterminated(value: str) -> bool:
 
 
 def _duplicate_key_hint(lines: list[str]) -> str:
-    seen: dict[tuple[str, str], int] = {}
+    line_of: dict[tuple[str, str], int] = {}
     table = ""
     for number, line in enumerate(lines, 1):
         if header := _TABLE_HEADER.match(line):
             table = str(number) if header[1].startswith("[[") else header[1]
-        elif (entry := _KEY_VALUE_LINE.match(line)) and (first := seen.get((table, entry[1]))):
+        elif (entry := _KEY_VALUE_LINE.match(line)) and (first := line_of.get((table, entry[1]))):
             return f"; the same key is on lines {first} and {number}: remove one"
         elif entry is not None:
-            seen[table, entry[1]] = number
+            line_of[table, entry[1]] = number
     return ""
 
 

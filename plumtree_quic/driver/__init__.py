@@ -3,7 +3,7 @@
 import importlib
 from typing import Any
 
-# In 0.1.0, `plumtree_quic.driver` was a module with these names.
+# In 0.1.0, `plumtree_quic.driver` was a module that exported these names. They have since moved.
 _RELEASED = {
     "Counters": "driver.counters.Counters",
     "Driver": "driver.driver.Driver",

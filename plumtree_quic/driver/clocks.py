@@ -1,9 +1,9 @@
 """Detects system suspend and wall clock steps by comparing the machine's clocks.
 
-Timers use the monotonic clock, which on Linux and macOS stops during suspend, so no timer appears
-late afterward. Both systems have a boot-time clock that keeps running. The wall clock can be set at
-any time, but it is the only one that reveals a paused or migrated virtual machine. None of these
-clocks says anything about other nodes.
+Timers use the monotonic clock, which on Linux and macOS stops during suspend, so timers cannot
+reveal a suspend. Both systems also have a boot-time clock that keeps running. The wall clock can be
+set at any time, but it is the only clock that reveals a paused or migrated virtual machine. None of
+these clocks says anything about other nodes.
 """
 
 import asyncio
@@ -60,8 +60,8 @@ class ClockJump:
     """How far the clocks diverged since the last check.
 
     Attributes:
-        slept_s: how long the monotonic clock was stopped.
-        stepped_s: how far the wall clock moved beyond `slept_s`, negative if backward.
+        suspended_s: how long the machine was suspended, with the monotonic clock stopped.
+        stepped_s: how far the wall clock moved beyond `suspended_s`, negative if backward.
     """
 
     slept_s: float
@@ -112,31 +112,31 @@ class Clocks:
         now = self._monotonic()
         boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
         stepped_s = self._wall() - now - self._wall_offset
-        has_slept = boot_offset - self._boot_offset >= MIN_SUSPEND_S
-        if not has_slept and -MIN_STEP_S < stepped_s < MIN_STEP_S:
+        was_suspended = boot_offset - self._boot_offset >= MIN_SUSPEND_S
+        if not was_suspended and -MIN_STEP_S < stepped_s < MIN_STEP_S:
             self._boot_offset = min(self._boot_offset, boot_offset)
             return None
         # Read again, in case the process was preempted between the reads above.
         reading = self._read_precisely()
-        slept_s, stepped_s = self._compare(reading)
+        suspended_s, stepped_s = self._compare(reading)
         if self._boottime is not None:
             offset = reading.boot - reading.before
-            # Preemption only inflates the offset, so the smallest one is the most accurate.
-            self._boot_offset = offset if slept_s else min(self._boot_offset, offset)
-        if not slept_s and not stepped_s:
+            # Preemption can only inflate the offset, so the smallest offset is the most accurate.
+            self._boot_offset = offset if suspended_s else min(self._boot_offset, offset)
+        if not suspended_s and not stepped_s:
             return None
         self._wall_offset = reading.wall - reading.before
-        return ClockJump(slept_s, stepped_s)
+        return ClockJump(suspended_s, stepped_s)
 
     def _compare(self, reading: _Reading) -> tuple[float, float]:
-        """Return (slept, stepped) seconds since the last check. Small values count as 0."""
-        slept_s = 0.0
+        """Return (time suspended, wall clock step) since the last check. Small values become 0."""
+        suspended_s = 0.0
         if self._boottime is not None:
-            slept_s = reading.boot - reading.before - self._boot_offset
-            if slept_s < MIN_SUSPEND_S:
-                slept_s = 0.0
-        stepped_s = reading.wall - reading.before - self._wall_offset - slept_s
-        return slept_s, stepped_s if abs(stepped_s) >= MIN_STEP_S else 0.0
+            suspended_s = reading.boot - reading.before - self._boot_offset
+            if suspended_s < MIN_SUSPEND_S:
+                suspended_s = 0.0
+        stepped_s = reading.wall - reading.before - self._wall_offset - suspended_s
+        return suspended_s, stepped_s if abs(stepped_s) >= MIN_STEP_S else 0.0
 
     def _read(self) -> _Reading:
         before = self._monotonic()
@@ -144,9 +144,9 @@ class Clocks:
         return _Reading(before, self._wall(), boot, self._monotonic())
 
     def _read_precisely(self) -> _Reading:
-        best = self._read()
+        fastest = self._read()
         for _ in range(MAX_READS - 1):
-            if best.duration_s <= MAX_READ_DURATION_S:
+            if fastest.duration_s <= MAX_READ_DURATION_S:
                 break
-            best = min(best, self._read(), key=lambda reading: reading.duration_s)
-        return best
+            fastest = min(fastest, self._read(), key=lambda reading: reading.duration_s)
+        return fastest

@@ -1,9 +1,9 @@
 """Backward compatibility: strips anything that a 0.1.0 node cannot parse from outgoing frames.
 
-A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance
-name, contains uppercase letters or exceeds 128 bytes (`NodeId.is_plain` is false for such an ID).
-Links with a wire version below 1.2 therefore carry nothing that is signed by, or refers to, a
-member with such a key or ID.
+A 0.1.0 node closes the link when it receives a P-521 signature or a node ID that it cannot parse:
+one with an instance name, uppercase letters or more than 128 bytes (see `NodeId.is_plain`). Links
+with a wire version below 1.2 therefore carry nothing that is signed by, or refers to, a member with
+a P-521 key or such an ID.
 """
 
 import attrs
@@ -37,14 +37,14 @@ def filter_for_legacy(core: Core, message: Frame) -> Frame | None:
             is_parsable = is_compatible(bundle.origin) and _has_compatible_signature(bundle)
             return message if is_parsable else None
         case IHave(announcements):
-            announced = tuple(item for item in announcements if is_compatible(item.origin))
-            return IHave(announced) if announced else None
+            kept_ihaves = tuple(item for item in announcements if is_compatible(item.origin))
+            return IHave(kept_ihaves) if kept_ihaves else None
         case Graft(entries):
-            grafted = tuple(entry for entry in entries if is_compatible(entry.origin))
-            return attrs.evolve(message, entries=grafted) if grafted else None
+            kept_entries = tuple(entry for entry in entries if is_compatible(entry.origin))
+            return attrs.evolve(message, entries=kept_entries) if kept_entries else None
         case Prune(origins):
-            pruned = tuple(key for key in origins if is_compatible(key))
-            return Prune(pruned) if pruned else None
+            kept_origins = tuple(key for key in origins if is_compatible(key))
+            return Prune(kept_origins) if kept_origins else None
         case CoverageQuery(origin=origin):
             return message if is_compatible(origin) else None
         case Digest(entries=items):

@@ -28,7 +28,7 @@ class DriverListener(Protocol):
         """Handle a point-to-point message."""
 
     def on_join_progress(self) -> None:
-        """Note that a link came up, a seed dial finished, or the initial member sync ended."""
+        """Note that a link came up, a dial to a seed finished, or the initial member sync ended."""
 
     def on_link_down(self, peer: NodeId) -> None:
         """Note that the last link to `peer` has closed."""
@@ -43,7 +43,7 @@ class DriverListener(Protocol):
         """Stop the node, because another process is running with its ID."""
 
     def on_pause(self, seconds: float) -> None:
-        """Note that for `seconds`, the process or machine was paused, or no link received data."""
+        """Note that the process or machine was paused, or all links were silent, for `seconds`."""
 
 
 class DriverContext(Protocol):

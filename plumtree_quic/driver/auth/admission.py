@@ -1,8 +1,8 @@
 """Admission control: decides which peers may connect and which frames reach the protocol core.
 
 A frame must be within its sender's quota, have valid signatures, and be allowed by the policy. A
-bundle is a signed batch of messages from one origin. A record is a member's signed identity and
-addresses. A strike is a recorded protocol violation.
+bundle is a signed batch of messages from one origin (publisher). A record is a member's signed
+identity and addresses. A strike is a recorded protocol violation; too many get a peer banned.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,7 +54,7 @@ class Admission:
     on_bundle_copy: Callable[[Bundle], None] | None = None
 
     def __attrs_post_init__(self) -> None:
-        # These are lambdas because the core does not exist yet, and may be replaced later.
+        # Use lambdas rather than bound methods: the core does not exist yet, and may be replaced.
         driver = self._driver
         self._verifier = MessageVerifier(
             self._keys.verifier,
@@ -129,7 +129,7 @@ class Admission:
     def link_down(self, event: LinkDown, now: float) -> None:
         """Stop tracking a link, and drop its frames that were waiting for a certificate."""
         if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:
-            # A slow but honest peer never causes a protocol error, so this counts as a strike.
+            # We closed the link for a protocol error. Slowness never causes one, so it is a strike.
             self._penalties.accounts.strike(event.peer, now)
         self._penalties.accounts.link_down(event.peer, now)
         self._verifier.link_down(event.peer)
@@ -178,7 +178,7 @@ class Admission:
             self.on_bundle_copy(bundle)
 
     def register_origin(self, bundle: Bundle) -> None:
-        """Give the core the origin's node ID from the bundle's certificate, if it lacks that ID."""
+        """Tell the core the node ID of the bundle's origin (from its certificate), if unknown."""
         core = self._driver.core
         if core.node_id_of(bundle.origin) is None:
             origin = self._verifier.origin_of(bundle)
@@ -210,15 +210,15 @@ class Admission:
         self._driver.perform([Strike(origin, reason)], now)
 
     def advance(self, now: float) -> None:
-        """Expire pending verifications, idle accounts and unused certificates."""
+        """Expire pending verifications, the quotas of departed peers, and unused certificates."""
         deadline = self.next_deadline()
         if deadline is not None and deadline <= now:
             self._verifier.advance(now)
         if now >= self._swept_at + SWEEP_INTERVAL_S:
             self._swept_at = now
             self._penalties.accounts.expire(now)
-            in_use = {entry.record.key_id for entry in self._driver.core.table if entry.is_live}
-            self._keys.expire(now, in_use)
+            live_ids = {entry.record.key_id for entry in self._driver.core.table if entry.is_live}
+            self._keys.expire(now, live_ids)
 
     def stats(self) -> dict[str, int]:
         """Return the verification counters."""

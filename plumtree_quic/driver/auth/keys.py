@@ -1,4 +1,4 @@
-"""A node's signing key, signature verifier, and revocation checks."""
+"""A node's signing key, signature verifier, and certificate revocation checks."""
 
 import datetime
 from collections.abc import Callable, Collection, Sequence
@@ -49,7 +49,7 @@ class Keys:
 
     Attributes:
         node_id: the node's ID. The signer's certificate proves this identity.
-        key: the member key, a short form of the node ID. It is not a cryptographic key.
+        key: the member key, a short form of the node ID (not a cryptographic key).
         signer: None if the cluster does not sign messages.
         retired_chains: stored certificate chains that no longer lead to a trusted CA, by key ID.
         unknown_status_reasons: why some certificates' revocation status could not be determined.
@@ -66,7 +66,7 @@ class Keys:
         self.unknown_status_reasons: dict[str, None] = {}
 
     def set_instance(self, instance: str) -> None:
-        """Add the name that tells apart processes sharing a certificate. Call before signing."""
+        """Name this process among those that share its certificate. Call before signing."""
         self.node_id = self.node_id.with_instance(instance)
         self.key = member_key(self.node_id)
 
@@ -84,7 +84,7 @@ class Keys:
         """Evict certificates that have not been used recently, except the key IDs in `in_use`."""
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:  # noqa: ARG002
-        """Return whether a certificate in `path` is revoked, or `node_id` is denied its use."""
+        """Return whether a certificate in `path` is revoked, or `node_id` may not use it."""
         return False
 
     def check_stored_signer(self, bundle: Bundle, origin: NodeId) -> RevocationResult:  # noqa: ARG002
@@ -103,8 +103,8 @@ class Keys:
 class CertificateKeys(Keys):
     """The keys of a real node, backed by its current certificate files.
 
-    `signs` is whether the cluster signs messages. `retention_s` is how long messages are retained.
-    Their origins' certificates must stay cached for just as long.
+    `signs` is whether the cluster signs messages. `retention_s` is how long messages are retained,
+    and therefore how long the certificates of their publishers must stay cached.
     """
 
     def __init__(self, quic: QuicConfig, *, signs: bool, retention_s: float) -> None:
@@ -168,15 +168,15 @@ class CertificateKeys(Keys):
         if path:
             result = self._check(path, origin)
         else:
-            # The signer's CA was replaced, but that alone does not invalidate its signatures.
+            # The signer's CA is no longer trusted, but that alone does not invalidate old bundles.
             chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
             result = self._check_retired_chain(chain, origin)
         policy = self._policy
         if result.status is RevocationStatus.REVOKED or policy.may_join(origin):
             return result
-        # A deny rule is final. A missing allow rule is not, because it may be a typo.
-        is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
-        status = RevocationStatus.REVOKED if is_final else RevocationStatus.GOOD
+        # A deny rule counts as revocation. A missing allow rule does not: it may be a typo.
+        is_explicitly_denied = any(rule.concerns(origin, "join", None) for rule in policy.deny)
+        status = RevocationStatus.REVOKED if is_explicitly_denied else RevocationStatus.GOOD
         reason = f"{policy.name} does not allow it to join"
         return RevocationResult(status, reason, is_rejected=True)
 

@@ -1,6 +1,6 @@
 """Penalties for misbehaving peers: counts and logs violations, and disconnects repeat offenders.
 
-Each protocol violation is a strike. A bundle is a signed batch of messages from one origin.
+A strike is one recorded protocol violation. A bundle is a signed batch of messages from one origin.
 """
 
 import logging
@@ -19,7 +19,7 @@ from plumtree_quic.security.verifier import Rejection
 
 logger = logging.getLogger("plumtree_quic")
 
-# Minimum interval between security log entries about malformed bundles, or one throttled peer.
+# Minimum interval between security log entries about malformed bundles or the same throttled peer.
 LOG_INTERVAL_S = 10.0
 
 
@@ -98,12 +98,12 @@ class Penalties:
         self._log_event("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
     def on_delivery_blocked(self, origin: NodeId, reason: str) -> None:
-        """Log that delivery to a subscription is blocked until `origin` is known to be trusted."""
+        """Log that a subscription is blocked until the revocation status of `origin` is known."""
         self._log_event("stored.waiting", {"origin": origin, "reason": reason})
 
     def on_equivocation(self, effect: Equivocated, origin: NodeId | None) -> None:
         """Log the evidence that an origin signed two bundles with the same sequence number."""
-        bundle, earlier = effect.bundle, effect.original
+        bundle, original = effect.bundle, effect.original
         fields: dict[str, object] = {
             "origin": origin or bundle.origin.hex(),
             "epoch": bundle.epoch,
@@ -112,8 +112,8 @@ class Penalties:
             "header": bundle.signed_parts[0].hex(),
             "signature": bundle.signature.hex(),
             # The "held" fields describe the conflicting bundle that this node received first.
-            "held_header": earlier.signed_parts[0].hex() if earlier is not None else "",
-            "held_signature": earlier.signature.hex() if earlier is not None else "",
+            "held_header": original.signed_parts[0].hex() if original is not None else "",
+            "held_signature": original.signature.hex() if original is not None else "",
         }
         is_local = origin == self._keys.node_id
         self._log_event("identity.conflict" if is_local else "origin.equivocated", fields)
@@ -123,5 +123,5 @@ class Penalties:
         self._driver.counters.bundles_malformed += 1
         if now - self._malformed_logged_at >= LOG_INTERVAL_S:
             self._malformed_logged_at = now
-            name = self._driver.core.node_id_of(origin) or origin.hex()
-            self._log_event("bundle.malformed", {"origin": name, "reason": reason})
+            origin_name = self._driver.core.node_id_of(origin) or origin.hex()
+            self._log_event("bundle.malformed", {"origin": origin_name, "reason": reason})

@@ -42,8 +42,8 @@ MAX_STRIKES = 3
 ACCOUNT_TTL_S = 60.0
 
 # Measured at full load with 8 nodes, each link carries 600 bundles, 200 announcements, 60 grafts
-# and 40 state update frames per second. The other limits are estimates: ten times what 1,000 nodes
-# would send under churn.
+# and 40 state update frames per second. The limits for other frames are not measured: they are ten
+# times what 1,000 nodes would send under churn.
 LIMITS: dict[type, tuple[float, float]] = {
     Gossip: (20_000.0, 40_000.0),
     Chunk: (20_000.0, 40_000.0),
@@ -72,9 +72,9 @@ LIMITS: dict[type, tuple[float, float]] = {
     Ping: (1_000.0, 4_000.0),
     Ack: (1_000.0, 4_000.0),
 }
-"""(frames per second, burst). Hello (sent once) and Credit (handled in net/link.py) are exempt."""
+"""(frames per second, burst). Hello (sent once) and Credit (see net/link.py) are exempt."""
 ANNOUNCEMENTS_PER_S = (200_000.0, 1_000_000.0)
-"""Announcements across all IHAVE frames. An estimate: 1,000 origins at 200 messages per second."""
+"""Announcements across all IHAVE frames. Not measured: assumes 1,000 origins at 200 messages/s."""
 BYTES_PER_S = (256.0 * (1 << 20), 1024.0 * (1 << 20))
 """Bytes on each of the gossip, sync, bulk and direct lanes: four times the best rate measured on
 one link (benchmarks/link.py). Frames on other lanes are rare and at most 64 KiB.
@@ -84,14 +84,13 @@ SIGNATURES_PER_S = (2_000.0, 20_000.0)
 (benchmarks/signatures.py), and one peer may use a fifth of that on average.
 """
 MAX_PAUSED_FRAMES = 2 * MAX_WINDOW_BYTES // 4
-"""How many frames a paused peer can send beyond its limit: enough 4-byte frames to fill the largest
-flow-control windows of both a link and its replacement. Only a peer that reconnects to get fresh
-credit can exceed this.
+"""How many frames a paused peer can send beyond its limit: enough 4-byte frames to fill two maximum
+flow-control windows, one on a link and one on its replacement. Only a peer that reconnects to get
+fresh credit can exceed this.
 """
 
 _PAUSABLE_FRAMES = (Direct, Piece)
 _BUNDLES = (Gossip, Chunk, Repair)
-# Frames that carry signatures.
 _SIGNED_FRAMES = frozenset((Gossip, Chunk, Repair, StateUpdates, Records, Ping, Ack, Certificates))
 
 
@@ -114,7 +113,7 @@ class PeerQuota:
     """One peer's token buckets, shared by all its links. Times are monotonic seconds.
 
     Attributes:
-        exceeded: the limit that the peer last exceeded.
+        exceeded_limit: the name of the limit that the peer last exceeded.
         logged_at: when throttling was last written to the security log.
     """
 
@@ -140,25 +139,25 @@ class PeerQuota:
 
     def charge(self, message: Frame, now: float) -> QuotaAction:
         """Charge one frame to the quota, and return the action to take."""
-        kind = type(message)
-        bucket = self._buckets.get(kind)
+        frame_type = type(message)
+        bucket = self._buckets.get(frame_type)
         if bucket is None:
-            limit = LIMITS.get(kind)
+            limit = LIMITS.get(frame_type)
             if limit is None:
                 return QuotaAction.ACCEPT
-            bucket = self._buckets[kind] = TokenBucket(*limit)
+            bucket = self._buckets[frame_type] = TokenBucket(*limit)
         if isinstance(message, _PAUSABLE_FRAMES):
             return self._charge_direct(message, bucket, now)
         if not bucket.take(now):
-            return self._escalate(f"{kind.__name__} frames", now)
+            return self._escalate(f"{frame_type.__name__} frames", now)
         if isinstance(message, _BUNDLES):
-            lane = LANE_OF[kind]
+            lane = LANE_OF[frame_type]
             byte_bucket = self._bytes[lane]
             byte_bucket.refill(now)
             if byte_bucket.level <= 0:
                 return self._escalate(f"bytes on {lane.name.lower()}", now)
             byte_bucket.level -= len(message.bundle.raw)
-        if kind in _SIGNED_FRAMES:
+        if frame_type in _SIGNED_FRAMES:
             if self._has_signature_debt:
                 self._signatures.refill(now)
                 if self._signatures.level <= 0:
@@ -209,7 +208,7 @@ class PeerQuota:
 
 
 Offender = NodeId | bytes
-"""Whom strikes and bans apply to: the node ID, or the key ID if the peer has an instance name."""
+"""The subject of strikes and bans: a node ID, or the certificate's key ID for a named instance."""
 
 
 @attrs.define
@@ -231,7 +230,7 @@ class _Account:
 
 
 class PeerAccounts:
-    """The accounts of connected and recently connected peers. Times are monotonic seconds.
+    """The quotas and bans of connected and recently connected peers. Times are monotonic seconds.
 
     A process chooses its own instance name, so strikes and bans apply to its certificate. If
     several processes share a certificate, a ban blocks new links from all of them. The handshake
@@ -288,11 +287,11 @@ class PeerAccounts:
     def may_connect(self, peer: NodeId, key_id: bytes, now: float) -> bool:
         """Return whether a process with this certificate may connect.
 
-        `peer` is its node ID, or only its certificate identity while the instance is still unknown.
+        `peer` is the node ID, or only the certificate's identity if the instance is not yet known.
         """
         account = self._accounts.get(peer) if peer.instance else None
         if account is not None and account.idle_since is None:
-            # Banning another process with the same certificate does not close existing links.
+            # A connected instance is unaffected if another one with its certificate is banned.
             return not account.is_banned
         records = self._records
         return not records or not any(
@@ -306,7 +305,7 @@ class PeerAccounts:
             since = account.idle_since
             if since is not None and since + ACCOUNT_TTL_S <= now:
                 del self._accounts[peer]
-        present = {account.offender for account in self._accounts.values()}
+        offenders_with_accounts = {account.offender for account in self._accounts.values()}
         for offender, record in tuple(self._records.items()):
-            if offender not in present and record.banned_until <= now:
+            if offender not in offenders_with_accounts and record.banned_until <= now:
                 del self._records[offender]

@@ -36,7 +36,7 @@ class MessageSigner:
 
     Args:
         epoch: the node's start time in milliseconds; see MessageId.
-        recovered: the stored state, which identifies the last message of the previous run.
+        recovered: the state loaded from the store, with the last message sent before a restart.
 
     Attributes:
         address: the advertised host:port, set once the socket is bound.
@@ -54,15 +54,15 @@ class MessageSigner:
 
     @property
     def run_id(self) -> tuple[int, tuple[str, ...]]:
-        """The epoch and address, which distinguish this run of the node from others."""
+        """The epoch and address, which distinguish this run (process lifetime) from others."""
         return self.epoch, (self.address,)
 
     def is_superseded_by(self, record: Record) -> bool:
-        """Whether a peer's record of this node comes from another run and supersedes this one.
+        """Whether a peer's record of this node comes from another run that supersedes this run.
 
-        A record with the same epoch is normally this run's own: the peer received it during a
-        handshake that completed only on the peer's side. If its address differs, it belongs to
-        another process that started in the same millisecond.
+        A record with the same epoch normally comes from this run: the peer received it during a
+        handshake that completed only on the peer's side. If the address differs, however, the
+        record belongs to another process that started in the same millisecond.
         """
         if record.epoch == self.epoch:
             return record.addresses != (self.address,)
@@ -89,7 +89,7 @@ class MessageSigner:
     def build_record(self, incarnation: int) -> Record:
         """Build the node's membership record.
 
-        The application data is omitted if a longer certificate chain leaves no space for it.
+        The application data is omitted if the certificate chain has grown and it no longer fits.
         """
         try:
             return self.build_record_with(self.app_data, incarnation)
@@ -143,9 +143,9 @@ class MessageSigner:
         )
 
     def _last_message_before_epoch(self) -> Range | None:
-        """Return the last (epoch, seq) of a previous run. A later epoch means a wrong clock."""
-        earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
-        return Recovered(earlier).last_of(self._keys.key)
+        """Return the last (epoch, seq) of an earlier epoch. Later ones came from a wrong clock."""
+        older_streams = tuple(item for item in self._recovered.streams if item.key[1] < self.epoch)
+        return Recovered(older_streams).last_of(self._keys.key)
 
     def build_bundle(
         self,
