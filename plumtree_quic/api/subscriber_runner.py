@@ -32,13 +32,13 @@ from plumtree_quic.observe.callback_health import CallbackMonitor
 
 logger = logging.getLogger("plumtree_quic")
 
-# Messages are handed to the thread in batches, because one thread switch takes as long as many
-# calls to a fast subscriber.
+# Messages are handed to the thread in batches, because switching threads costs as much as calling a
+# fast subscriber many times.
 MAX_BATCH = 256
 
 
 class SubscriberRunner(ABC):
-    """Passes the items in `batch` to a subscriber. Raises ConfigError for invalid functions.
+    """Passes `batch` to the subscriber, `function`. Raises ConfigError for an invalid callback.
 
     Attributes:
         label: names the subscriber in log messages.
@@ -46,10 +46,10 @@ class SubscriberRunner(ABC):
             `function` is an `async def`.
         health: tracks recent errors and slow calls.
         lock: held while `function` or `on_gap` runs.
-        gap_pending: set while a call to `on_gap` is due.
+        gap_pending: set from when a gap is detected until `on_gap` is called.
         batch: the items to process. Anything but a `Message` marks a gap.
-        context: the context of the call in progress.
-        is_stopped: whether new calls are blocked. Also read from `thread`.
+        context: the `contextvars` context of the call in progress.
+        is_stopped: once true, no new call starts. Also read from `thread`.
     """
 
     def __init__(self, label: str, function: SubscriberFunction, on_gap: OnGap | None) -> None:
@@ -71,12 +71,12 @@ class SubscriberRunner(ABC):
         """Hook for subclasses, called when the subscriber or `on_gap` raises."""
 
     async def dispatch(self, context: Context) -> None:
-        """Process the next item (several if threaded). Each call runs in a copy of `context`."""
-        first = self.batch[0]
-        if not isinstance(first, Message):
+        """Process the next item (several in a thread), each in a copy of `context`."""
+        next_item = self.batch[0]
+        if not isinstance(next_item, Message):
             self.batch.popleft()
             self.gap_pending.set()
-        if not isinstance(first, Message) or self.gap_pending.is_set():
+        if not isinstance(next_item, Message) or self.gap_pending.is_set():
             await self.call_on_gap(context)
             return
         async with self.lock:
@@ -85,13 +85,13 @@ class SubscriberRunner(ABC):
             if self.thread is None:
                 self.batch.popleft()
                 self.health.started_at = time.monotonic()
-                outcome, last = self._call(context, self.function, first), first
+                outcome, last_message = self._call(context, self.function, next_item), next_item
             else:
                 loop = asyncio.get_running_loop()
-                outcome, last = await loop.run_in_executor(
-                    self.thread, self._process_batch, context, first, loop
+                outcome, last_message = await loop.run_in_executor(
+                    self.thread, self._process_batch, context, next_item, loop
                 )
-            await self._finish_call(outcome, last.topic)
+            await self._finish_call(outcome, last_message.topic)
 
     async def call_on_gap(self, context: Context) -> None:
         """Call `on_gap` if a gap is pending."""
@@ -115,7 +115,7 @@ class SubscriberRunner(ABC):
     def _call(
         self, context: Context, function: Callable[..., object], *args: object
     ) -> CallOutcome:
-        """Call `function`. If it returns an awaitable, keep `self.context` set for awaiting it."""
+        """Call `function` and return (result, error). `self.context` stays set for an awaitable."""
         self.context = isolate(context)
         outcome = call(self.context, function, *args)
         if not is_awaitable(outcome[0]):
@@ -127,7 +127,7 @@ class SubscriberRunner(ABC):
     ) -> tuple[CallOutcome, Message]:
         """Process the batch in `thread`, and return the last outcome and its message.
 
-        Stops early at a gap, or at an outcome that the event loop must handle.
+        Stops early at a gap, an error or an awaitable result, which the event loop must handle.
         """
         outcome: CallOutcome = (None, None)
         while (

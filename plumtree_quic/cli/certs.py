@@ -46,7 +46,7 @@ from plumtree_quic.security.identity import (
 from plumtree_quic.security.policy import spki_sha256_of
 from plumtree_quic.security.revocation import Revocation
 
-_STEP_REVOKED = 11  # step number in security.identity.CHECKS
+_STEP_REVOKED = 11  # the revocation check's number in security.identity.CHECKS
 
 # Options that `certs` and `certs revoke` share.
 _out_option = partial(
@@ -74,9 +74,9 @@ class _CertsCommand(click.Command):
 
 
 @click.command(cls=_CertsCommand, no_args_is_help=True)
-@_out_option(help="Output directory. A CA is created there unless one exists.")
+@_out_option(help="Output directory. If it contains no CA, one is created.")
 @click.option("--trust-domain", metavar="D", help="Trust domain for a new CA. Default: dev.")
-@_days_option(default=LEAF_DAYS, help="Validity period of the certificates.")
+@_days_option(default=LEAF_DAYS, help="How many days the certificates are valid.")
 @click.option(
     "--key-type",
     type=click.Choice(KEY_TYPES),
@@ -96,8 +96,8 @@ def certs(
 ) -> None:
     """Issue development certificates: DIR/NAME.crt and DIR/NAME.key for each NAME.
 
-    The resulting node ID is spiffe://D/node/NAME. Anyone with DIR/ca.key can impersonate any node,
-    so use these certificates only for development.
+    The resulting node ID is spiffe://D/node/NAME, where D is the trust domain. Anyone with
+    DIR/ca.key can impersonate any node, so use these certificates only for development.
 
     Existing certificates are kept while they are still usable, even if --days or --key-type has
     changed.
@@ -114,26 +114,26 @@ def certs(
             raise ConfigError(f"name {name!r} is given twice")
     ca = DevCa.open_or_create(out, trust_domain=trust_domain)
     # Check every name before writing any file, so that an error leaves no partial result.
-    reusable = {name: None if force else ca.issued(name) for name in names}
+    existing_certs = {name: None if force else ca.issued(name) for name in names}
     for name in names:
-        issued = reusable[name] or ca.issue(name, key_type=key_type, days=days, force=force)
+        issued = existing_certs[name] or ca.issue(name, key_type=key_type, days=days, force=force)
         click.echo(
             f"{issued.cert_path}  {issued.key_path}  {issued.node_id}  "
-            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if reusable[name] else ''}"
+            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if existing_certs[name] else ''}"
         )
     click.echo(f"CA: {ca.directory / 'ca.crt'} (trust domain {ca.trust_domain})")
 
 
 @click.command(no_args_is_help=True)
 @_out_option(help="CA directory.")
-@_days_option(default=CRL_DAYS, help="Validity period of the CRL.")
+@_days_option(default=CRL_DAYS, help="How many days the CRL is valid.")
 @click.argument("names", metavar="[NAME...]", nargs=-1)
 def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
 
     Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
-    nodes, reject their connections and ignore anything they have signed. Entries are never removed.
-    Revoke DIR/NAME.crt before you overwrite it by reissuing NAME with --force.
+    nodes and reject their connections and signatures. Entries are never removed. To replace a
+    certificate, revoke it first: reissuing NAME with --force overwrites DIR/NAME.crt.
 
     The CRL expires after --days. To renew it, or to create an empty one, pass --out without any
     names. Requires the CA key, DIR/ca.key.
@@ -165,12 +165,12 @@ def inspect(
 
     Exits with 1 if a node would reject any of them.
     """
-    rejected = 0
+    rejected_count = 0
     for index, file in enumerate(files):
         if index:
             click.echo()
-        rejected += not _inspect(Path(file), ca_file, crl, trust_domain)
-    return 1 if rejected else 0
+        rejected_count += not _inspect(Path(file), ca_file, crl, trust_domain)
+    return 1 if rejected_count else 0
 
 
 def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str | None) -> bool:
@@ -192,7 +192,7 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
         return True
     ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
     if ca_file is None and not ca_path.exists():
-        # Without a CA we can still check everything else, such as expiry.
+        # Without a CA we cannot verify the issuer, but can check the rest, such as expiry.
         if not _validate(path, leaf, chain, None, None, trust_domain):
             return False
         _print_field("check", f"incomplete: {ca_path} not found; specify the CA with --ca FILE")
@@ -215,7 +215,7 @@ def _validate(
 ) -> bool:
     """Return whether a node would accept the certificate, and print the reason if not.
 
-    The chain is not verified if `ca_path` is None.
+    If `ca_path` is None, the issuer is not verified.
     """
     anchors = [leaf]
     if ca_path is not None:
@@ -287,20 +287,20 @@ def _format_validity(cert: x509.Certificate) -> str:
 
 
 def _key_usages(cert: x509.Certificate) -> list[str]:
-    names = {
+    purpose_names = {
         ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",
         ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
     }
     purposes = extension_of(cert, x509.ExtendedKeyUsage)
-    usages = [names.get(oid, oid.dotted_string) for oid in purposes or ()]
+    usages = [purpose_names.get(oid, oid.dotted_string) for oid in purposes or ()]
     if (key_usage := extension_of(cert, x509.KeyUsage)) is not None:
-        bits = {
+        usage_bits = {
             "digitalSignature": key_usage.digital_signature,
             "keyEncipherment": key_usage.key_encipherment,
             "keyCertSign": key_usage.key_cert_sign,
             "cRLSign": key_usage.crl_sign,
         }
-        usages += [name for name, is_set in bits.items() if is_set]
+        usages += [name for name, is_set in usage_bits.items() if is_set]
     return usages
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from plumtree_quic.cli.preflight import Finding
 
 _LABELS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
-# The column where a finding's message starts, after the result and the check name.
+# The column at which a check's message starts, after its result and name.
 _MESSAGE_COLUMN = 22
 
 
@@ -49,11 +49,11 @@ def show(as_json: bool, **flags: Any) -> None:
         return
     lines = [(setting, _toml_line(setting)) for setting in settings]
     width = min(44, max(len(line) for _, line in lines))
-    table = ""
+    current_table = ""
     for setting, line in lines:
-        if setting.table != table:
-            click.echo(f"\n[{setting.table}]" if table else f"[{setting.table}]")
-            table = setting.table
+        if setting.table != current_table:
+            click.echo(f"\n[{setting.table}]" if current_table else f"[{setting.table}]")
+            current_table = setting.table
         click.echo(f"{line:<{width}}  # {_escape(setting.place)}")
 
 
@@ -81,7 +81,7 @@ def _toml_value(value: object) -> str:
 
 
 def _escape(text: str) -> str:
-    """Apply TOML escapes to control characters and characters that stdout cannot encode."""
+    """TOML-escape control characters, and any characters that stdout cannot encode."""
     is_utf = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
     return "".join(
         char if char.isprintable() and (is_utf or char.isascii()) else f"\\U{ord(char):08x}"
@@ -99,7 +99,7 @@ def _without_logging(findings: "Iterator[Finding]") -> "Iterator[Finding]":
 
 
 def _wrap(text: str) -> str:
-    """Wrap and indent `text` on a terminal. Otherwise keep it on one line, for `grep`."""
+    """Wrap and indent `text` if stdout is a terminal; otherwise keep one line, for `grep`."""
     if not sys.stdout.isatty():
         return text
     width = max(shutil.get_terminal_size().columns - _MESSAGE_COLUMN, 20)

@@ -1,8 +1,8 @@
 """`plumtree-quic connect`: performs one handshake with a node and reports on each step.
 
 The steps are defined in security/identity.py. After the TLS handshake, nodes exchange Hello frames
-with their cluster name and wire version. This command never joins the cluster: it closes the link
-as soon as the peer's Hello arrives, without sending its own.
+with their cluster name and wire protocol version. This command never joins the cluster: it closes
+the link as soon as the peer's Hello arrives, without sending a Hello itself.
 """
 
 import contextlib
@@ -209,15 +209,15 @@ def dial(
     """Perform a handshake up to the peer's Hello, then close. Call `self_test` first.
 
     Args:
-        is_instance: whether this node has an instance name, in which case another process may
-            legitimately share its identity.
-        is_signing: whether our cluster signs messages. A peer rejects us if its setting differs.
+        is_instance: whether this node has the `instance` setting, which lets several processes
+            share one certificate and identity.
+        is_signing: whether we sign messages. The peer rejects us unless it does the same.
     """
     features = 0 if is_signing else Feature.UNSIGNED
     handshake = partial(_dial, address, family, credentials, expected_id, timeout_s, features)
     attempt = handshake(allow_own_identity=True)
     if attempt.is_established and attempt.link.peer == credentials.node_id and not is_instance:
-        # Without an instance name, no other process may have our identity. Redial with that rule
+        # Without `instance`, no other process may have our identity. Redial with that rule
         # enforced, so that the report shows the conflict at the right step.
         return handshake(allow_own_identity=False)
     return attempt
@@ -248,7 +248,7 @@ def _dial(
         features=features,
         allow_own_identity=allow_own_identity,
     )
-    response, error, is_up = DialResponse.NO_RESPONSE, "", False
+    response, error, is_established = DialResponse.NO_RESPONSE, "", False
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
         link = endpoint.dial(address, expected_id, started_at)
@@ -258,16 +258,16 @@ def _dial(
         except OSError as failure:
             reason = failure.strerror or str(failure)
             return DialAttempt(address, link, False, reason, DialResponse.UNREACHABLE, 0.0)
-        done = False
-        while not done:
+        is_finished = False
+        while not is_finished:
             now = time.monotonic()
             endpoint.advance(now)
             for event in endpoint.poll():
                 if isinstance(event, LinkUp):
-                    is_up = done = True
+                    is_established = is_finished = True
                 elif isinstance(event, DialFailed):
-                    error, done = str(event.error), True
-            if done:
+                    error, is_finished = str(event.error), True
+            if is_finished:
                 break
             try:
                 # Send only after handling events, so that we never reply to the peer's Hello.
@@ -277,7 +277,7 @@ def _dial(
                 select.select([sock], [], [], wait_s)
                 response = _receive(sock, endpoint, address, response)
             except ConnectionRefusedError:
-                # ICMP errors can be forged, so ignore them once we have had a response.
+                # ICMP errors can be forged, so ignore them once the peer has responded.
                 if response is DialResponse.NO_RESPONSE:
                     elapsed_s = time.monotonic() - started_at
                     return DialAttempt(
@@ -291,7 +291,7 @@ def _dial(
         link.close(CloseCode.GOING_AWAY, "connect", now)
         with contextlib.suppress(OSError):
             _send(sock, endpoint.transmit(now))
-    return DialAttempt(address, link, is_up, error, response, now - started_at)
+    return DialAttempt(address, link, is_established, error, response, now - started_at)
 
 
 def _receive(
@@ -311,7 +311,7 @@ def _receive(
 
 
 def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
-    """Send datagrams. Raises OSError if the kernel reports an ICMP error for an earlier one."""
+    """Send datagrams. Raises OSError if an earlier datagram caused an ICMP error."""
     for data, _ in datagrams:
         try:
             sock.send(data)
@@ -381,22 +381,22 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
     link = attempt.link
     address = join_address(*attempt.address)
     click.echo(f"{address} responded")
-    results = {result.step: result for result in link.engine.report}
+    results_by_step = {result.step: result for result in link.engine.report}
     failure = link.engine.failure
     for check in CHECKS:
-        result = results.get(check.step)
-        remark = f" ({result.reason})" if result is not None and result.reason else ""
+        result = results_by_step.get(check.step)
+        reason_suffix = f" ({result.reason})" if result is not None and result.reason else ""
         if result is None and failure is not None and check.step < failure.step:
-            # Steps run in order, so a step before the failed one has passed. This case arises
-            # because the first step records its result only if the handshake completes.
+            # The first step records its result only if the whole handshake completes. Steps run in
+            # order, so any step before the failed one must have passed.
             click.echo(f"pass  {check.step:>2}  {check.name}")
         elif result is None:
             click.echo(f"----  {check.step:>2}  {check.name}: not reached")
         elif result.passed:
-            click.echo(f"pass  {check.step:>2}  {check.name}{remark}")
+            click.echo(f"pass  {check.step:>2}  {check.name}{reason_suffix}")
         else:
             assert failure is not None
-            click.echo(f"FAIL  {check.step:>2}  {check.name}{remark}")
+            click.echo(f"FAIL  {check.step:>2}  {check.name}{reason_suffix}")
             alert_name = f" ({_ALERTS[failure.alert][0]})" if failure.alert in _ALERTS else ""
             click.echo(f"          sent TLS alert {failure.alert}{alert_name}")
             click.echo(f"          {_explain_failure(attempt, failure, credentials, ca_name)}")

@@ -1,7 +1,7 @@
 """`publish`, `subscribe`, `describe`, `reload`, `drain`, `leave` and `wait`.
 
 These commands act on a running node by sending JSON requests to the control socket in its state
-directory (admin/control_server.py). The read-only views are in status.py and top.py.
+directory (admin/control_server.py). The read-only commands are in status.py and top.py.
 """
 
 import base64
@@ -122,12 +122,12 @@ def publish(
     "--count", type=click.IntRange(min=1), help="Exit after this many messages. Default: no limit."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per message.")
-@click.option("--fifo", is_flag=True, help="Preserve each sender's order and report gaps.")
+@click.option("--fifo", is_flag=True, help="Print in each publisher's order and report gaps.")
 @click.option(
     "--since",
     "max_age",
     metavar="DURATION",
-    help="Also print stored messages up to this age (30s, 10m, 2h), or 'all'.",
+    help="Also replay stored messages up to this age (e.g. 30s, 10m, 2h), or 'all' for any age.",
 )
 @click.option("--own", is_flag=True, help="Include messages from this node and its local clients.")
 def subscribe(
@@ -143,23 +143,23 @@ def subscribe(
 
     With --count, exits with 1 if the node stops before that many messages have arrived.
     """
-    received = 0
+    received_count = 0
     order = "fifo" if fifo else "unordered"
     since_time = None
     if max_age is not None:
         since_time = 0.0 if max_age == "all" else max(0.0, time.time() - parse_duration(max_age))
     for warning in lint_subscription(topics):
         click.echo(f"warning: {warning}", err=True)
-    # Older nodes do not accept a list of topics.
+    # Send a list only for several topics, because older nodes accept just a single topic.
     topic_filter = topics if len(topics) > 1 else next(iter(topics), None)
     for message in stream(socket_path(state_dir), topic_filter, order, since_time, own):
         gap = message.get("gap")
-        received += gap is None
+        received_count += gap is None
         if as_json:
             click.echo(json.dumps(message))
         elif gap is not None:
             sequence_range = f"{gap['first']} to {gap['last']}"
-            publisher = f"{gap['origin']}/{gap['epoch']}"  # its node ID and start time
+            publisher = f"{gap['origin']}/{gap['epoch']}"  # node ID and process start time
             click.echo(
                 f"gap: messages {sequence_range} from {publisher} did not arrive in time", err=True
             )
@@ -167,10 +167,10 @@ def subscribe(
             text = escape_payload(base64.b64decode(message["payload"]))
             topic = f"[{message['topic']}] " if message.get("topic") else ""
             click.echo(f"{message['id']} {topic}{text}")
-        if count is not None and received >= count:
+        if count is not None and received_count >= count:
             return
     if count is not None:
-        raise LinkError(f"the node stopped after {received} of {count} messages")
+        raise LinkError(f"the node stopped after {received_count} of {count} messages")
     click.echo("the node stopped", err=True)
 
 
@@ -197,8 +197,8 @@ def reload(state_dir: str, as_json: bool) -> None:
     """Reload a node's certificate, key, CA and revocation lists.
 
     The node already checks these files once per second; this command reloads them now and reports
-    the result. If they are invalid, the node keeps the previous ones and the command prints the
-    reason and exits with 1.
+    the result. If the new files are invalid, the node keeps its current credentials, and the
+    command prints the reason and exits with 1.
 
     The output includes abbreviated SHA-256 fingerprints of the certificate and CAs in use. Compare
     them with the output of `plumtree-quic certs inspect`.
@@ -223,11 +223,11 @@ def reload(state_dir: str, as_json: bool) -> None:
 @state_dir_option
 @json_option
 def drain(state_dir: str, as_json: bool) -> None:
-    """Stop accepting broadcasts and flush the pending ones. The node remains a member.
+    """Stop accepting new broadcasts and flush pending ones, without leaving the cluster.
 
     Returns once the node's peers have all of its messages. Exits with 1 if that takes more than
-    half of shutdown_timeout, or if the node never joined and the messages reached no one. Draining
-    cannot be undone: restart the node to broadcast again.
+    half of shutdown_timeout, or if the messages reached no one because the node never joined.
+    Draining cannot be undone: restart the node to broadcast again.
     """
     timeout_s = RESPONSE_TIMEOUT_S + DRAIN_TIMEOUT_S
     response = send_request(socket_path(state_dir), {"op": "drain"}, timeout_s=timeout_s)
@@ -268,20 +268,20 @@ def leave(state_dir: str, as_json: bool) -> None:
 )
 @json_option
 def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
-    """Wait until a node is healthy, ready or converged, or sees N other live members.
+    """Wait until a node is healthy, ready or converged, or sees N other live members (peers=N).
 
     "ready" means that /readyz reports success, so other services can use the node.
 
     "converged" means that the node has joined its cluster (if it has seeds or remembers members
-    from a previous run) and is not cut off from half or more of the members. In addition, all its
-    links are up, it suspects no member of having failed, its member list is in sync with its
+    from before a restart) and is not partitioned from half or more of the members. In addition, all
+    its links are up, it suspects no member of having failed, its member list matches those of its
     neighbors, and it is not fetching missed messages.
 
     The node does not have to be running yet. On timeout, the command prints the unmet conditions
     and exits with 1. It fails immediately if the node's process is suspended.
     """
     check_condition(condition)
-    path, started_at = socket_path(state_dir), time.monotonic()
+    socket_file, started_at = socket_path(state_dir), time.monotonic()
     deadline, has_warned = started_at + parse_duration(timeout), False
     # In the request and the JSON output, "wanted" is the condition and "lacks" lists the reasons
     # why it does not hold yet.
@@ -289,31 +289,30 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     while True:
         is_suspended = False
         try:
-            # Cap the timeout, so that an unresponsive node cannot keep us waiting past the
-            # deadline.
+            # Do not let an unresponsive node keep us waiting past the deadline.
             timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
-            unmet = send_request(path, request, timeout_s=timeout_s)["lacks"]
+            unmet_reasons = send_request(socket_file, request, timeout_s=timeout_s)["lacks"]
         except NodeUnresponsive as error:
-            unmet, is_suspended = [str(error)], error.is_suspended
+            unmet_reasons, is_suspended = [str(error)], error.is_suspended
             if not is_suspended and not has_warned:
                 click.echo(f"still waiting: {error}", err=True)
                 has_warned = True
         except LinkError as error:
-            unmet = [str(error)]
+            unmet_reasons = [str(error)]
         except PlumtreeError as error:
             raise click.UsageError(str(error))
-        if not unmet or is_suspended or time.monotonic() >= deadline:
+        if not unmet_reasons or is_suspended or time.monotonic() >= deadline:
             break
         time.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
     waited_s = time.monotonic() - started_at
     if as_json:
-        result = {"wanted": condition, "reached": not unmet, "waited_s": round(waited_s, 3)}
-        click.echo(json.dumps({**result, "lacks": unmet}))
-    elif not unmet:
+        result = {"wanted": condition, "reached": not unmet_reasons, "waited_s": round(waited_s, 3)}
+        click.echo(json.dumps({**result, "lacks": unmet_reasons}))
+    elif not unmet_reasons:
         click.echo(condition)
-    if unmet:
+    if unmet_reasons:
         waited_text = f"{waited_s:.0f}s" if is_suspended else timeout
-        raise PlumtreeError(f"not {condition} after {waited_text}: {'; '.join(unmet)}")
+        raise PlumtreeError(f"not {condition} after {waited_text}: {'; '.join(unmet_reasons)}")
 
 
 def escape_payload(payload: bytes) -> str:

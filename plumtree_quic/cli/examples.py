@@ -72,7 +72,7 @@ plumtree-quic tree --state-dir state""",
 plumtree-quic wait converged --timeout 60s
 plumtree-quic wait peers=2""",
 }
-"""Examples by command path. Those without --state-dir assume that PLUMTREE_STATE_DIR is set."""
+"""Examples by command name. Some omit --state-dir and assume that PLUMTREE_STATE_DIR is set."""
 
 
 def add_examples(command: click.Command, command_path: str) -> None:

@@ -21,7 +21,7 @@ from plumtree_quic.errors import ConfigError, quote
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-# The flag for each node setting that has one, by setting name.
+# Maps setting names to command-line flags. Not every node setting has a flag.
 _FLAGS = {field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_name(field))}
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
@@ -35,7 +35,7 @@ def file_path(text: str) -> str:
         raise click.BadParameter(str(error))
 
 
-def duration_between(low: float, high: float) -> Callable[[object], float]:
+def duration_between(min_s: float, max_s: float) -> Callable[[object], float]:
     """Return a parameter type for durations such as 5, 500ms or 2m. The bounds are in seconds."""
 
     def duration(text: object) -> float:
@@ -43,8 +43,8 @@ def duration_between(low: float, high: float) -> Callable[[object], float]:
             value = parse_duration(str(text))
         except ConfigError as error:
             raise click.BadParameter(str(error))
-        if not low <= value <= high:
-            raise click.BadParameter(f"{text} is not in the range {low:g} to {high:g} s")
+        if not min_s <= value <= max_s:
+            raise click.BadParameter(f"{text} is not in the range {min_s:g} to {max_s:g} s")
         return value
 
     return duration
@@ -82,7 +82,7 @@ def settings_options(command: _Command, without: Collection[str] = ()) -> _Comma
         click.option(
             "--preset",
             type=click.Choice(PRESETS),
-            help="Protocol settings tuned for a type of network. Default: default.",
+            help="Protocol settings tuned for a type of network. If omitted, 'default' is used.",
         ),
         click.option(
             "--set",
@@ -112,13 +112,13 @@ def read_settings(flags: dict[str, Any]) -> Settings:
             arguments[name] = RawValue(flags[name], f"--{name}")
     for assignment in flags["fields"]:
         name, separator, value = assignment.partition("=")
-        # Do not echo the value before the name is validated: it could be a password.
+        # Keep the value out of errors until the name is validated: it could be a password.
         if not separator:
             raise ConfigError("--set: expected FIELD=VALUE, e.g. ihave_interval=50ms")
-        path = name.strip().lower().replace("__", ".")
-        if path not in PROTOCOL_PATHS and path != "preset":
+        field_path = name.strip().lower().replace("__", ".")
+        if field_path not in PROTOCOL_PATHS and field_path != "preset":
             protocol_names = {key: key for key in PROTOCOL_PATHS}
-            raise unknown_name_error("--set: unknown field", path, _FLAGS | protocol_names)
+            raise unknown_name_error("--set: unknown field", field_path, _FLAGS | protocol_names)
         source = f"--set {quote(assignment)}"
-        arguments[path] = RawValue(value, source, f"{source}: {path}")
+        arguments[field_path] = RawValue(value, source, f"{source}: {field_path}")
     return Settings.read(arguments=arguments)

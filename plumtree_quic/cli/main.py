@@ -45,7 +45,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "sim": ("plumtree_quic.cli.sim:sim", "Simulate thousands of nodes in virtual time."),
 }
-"""Each command's ``module:attribute`` and summary, so that ``--help`` needs no imports."""
+"""Each command's ``module:attribute`` and summary, so that ``--help`` need not import them."""
 
 SECTIONS = {
     "Run": ("node", "publish", "subscribe", "request"),
@@ -122,8 +122,8 @@ def run(arguments: Sequence[str]) -> int:
         error.show()
         return 2
     except click.ClickException as error:
-        # Do not echo extra arguments, which may be secrets. For example, TOKEN is an extra argument
-        # in `--header authorization=Bearer TOKEN`.
+        # Do not echo unexpected arguments, which may be secrets. For example, without quotes, TOKEN
+        # becomes a separate argument in `--header authorization=Bearer TOKEN`.
         message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
         _print_error(message.rstrip(".") + _help_hint(error))
         return error.exit_code
@@ -139,8 +139,8 @@ def run(arguments: Sequence[str]) -> int:
     except PlumtreeError as error:
         _print_error(str(error))
         if isinstance(error, IdentityConflict):
-            # This code tells a supervisor not to restart: the two processes would keep evicting
-            # each other.
+            # Exit code 3 tells a supervisor not to restart us: two processes with one identity
+            # would keep evicting each other from the cluster.
             return 3
         is_usage_error = isinstance(error, ConfigError) and not isinstance(error, CredentialsError)
         return 2 if is_usage_error else 1
@@ -149,8 +149,8 @@ def run(arguments: Sequence[str]) -> int:
 
 def _print_error(text: str) -> None:
     """Print an error on one line, with secrets redacted and control characters escaped."""
-    safe = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in redact(text))
-    click.echo(f"error: {safe}", err=True)
+    safe_text = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in redact(text))
+    click.echo(f"error: {safe_text}", err=True)
 
 
 def _help_hint(error: click.ClickException) -> str:

@@ -8,12 +8,12 @@ from plumtree_quic.ids import NodeId
 
 
 def matches_name(node_id: str, name: str) -> bool:
-    """Return whether `name` equals `node_id` or is a suffix that follows a "/" or "#"."""
+    """Return whether `name` is all of `node_id`, or everything after a "/" or "#" in it."""
     return node_id == name or (name != "" and node_id.endswith((f"/{name}", f"#{name}")))
 
 
 def find_member(path: Path, name: str) -> str:
-    """Resolve `name` to a node ID, using the members known to the node whose socket is at `path`.
+    """Resolve `name` to a member's node ID by asking the node whose control socket is at `path`.
 
     Raises:
         ConfigError: the name is unknown or ambiguous.
@@ -23,8 +23,8 @@ def find_member(path: Path, name: str) -> str:
     response = send_request(path, {"op": "members"})
     members = [NodeId(member["node_id"]) for member in response["members"]]
     matches = [member for member in members if matches_name(member, name)]
-    # If nothing matches, ignore the "#instance" suffix. This is unambiguous if the identity has
-    # only one instance.
+    # If nothing matches, compare again without the "#instance" suffix that distinguishes processes
+    # that share a certificate.
     matches = matches or [member for member in members if matches_name(member.identity, name)]
     if len(matches) == 1:
         return str(matches[0])

@@ -37,20 +37,19 @@ if TYPE_CHECKING:
 
     from plumtree_quic.admin.http import HttpServer
 
-# Logger for this command's own messages.
 _logger = logging.getLogger("plumtree_quic.cli.node")
 _LISTENING_EVENT = "node.listens"
 
-# Timeouts of successive join attempts; the last one repeats. A dial fails after 5 s, so the first
-# attempt lasts long enough to report why. The last timeout equals the maximum backoff between dials
-# to a seed.
+# Timeouts of successive join attempts. The first outlasts the 5 s dial timeout, so that it can
+# report why the dial failed. The last is used for all further attempts, and equals the maximum
+# backoff between dials to a seed.
 _JOIN_TIMEOUTS_S = (6.0, 30.0, 300.0)
 
 
 class _StdioOptions(NamedTuple):
     print_messages: bool
     read_stdin: bool
-    topic: str  # for the lines read from stdin
+    topic: str  # the topic on which stdin lines are broadcast
 
 
 @click.command()
@@ -87,7 +86,7 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
     try:
         _serve(settings, _StdioOptions(print_messages, read_stdin or sys.stdin.isatty(), topic))
     except (PlumtreeError, OSError) as error:
-        # Report usage errors like any other command does. Runtime errors go to the log.
+        # Re-raise usage errors, so that they are printed as for any other command. Log the rest.
         is_usage_error = isinstance(error, ConfigError) and exit_status(error) == MISCONFIGURED
         is_text_log = settings.node.log_format != "json"
         if (is_usage_error and is_text_log) or isinstance(error, BrokenPipeError):
@@ -113,14 +112,14 @@ def _serve(settings: Settings, stdio: _StdioOptions) -> None:
 
 
 def _report_failure(error: Exception) -> int:
-    # The node has already logged an identity conflict.
+    # Skip an identity conflict, which the node itself has already logged.
     if not isinstance(error, IdentityConflict):
         _log(str(error), logging.ERROR, event="node.failed")
     return exit_status(error)
 
 
 class _TextFormatter(LogLines):
-    """Text log format that leaves the "listens on" line undecorated, because scripts parse it."""
+    """Text log format. The "listens on" line gets no prefix, because scripts parse it."""
 
     def format(self, record: logging.LogRecord) -> str:
         if getattr(record, "event", "") == _LISTENING_EVENT:
@@ -139,7 +138,7 @@ def _configure_logging(log_format: str, verbose: bool) -> None:
         logger.handlers, logger.propagate = [handler], False
         logger.setLevel(logging.INFO)
     log_uncaught()
-    # Silence aioquic's logger: the self-test triggers errors that would look like real failures.
+    # Quiet aioquic's logger: our startup self-test provokes errors that would look real.
     logging.getLogger("quic").setLevel(logging.ERROR)
 
 
@@ -204,15 +203,15 @@ async def _run(
             tasks.append(_start_stdin_reader(node, stdio.topic, joined))
         # Start HTTP after the join has begun, so that the node does not report ready too early.
         await _start_http(admin.http)
-        watch_task = loop.create_task(_stop_when_closed(node, stop_event))
-        tasks.append(watch_task)
+        close_watcher = loop.create_task(_stop_when_closed(node, stop_event))
+        tasks.append(close_watcher)
         await stop_event.wait()
         signals.start_deadline(node.config.shutdown_timeout)
-        if not watch_task.done():
+        if not close_watcher.done():
             _log("leaving", event="node.leaving")
         await node.leave()
-        if watch_task.done() and not watch_task.cancelled():
-            watch_task.result()  # raises IdentityConflict if that is why the node stopped
+        if close_watcher.done() and not close_watcher.cancelled():
+            close_watcher.result()  # raises IdentityConflict if that is why the node stopped
     finally:
         if join_task is not None:
             join_task.cancel()  # otherwise the shutdown would be logged as a failed join
@@ -250,12 +249,12 @@ async def _stop_when_closed(node: Node, stop_event: asyncio.Event) -> None:
 
 
 async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> None:
-    """Join through the seeds and log the outcome. The node keeps retrying while it runs."""
+    """Join through the seeds and log each attempt's outcome, retrying while the node runs."""
     timeouts = iter(_JOIN_TIMEOUTS_S)
     timeout_s = next(timeouts)
     while True:
         try:
-            reached_seeds = await node.join(seeds, timeout=timeout_s)
+            reached_count = await node.join(seeds, timeout=timeout_s)
         except JoinError as error:
             _log(str(error), logging.WARNING, event="join.failed")
             timeout_s = next(timeouts, timeout_s)
@@ -266,14 +265,14 @@ async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> No
             return
         else:
             # The seed list may include this node.
-            other_seeds = len({*seeds}) - (node.id in node.seeds())
-            if reached_seeds:
-                _log(f"joined through {reached_seeds} of {other_seeds} seeds", event="join.done")
+            other_count = len({*seeds}) - (node.id in node.seeds())
+            if reached_count:
+                _log(f"joined through {reached_count} of {other_count} seeds", event="join.done")
             elif node.peer_count():
                 _log("joined", event="join.done")
-            elif other_seeds:
+            elif other_count:
                 text = (
-                    f"none of the {other_seeds} other seeds responded; running alone and retrying"
+                    f"none of the {other_count} other seeds responded; running alone and retrying"
                 )
                 _log(text, logging.WARNING, event="join.failed")
             joined.set()
@@ -309,7 +308,7 @@ def format_message(message: Message) -> str:
 def _start_stdin_reader(node: Node, topic: str, joined: asyncio.Event) -> asyncio.Task[None]:
     loop = asyncio.get_running_loop()
     batches: asyncio.Queue[list[bytes]] = asyncio.Queue()
-    # Allow one batch in flight, so that a slow cluster applies backpressure to the pipe.
+    # Allow only one batch of lines in flight, so that a slow cluster applies backpressure to stdin.
     in_flight = threading.Semaphore(1)
 
     def enqueue(lines: list[bytes]) -> None:

@@ -27,15 +27,16 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     """Show whether FILE allows IDENTITY to perform ACTION, and which rule applies.
 
     IDENTITY is a SPIFFE ID or its path, such as /node/web-1. ACTION is join, relay, publish TOPIC,
-    call HANDLER or serve HANDLER. Without ACTION, show join, relay and all other matching rules.
-    Rules are numbered from 0. To check certificate deny lists, use `config check`.
+    call HANDLER or serve HANDLER. If ACTION is omitted, the command checks join and relay, then
+    lists the rules for other actions that match IDENTITY. Rules are numbered from 0. To check
+    certificate deny lists, use `config check`.
 
     Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on error.
     """
     if action is not None and (name is None) != (action in _ACTIONS_WITHOUT_NAME):
         if name is None:
             raise click.UsageError(f"{action} needs a topic or handler name")
-        raise click.UsageError(f"{action} takes no name")
+        raise click.UsageError(f"{action} takes no topic or handler name")
     text = read_text(Path(file), MAX_POLICY_BYTES, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
     rules = Policy(**parse_policy(text, file, domain))
@@ -50,10 +51,9 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
 
 
 def _expand_to_spiffe_id(path: str, rules: Policy) -> str:
-    """Expand a path to a SPIFFE ID.
+    """Expand an identity path, such as /node/web-1, to a SPIFFE ID.
 
-    The trust domain matters only to the deny list, so take it from a deny list entry with this
-    path. If there is none, any domain will do.
+    Only the deny list compares trust domains, so use the domain of its entry for this path, if any.
     """
     denied_ids = map(NodeId, rules.denied_identities)
     identity_path = path.lower().partition("#")[0]
@@ -82,8 +82,8 @@ def _print_rules(rules: Policy, node_id: NodeId) -> None:
         for kind, verb, rule_list in sections:
             for index, rule in enumerate(rule_list):
                 if rule.concerns(node_id, action, None):
-                    names = rule.handlers if action in RPC_ACTIONS else rule.topics
-                    click.echo(f"{action}: {kind}[{index}] {verb} {_format_patterns(names)}")
+                    patterns = rule.handlers if action in RPC_ACTIONS else rule.topics
+                    click.echo(f"{action}: {kind}[{index}] {verb} {_format_patterns(patterns)}")
     click.echo(f"private handlers: {_format_patterns(rules.private_handlers)}")
 
 

@@ -1,7 +1,8 @@
 """Preflight checks for `config check`: files, ports, limits and seeds.
 
 The checks leave no files or other changes behind. A "named instance" is a node with the `instance`
-setting, which lets several processes share one certificate, state directory and port range.
+setting, which lets several processes share one certificate, state directory and port range. The
+"store" is the node's SQLite message log.
 """
 
 import asyncio
@@ -55,9 +56,9 @@ from plumtree_quic.store.sqlite_schema import verify_file
 # Warn early enough to leave time for fixing a broken renewal.
 EXPIRY_WARNING_DAYS = 30
 # One UDP socket serves all links. The store, logs and watched files need a few descriptors, and
-# each admin client needs one. The usual Linux default should be ample.
+# each admin client needs one, so the usual Linux default of 1,024 is ample.
 MIN_OPEN_FILES = 1_024
-# Disk space for the epoch file, the list of known peers and the store's journal.
+# Disk space for the epoch (start time) file, the known peers and SQLite's journal.
 MIN_STATE_DIR_BYTES = 16 << 20
 MAX_CONCURRENT_DIALS = 8
 
@@ -125,7 +126,7 @@ def _bind_failure(check: str, error: LinkError, *, is_running: bool) -> Finding:
     """Report a bind error. A port in use is only a warning if this node is already running."""
     if not (is_running and is_address_in_use(error)):
         return _failure_from_error(check, error)
-    message, fix = str(error).partition("; ")[0], "none needed if the running node owns this port"
+    message, fix = str(error).partition("; ")[0], "ignore this if the running node owns the port"
     return Finding(check, Severity.WARNING, message, fix)
 
 
@@ -153,7 +154,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     for anchor in credentials.anchors:
         name = ascii(anchor.subject.rfc4514_string())[1:-1]
         if anchor.not_valid_after_utc <= now:
-            # This CA did not issue our certificate; otherwise loading would have failed.
+            # This cannot be the CA that issued our certificate, or loading would have failed.
             message = f"{settings.node.ca} contains {name}, which has expired and is ignored"
             yield Finding("CA", Severity.WARNING, message, "remove it from the file")
             continue
@@ -207,7 +208,7 @@ def _check_revocation(
 
 
 def _check_node_settings(settings: Settings) -> Iterator[Finding]:
-    """Construct a node to validate the settings together, including policy and addresses."""
+    """Validate the combined settings, including policy and addresses, by constructing a node."""
     # Omit the settings that would make the node create files.
     node_settings = attrs.evolve(settings.node, security_log=None, state_dir=None)
     try:
@@ -221,7 +222,7 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
 
 
 def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
-    """Report likely mistakes in the policy. `_check_node_settings` reports an invalid one."""
+    """Warn of likely mistakes in the policy. Syntax errors are left to `_check_node_settings`."""
     try:
         text = read_text(Path(file), MAX_POLICY_BYTES)
         policy = Policy.from_toml(text, file, credentials.node_id)
@@ -243,19 +244,19 @@ def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
             )
 
 
-def _check_security_log(log: str) -> Finding:
+def _check_security_log(log_file: str) -> Finding:
     """Open the log as a node would. Remove the file afterward if it did not exist before."""
-    path = Path(os.path.realpath(log))
+    path = Path(os.path.realpath(log_file))
     try:
         existed = path.exists()
         AuditLog(path, lambda: 0)
         if not existed:
             path.unlink()
     except OSError as error:
-        message = f"{log} cannot be written: {error.strerror}"
+        message = f"{log_file} cannot be written: {error.strerror}"
         fix = f"choose a file that uid {os.geteuid()} can write, in an existing directory"
         return Finding("security log", Severity.FAILURE, message, fix)
-    return _passed("security log", f"{log} is writable")
+    return _passed("security log", f"{log_file} is writable")
 
 
 def _is_running(node_settings: NodeSettings, credentials: Credentials) -> bool:
@@ -291,7 +292,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     try:
         status = send_request(socket_path(directory), {"op": "status"})
     except LinkError:
-        pass  # no node is using it, as expected
+        pass  # as expected, no node is using the directory
     except PlumtreeError as error:
         yield _failure_from_error("state_dir", error)
         return
@@ -304,7 +305,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
             return
     existing_dir = _nearest_existing_directory(directory)
     try:
-        # A test file detects permission, read-only, quota and disk space problems.
+        # Writing a temporary file reveals permission, read-only, quota and disk space problems.
         with tempfile.TemporaryFile(dir=existing_dir) as file:
             file.write(bytes(4_096))
             file.flush()
@@ -332,7 +333,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
 def _check_store(settings: Settings) -> Iterator[Finding]:
     node = settings.node
     if not settings.config.storage.enabled or node.state_dir is None or node.instance is not None:
-        return  # each named instance keeps its store in a subdirectory
+        return  # no store, or a named instance, whose store is in a subdirectory
     path = Path(node.state_dir, STORE_FILE)
     if not path.exists():
         return
@@ -349,7 +350,7 @@ def _nearest_existing_directory(directory: Path) -> Path:
 
 
 def _check_socket_groups(settings: Settings) -> Finding:
-    """Check that the sockets can be assigned to the group, by trying it on a temporary file."""
+    """Check that the sockets can be given to `socket_group`, by trying it on a temporary file."""
     node = settings.node
     try:
         with settings.naming("socket_group"):
@@ -435,35 +436,35 @@ def _check_port(
 
 
 def _effective_address(listen: str, address: Address, port: int) -> str:
-    """Return `listen`, with the port replaced if the node would fall back to another one."""
+    """Return `listen`, with `port` substituted if the node fell back from the configured port."""
     return listen if address[1] in (0, port) else join_address(address[0], port)
 
 
 async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
-    """Bind both HTTP addresses at the same time, as a node would."""
+    """Bind the `http` and `http_probes` addresses at the same time, as a node would."""
     try:
         from plumtree_quic.admin.http import listen_address, open_server
     except ConfigError:
         return []  # `_check_optional_packages` reports the missing package
     node, findings = settings.node, []
     with contextlib.ExitStack() as stack:
-        for key, listen in (("http", node.http), ("http_probes", node.http_probes)):
+        for setting_name, listen in (("http", node.http), ("http_probes", node.http_probes)):
             if listen is None:
                 continue
             try:
-                with settings.naming(key):
-                    address = listen_address(listen, probes_only=key == "http_probes")
+                with settings.naming(setting_name):
+                    address = listen_address(listen, probes_only=setting_name == "http_probes")
                 server = await open_server(
                     asyncio.Protocol, address, shared=node.instance is not None
                 )
                 stack.callback(server.close)
             except LinkError as error:
-                findings.append(_bind_failure(key, error, is_running=is_running))
+                findings.append(_bind_failure(setting_name, error, is_running=is_running))
             except PlumtreeError as error:
-                findings.append(_failure_from_error(key, error))
+                findings.append(_failure_from_error(setting_name, error))
             else:
                 bound = _effective_address(listen, address, server.sockets[0].getsockname()[1])
-                findings.append(_passed(key, f"TCP {bound} is free"))
+                findings.append(_passed(setting_name, f"TCP {bound} is free"))
     return findings
 
 
@@ -476,11 +477,13 @@ def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Findin
         ):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, option, requested_bytes)
-            granted = system.buffer_bytes(sock, option)
-            if granted >= requested_bytes:
-                yield _passed(name, f"{granted:,} bytes")
+            granted_bytes = system.buffer_bytes(sock, option)
+            if granted_bytes >= requested_bytes:
+                yield _passed(name, f"{granted_bytes:,} bytes")
                 continue
-            message = f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss"
+            message = (
+                f"{granted_bytes:,} of {requested_bytes:,} bytes: bursts will cause packet loss"
+            )
             fix = system.RAISE_BUFFER_LIMIT.format(
                 which=sysctl_letter, size=requested_bytes, twice=2 * requested_bytes
             )
@@ -497,7 +500,7 @@ def _check_open_files() -> Finding:
 
 
 def check_clock(is_synchronized: bool | None) -> Finding:
-    """Check clock synchronization, which certificates, member records and stores depend on."""
+    """Check that the clock is synchronized; certificates, membership and the store rely on it."""
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
     if is_synchronized:
         return _passed("clock", f"{now}, synchronized by a time service")
@@ -575,9 +578,9 @@ def _check_seed(
     assert attempt is not None
     if attempt.is_established:
         # An RTT sample includes the peer's processing time, so take the minimum of three.
-        repeats = [handshake(attempt.address, family) for _ in range(2)]
+        redials = [handshake(attempt.address, family) for _ in range(2)]
         rtt_s = min(
-            sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.is_established
+            sample.link.path().rtt_s for sample in (attempt, *redials) if sample.is_established
         )
         message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
         return _passed(check, message), rtt_s
@@ -607,13 +610,13 @@ class _TimeoutRule:
 
 
 _TIMEOUT_RULES = (
-    # From the deployment guide: "graft_timeout > 2 * max_network_rtt + processing_time".
+    # The deployment guide's rule: "graft_timeout > 2 * max_network_rtt + processing_time".
     _TimeoutRule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
-    # A shorter probe_timeout has no effect, because a probe never fails sooner than the link's own
-    # timeouts allow (docs/architecture.md).
+    # A shorter probe_timeout has no effect, because a probe always waits for at least three of the
+    # link's own timeouts (docs/architecture.md).
     _TimeoutRule(
-        "probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"
+        "probe_timeout", 3, "this value has no effect, as probes wait three link timeouts anyway"
     ),
     # The two ends of a link send their IHAVEs up to half an interval apart (see
     # proto/broadcast/lazy_push.py). The earlier IHAVE must arrive before the later one is sent.
@@ -625,20 +628,20 @@ _TIMEOUT_RULES = (
 
 def _check_timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
     for rule in _TIMEOUT_RULES:
-        value, minimum = getattr(config, rule.field), rule.round_trips * rtt_s
+        value_s, minimum_s = getattr(config, rule.field), rule.round_trips * rtt_s
         message = (
-            f"{rule.field} is {value * 1000:.0f} ms, or {value / rtt_s:.1f} round trips "
+            f"{rule.field} is {value_s * 1000:.0f} ms, or {value_s / rtt_s:.1f} round trips "
             f"(minimum {rule.round_trips})"
         )
-        if value >= minimum:
+        if value_s >= minimum_s:
             yield _passed("timeouts", message)
             continue
-        # A requested message takes at least one round trip to arrive, so with a shorter timeout
-        # every graft would be spurious.
-        is_fatal = rule.field == "graft_timeout" and value < rtt_s
+        # A message requested with GRAFT takes at least one round trip to arrive, so a shorter
+        # timeout would always expire too early.
+        is_fatal = rule.field == "graft_timeout" and value_s < rtt_s
         yield Finding(
             "timeouts",
             Severity.FAILURE if is_fatal else Severity.WARNING,
             f"{message}: {rule.consequence}",
-            f"set {rule.field} to {minimum * 1000:.0f}ms or more, or start from the wan preset",
+            f"set {rule.field} to {minimum_s * 1000:.0f}ms or more, or start from the wan preset",
         )

@@ -20,7 +20,7 @@ from plumtree_quic.wire import MAX_CALL_SECONDS, check_handler_name
     "--to",
     "member",
     metavar="MEMBER",
-    help="Call this member, given by node ID or its last segment. Default: any member.",
+    help="Member to call: a node ID, or just its last path segment. Default: any member.",
 )
 @click.option("--all", "is_all", is_flag=True, help="Call every member that has the handler.")
 @click.option(
@@ -46,16 +46,16 @@ def request(
     """Send MESSAGE to a handler and print the reply. Reads stdin if MESSAGE is omitted or '-'.
 
     With --all, each line shows a member and its reply, and failures go to stderr. Control
-    characters are escaped if --all is given or stdout is a terminal. On a terminal, the ID of the
-    member that replied is printed to stderr, unless you chose it with --to. Exits with 1 if no
-    member replies.
+    characters are escaped if --all is given or stdout is a terminal. If stdout is a terminal and
+    neither --to nor --all is given, the replying member's ID is printed to stderr. Exits with 1 if
+    no member replies.
     """
     if member is not None and is_all:
         raise click.UsageError("--to and --all are mutually exclusive")
     check_handler_name(handler)
-    path = socket_path(state_dir)
+    socket_file = socket_path(state_dir)
     if member is not None:
-        member = find_member(path, member)
+        member = find_member(socket_file, member)
     payload = read_message(message)
     command = {
         "op": "request",
@@ -66,7 +66,7 @@ def request(
         "headers": headers,
         "bytes": len(payload),
     }
-    response = send_request(path, command, payload, timeout_s=timeout_s + RESPONSE_TIMEOUT_S)
+    response = send_request(socket_file, command, payload, timeout_s=timeout_s + RESPONSE_TIMEOUT_S)
     if not is_all:
         reply = base64.b64decode(response["payload"])
         if sys.stdout.isatty():

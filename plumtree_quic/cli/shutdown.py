@@ -36,8 +36,8 @@ class SignalHandler:
     def watch_signals(self, node: Node, stop_event: asyncio.Event) -> None:
         """Set `stop_event` on the first signal, and exit immediately on a second SIGTERM or SIGINT.
 
-        `plumtree-quic leave` does not count as the first signal, because Kubernetes follows it with
-        a SIGTERM. SIGHUP never forces an exit.
+        `plumtree-quic leave` does not count as the first signal: Kubernetes sends SIGTERM after
+        running that command, which must not force an exit. SIGHUP never forces an exit.
         """
         first_signal_at: float | None = None
 
@@ -48,8 +48,8 @@ class SignalHandler:
                 first_signal_at = now
             elif signum != signal.SIGHUP and now - first_signal_at >= SIGNAL_DEBOUNCE_S:
                 driver = driver_of(node)
-                unsent = driver.drain.unsent_bytes() if driver is not None else 0
-                _force_exit(f"forced exit with {unsent} bytes unsent", 128 + signum)
+                unsent_bytes = driver.drain.unsent_bytes() if driver is not None else 0
+                _force_exit(f"forced exit with {unsent_bytes} bytes unsent", 128 + signum)
             stop_event.set()
 
         loop = asyncio.get_running_loop()
@@ -69,12 +69,12 @@ class SignalHandler:
         self._timer.start()
 
 
-def _force_exit(text: str, code: int) -> None:
+def _force_exit(text: str, exit_code: int) -> None:
     """Exit without leaving the cluster. Peers will detect this as a failure."""
     with contextlib.suppress(OSError):
-        # Avoid sys.stderr and log handlers, whose locks may never be released.
+        # Bypass sys.stderr and the log handlers: a stuck thread may be holding their locks.
         os.write(2, f"{_format_log_line(text)}\n".encode())
-    os._exit(code)
+    os._exit(exit_code)
 
 
 def _format_log_line(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Early SIGTERM and SIGHUP handlers, which also work as PID 1 in a container.
+"""SIGTERM and SIGHUP handlers for use during startup, which also work as PID 1 in a container.
 
 The kernel discards signals for which PID 1 has not installed a handler. This module is loaded
 before everything else, so keep its imports minimal.
@@ -11,7 +11,7 @@ import signal
 def exit_on_signals(*, is_service: bool = False) -> None:
     """Exit on SIGTERM or SIGHUP until the command installs its own handlers.
 
-    If `is_service` is true, a signal is the normal way to stop the command, so it exits with 0.
+    `is_service` means that a signal is the normal way to stop the command, so the exit code is 0.
     """
 
     def on_signal(signum: int, _frame: object) -> None:

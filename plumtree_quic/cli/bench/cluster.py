@@ -29,7 +29,7 @@ from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.certs import DevCa
 
-# The largest cluster that forms a full mesh when PlumtreeConfig.max_peers is None.
+# The most members that still form a full mesh by default (PlumtreeConfig.max_peers is None).
 MAX_FULL_MESH_MEMBERS = 16
 WARMUP_FRACTION = 0.05
 START_TIMEOUT_S = 60.0
@@ -44,7 +44,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 def expected_links(nodes: int) -> int:
-    """Return how many links each node must have before a benchmark on `nodes` nodes starts."""
+    """Return how many links each node must have before the benchmark can start."""
     return nodes - 1 if nodes <= MAX_FULL_MESH_MEMBERS else 8
 
 
@@ -57,7 +57,7 @@ class WorkerProcess:
         self.address = ""
         self.node_id = ""
         self.delivered = 0
-        self.copies = 0
+        self.copies = 0  # messages received from links, including duplicates
         self.killed = False
         self.events: list[dict[str, Any]] = []
         self.stderr_lines: deque[str] = deque(maxlen=MAX_STDERR_LINES)
@@ -124,7 +124,7 @@ class WorkerProcess:
         return "unknown reason"
 
     async def kill(self) -> None:
-        """Kill the process with SIGKILL to simulate a crash."""
+        """Simulate a crash with SIGKILL."""
         self.killed = True
         if self.process.returncode is None:
             self.process.kill()
@@ -163,9 +163,9 @@ class LocalCluster:
         timeout_s: float = START_TIMEOUT_S,
         **options: Any,
     ) -> WorkerProcess:
-        """Start a worker with its own certificate and wait until it is listening.
+        """Start a worker and wait until it is listening.
 
-        `issuer` defaults to the cluster's CA.
+        Its certificate is signed by `issuer`, which defaults to the cluster's CA.
         """
         issuer = issuer if issuer is not None else self.ca
         if not (issuer.directory / f"{name}.crt").exists():
@@ -233,7 +233,7 @@ async def local_cluster(preset: str = "lan") -> AsyncIterator[LocalCluster]:
 
     def terminate() -> None:
         nonlocal terminated
-        if not terminated:  # timeout(1) sends two signals; the second must not interrupt cleanup
+        if not terminated:  # timeout(1) signals twice; a second cancel would abort cleanup
             terminated = True
             task.cancel()
 
@@ -262,39 +262,39 @@ class Workload:
     size: int
     publishers: int = 1
     rate: float | None = None
-    kill: int = 0
-    restart: bool = False
+    kill: int = 0  # how many nodes to kill mid-run
+    restart: bool = False  # whether to restart the killed nodes
 
 
-# Called with (delivered, expected, redundancy since the previous call).
+# Arguments: deliveries so far, deliveries expected, and RMR since the previous call.
 ProgressCallback = Callable[[int, int, float], None]
 
 
 async def measure(
     cluster: LocalCluster,
     workload: Workload,
-    progress: ProgressCallback,
-    bases: dict[str, int] | None = None,
+    on_progress: ProgressCallback,
+    base_seqs: dict[str, int] | None = None,
 ) -> dict[str, Any]:
     """Publish, wait until all surviving nodes have every message, and aggregate the reports.
 
-    `bases` maps each publisher to its last sequence number in a previous run on this cluster.
+    `base_seqs` holds each publisher's last sequence number from any earlier benchmark on `cluster`.
     """
     workers = cluster.live_workers()
     publishers = workers[: workload.publishers]
     victims = workers[len(workers) - workload.kill :] if workload.kill else []
     survivors = [worker for worker in workers if worker not in victims]
-    counts, warmup = split_messages(workload, [worker.node_id for worker in publishers])
+    send_counts, warmups = split_messages(workload, [worker.node_id for worker in publishers])
     for worker in workers:
         worker.delivered = worker.copies = 0
         worker.clear_events("done", "report", "expecting", "published", "suspected", "failed")
-        worker.send("expect", expected=counts, base=bases or {}, warm=warmup)
+        worker.send("expect", expected=send_counts, base=base_seqs or {}, warm=warmups)
     await asyncio.gather(*(worker.wait("expecting") for worker in workers))
     expected_total = workload.messages * (len(survivors) - 1)
     started_at = time.monotonic()
     for worker in publishers:
         rate = workload.rate / workload.publishers if workload.rate else None
-        worker.send("publish", count=counts[worker.node_id], size=workload.size, rate=rate)
+        worker.send("publish", count=send_counts[worker.node_id], size=workload.size, rate=rate)
     if victims:
         await _wait_for_deliveries(survivors, 0.3 * expected_total)
         for worker in victims:
@@ -303,7 +303,7 @@ async def measure(
             for worker in victims:
                 restarted = await cluster.spawn(worker.name, listen=worker.address)
                 restarted.send("join", seeds=[survivor.address for survivor in survivors[:3]])
-    await _wait_until_done(survivors, expected_total, progress)
+    await _wait_until_done(survivors, expected_total, on_progress)
     for worker in survivors:
         worker.send("report")
     reports = await asyncio.gather(*(worker.wait("report") for worker in survivors))
@@ -350,20 +350,20 @@ def workload_options(command: _Command) -> _Command:
 def split_messages(
     workload: Workload, publishers: Sequence[str]
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Return each publisher's message count and warm-up count.
+    """Return two maps by publisher: how many messages it sends, and how many of those are warm-up.
 
-    Warm-up messages build the trees, so their duplicates are excluded from the redundancy figure.
+    Warm-up messages build the broadcast trees, so their duplicates do not count toward the RMR.
     """
     quotient, remainder = divmod(workload.messages, workload.publishers)
-    counts = {node_id: quotient + (index < remainder) for index, node_id in enumerate(publishers)}
-    warmup = {node_id: math.ceil(count * WARMUP_FRACTION) for node_id, count in counts.items()}
-    return counts, warmup
+    totals = {node_id: quotient + (index < remainder) for index, node_id in enumerate(publishers)}
+    warmups = {node_id: math.ceil(count * WARMUP_FRACTION) for node_id, count in totals.items()}
+    return totals, warmups
 
 
-async def _wait_for_deliveries(survivors: list[WorkerProcess], count: float) -> None:
+async def _wait_for_deliveries(survivors: list[WorkerProcess], min_deliveries: float) -> None:
     deadline = time.monotonic() + STALL_TIMEOUT_S
     while time.monotonic() < deadline:
-        if sum(worker.delivered for worker in survivors) >= count:
+        if sum(worker.delivered for worker in survivors) >= min_deliveries:
             return
         if all(worker.latest_event("done") for worker in survivors):
             return
@@ -371,12 +371,12 @@ async def _wait_for_deliveries(survivors: list[WorkerProcess], count: float) -> 
 
 
 async def _wait_until_done(
-    survivors: list[WorkerProcess], expected_total: int, progress: ProgressCallback
+    survivors: list[WorkerProcess], expected_total: int, on_progress: ProgressCallback
 ) -> None:
     previous_delivered = previous_copies = 0
     last_progress_at = time.monotonic()
     while True:
-        waiting = [worker for worker in survivors if not worker.latest_event("done")]
+        unfinished = [worker for worker in survivors if not worker.latest_event("done")]
         delivered = sum(
             (worker.latest_event("done") or {"delivered": worker.delivered})["delivered"]
             for worker in survivors
@@ -385,11 +385,11 @@ async def _wait_until_done(
         if delivered > previous_delivered:
             last_progress_at = time.monotonic()
             redundancy = (copies - previous_copies) / (delivered - previous_delivered) - 1
-            progress(delivered, expected_total, max(0.0, redundancy))
+            on_progress(delivered, expected_total, max(0.0, redundancy))
             previous_delivered, previous_copies = delivered, copies
-        if not waiting or time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
+        if not unfinished or time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
             return
-        for worker in waiting:
+        for worker in unfinished:
             if worker.process.returncode is not None:
                 reason = await worker.exit_reason()
                 raise PlumtreeError(f"node process {worker.name} exited: {reason}")
@@ -443,8 +443,8 @@ def aggregate(
 def merge_reports(lines: Iterable[str]) -> dict[str, Any]:
     """Aggregate the `cluster-member` reports found in `lines`, ignoring log lines.
 
-    The result has the same keys as for a local run, plus `clock_error_ms`, the error bound of the
-    latencies.
+    The result has the same keys as for a local benchmark, plus `clock_error_ms`: how far clock
+    differences between the hosts may have skewed the latencies.
 
     Raises:
         ConfigError: a report is missing, duplicated, malformed or from a different run.
@@ -488,7 +488,7 @@ def _aggregate_members(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
 
 
 def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float) -> float:
-    """Return a percentile in ms, using bucket midpoints capped at the maximum latency."""
+    """Return a percentile in ms from a histogram: a bucket's midpoint, at most `max_latency_s`."""
     total = sum(latencies.values())
     cumulative = 0
     for bucket in sorted(latencies):
@@ -515,10 +515,10 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     type=click.Choice(PRESETS),
     default="lan",
     show_default=True,
-    help="Protocol preset.",
+    help="Protocol settings tuned for a type of network.",
 )
 @json_option
-@click.option("--merge", is_flag=True, help="Merge cluster-member reports instead of running.")
+@click.option("--merge", is_flag=True, help="Only combine the cluster-member reports in FILEs.")
 @click.argument("reports", metavar="[FILE...]", nargs=-1, type=click.File(errors="replace"))
 def cluster(
     nodes: int,
@@ -535,9 +535,9 @@ def cluster(
 ) -> None:
     """Benchmark an encrypted cluster of node processes on this machine.
 
-    Latency is measured from the broadcast() call to the subscriber. Without --rate, it is dominated
-    by queueing. --kill picks the highest-numbered nodes, which never publish; messages they miss
-    do not count as lost.
+    Latency is measured from the broadcast() call until the subscriber receives the message. Without
+    --rate, it is mostly queueing delay. --kill picks the highest-numbered nodes, which never
+    publish; messages they miss do not count as lost.
 
     With --merge, each FILE holds the output of one or more `plumtree-quic cluster-member`
     processes, and - means stdin. All other options except --json are ignored.
@@ -553,7 +553,7 @@ def cluster(
             "never killed, so their number cannot exceed --nodes minus --kill"
         )
     if restart and not kill:
-        raise ConfigError("--restart requires --kill K")
+        raise ConfigError("--restart requires --kill")
     if kill and nodes - kill < 2:
         raise ConfigError(f"--kill {kill} with --nodes {nodes}: at least two nodes must survive")
     workload = Workload(
@@ -594,8 +594,8 @@ def progress_printer(console: Console) -> ProgressCallback:
         if time.monotonic() - printed_at < 0.5 and delivered < expected:
             return
         printed_at = time.monotonic()
-        filled = round(30 * delivered / expected) if expected else 30
-        bar = "#" * filled + "." * (30 - filled)
+        filled_width = round(30 * delivered / expected) if expected else 30
+        bar = "#" * filled_width + "." * (30 - filled_width)
         console.print(
             f"[{bar}] {delivered:,} of {expected:,} deliveries, redundancy {redundancy:.3f}",
             markup=False,
@@ -606,7 +606,7 @@ def progress_printer(console: Console) -> ProgressCallback:
 
 
 def print_summary(console: Console, result: dict[str, Any]) -> None:
-    """Print the summary of one run as a table."""
+    """Print a benchmark result as a table."""
     table = Table("metric", "value", title="encrypted cluster")
     fraction = result["delivered"] / result["expected"] if result["expected"] else 1.0
     latency = result["latency_ms"]

@@ -29,7 +29,7 @@ SIZE_BYTES = 1_024
 RATE_PER_S = 400.0
 HEALING_MESSAGES = 1_000
 HEALING_RATE_PER_S = 200.0
-MAX_RMR = 0.05  # relative message redundancy: duplicate copies per delivery
+MAX_RMR = 0.05  # relative message redundancy (RMR): duplicate copies received per delivery
 
 
 def main() -> int:
@@ -60,20 +60,20 @@ async def _demo(console: Console) -> int:
         print_summary(console, result)
 
         _print_title(console, "3. a node with a certificate from an untrusted CA tries to join")
-        rejected = await _try_untrusted_node(cluster, console)
+        is_intruder_rejected = await _try_untrusted_node(cluster, console)
 
         _print_title(console, "4. one node is killed (SIGKILL) mid-stream; the tree heals")
-        healed = await _kill_one_node(cluster, console)
+        has_healed = await _kill_one_node(cluster, console)
 
     is_complete = result["lost"] == 0 and result["duplicates"] == 0
-    is_success = is_complete and result["rmr"] <= MAX_RMR and rejected and healed
+    is_success = is_complete and result["rmr"] <= MAX_RMR and is_intruder_rejected and has_healed
     console.print()
     console.print(
         f"{NODES} nodes, {MESSAGES:,} messages, "
         f"{result['delivered'] / result['expected']:.0%} delivered, {result['lost']} lost, "
         f"{result['duplicates']} duplicates, RMR {result['rmr']:.3f}, untrusted node "
-        f"{'rejected' if rejected else 'NOT REJECTED'}, tree "
-        f"{'healed after a crash' if healed else 'NOT HEALED'}",
+        f"{'rejected' if is_intruder_rejected else 'NOT REJECTED'}, tree "
+        f"{'healed after a crash' if has_healed else 'NOT HEALED'}",
         style="bold green" if is_success else "bold red",
     )
     return 0 if is_success else 1
@@ -82,7 +82,7 @@ async def _demo(console: Console) -> int:
 async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
     directory = cluster.directory / "untrusted"
     directory.mkdir()
-    # This CA differs from the cluster's only in its key; its names and trust domain are the same.
+    # This CA has the same name and trust domain as the cluster's CA, but a different private key.
     untrusted_ca = DevCa.create(directory, trust_domain="cluster")
     # The intruder also trusts the cluster's CA, so the rejection must come from the cluster.
     ca_bundle = directory / "trusted.crt"
@@ -112,9 +112,8 @@ async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
     report_task = asyncio.create_task(_report_failure_detection(observer, victim, console))
     workload = Workload(messages=HEALING_MESSAGES, size=SIZE_BYTES, rate=HEALING_RATE_PER_S, kill=1)
     try:
-        result = await measure(
-            cluster, workload, progress_printer(console), {observer.node_id: MESSAGES}
-        )
+        last_seqs = {observer.node_id: MESSAGES}  # the observer also published in step 2
+        result = await measure(cluster, workload, progress_printer(console), last_seqs)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10.0):
                 while observer.latest_event("suspected") is None:
@@ -137,12 +136,12 @@ async def _report_failure_detection(
         await asyncio.sleep(0.02)
     killed_at = time.monotonic()
     console.print(f"   {victim.name} was killed", style="yellow")
-    reported: set[str] = set()
+    reported_kinds: set[str] = set()
     while True:
         for kind in ("suspected", "failed"):
             event = observer.latest_event(kind)
-            if event is not None and kind not in reported:
-                reported.add(kind)
+            if event is not None and kind not in reported_kinds:
+                reported_kinds.add(kind)
                 delay_s = event["at"] - killed_at
                 console.print(f"   {observer.name}: {victim.name} {kind} after {delay_s:.1f} s")
         await asyncio.sleep(0.05)

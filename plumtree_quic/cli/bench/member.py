@@ -30,11 +30,11 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Delegate, Node, Subscription
 
-# Benchmark stages. A member is _COUNTING once it is ready to count deliveries. It replies to every
-# request with its stage and the time on its monotonic clock.
+# Benchmark stages. A member is _COUNTING once it is ready to count deliveries. Members poll each
+# other with empty RPC requests; the reply is the stage and the monotonic clock.
 _STARTING, _COUNTING, _DONE = range(3)
 _POLL_INTERVAL_S = 0.25
-# Clock samples per peer. The one with the shortest round trip gives the best offset estimate.
+# Clock samples per peer. The sample with the shortest round trip gives the most accurate offset.
 _CLOCK_SAMPLES = 20
 # Settings that only `plumtree-quic node` supports.
 _UNSUPPORTED_SETTINGS = (
@@ -59,12 +59,12 @@ def member(
 ) -> None:
     """Run one node of a multi-host benchmark.
 
-    Start --nodes members, all with the same --messages, --size, --rate and --publishers. They take
-    the same settings as `plumtree-quic node`, but serve neither HTTP nor the admin socket.
+    Run this command --nodes times, with the same --messages, --size, --rate and --publishers. It
+    takes the same settings as `plumtree-quic node`, but serves neither HTTP nor the admin socket.
 
-    Once all members have joined, the first --publishers members by name start publishing. When all
-    messages are delivered, each member prints a one-line report. Combine the reports with
-    `plumtree-quic cluster --merge`.
+    Once all members have joined, they are sorted by node ID and the first --publishers of them
+    start publishing. When all messages are delivered, each member prints a one-line report. Combine
+    the reports with `plumtree-quic cluster --merge`.
     """
     if publishers > nodes:
         raise ConfigError(f"--publishers {publishers} exceeds --nodes {nodes}")
@@ -103,7 +103,6 @@ class _BenchMember(Delegate):
         return json.dumps([self.stage, time.monotonic_ns()]).encode()
 
     async def run_benchmark(self) -> None:
-        """Join the cluster, run the benchmark and print the report."""
         started_at = time.monotonic()
         async with self.node as node:
             _print_status(
@@ -115,7 +114,7 @@ class _BenchMember(Delegate):
             finally:
                 join_task.cancel()
             publishers = self._live_members()[: self.workload.publishers]
-            counts, warmup = split_messages(self.workload, publishers)
+            message_counts, warmup_counts = split_messages(self.workload, publishers)
             clocks = {
                 publisher: await self._measure_clock_offset(publisher)
                 for publisher in publishers
@@ -124,7 +123,7 @@ class _BenchMember(Delegate):
             offsets_ns: dict[str, int] = {
                 publisher: clock.ahead_ns for publisher, clock in clocks.items()
             }
-            tally = Tally(counts, {}, warmup, offsets_ns)
+            tally = Tally(message_counts, {}, warmup_counts, offsets_ns)
             read_task = asyncio.create_task(self._count_deliveries(node.subscribe(), tally))
             tally.start(node)
             self.stage = _COUNTING
@@ -133,7 +132,7 @@ class _BenchMember(Delegate):
             _print_status(f"all {self.nodes} members joined after {startup_s:.1f} s")
             rate = self.workload.rate / self.workload.publishers if self.workload.rate else None
             publish_task = asyncio.create_task(
-                publish(node, counts.get(node.id, 0), self.workload.size, rate)
+                publish(node, message_counts.get(node.id, 0), self.workload.size, rate)
             )
             try:
                 await self._wait_for_deliveries(tally)
@@ -155,7 +154,7 @@ class _BenchMember(Delegate):
                 for publisher, clock in clocks.items()
             ]
             report = {
-                "event": "member",  # must come first: `cluster --merge` matches on it
+                "event": "member",  # `cluster --merge` looks for lines that start with this
                 "node_id": node.id,
                 "nodes": self.nodes,
                 "run": attrs.asdict(self.workload),
@@ -167,7 +166,6 @@ class _BenchMember(Delegate):
         click.echo(json.dumps(report))
 
     async def _join(self) -> None:
-        """Join through the seeds, reporting each failed attempt."""
         while True:
             try:
                 await self.node.join(self.seeds)
@@ -177,8 +175,8 @@ class _BenchMember(Delegate):
                 return
 
     async def _wait_for_convergence(self) -> None:
-        links = expected_links(self.nodes)
-        while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < links:
+        min_links = expected_links(self.nodes)
+        while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < min_links:
             await asyncio.sleep(_POLL_INTERVAL_S)
         if self.node.peer_count() >= self.nodes:
             raise ConfigError(
@@ -199,18 +197,18 @@ class _BenchMember(Delegate):
 
     async def _wait_for_deliveries(self, tally: Tally) -> None:
         """Wait until all messages have arrived or delivery stalls."""
-        delivered, last_progress_at = 0, time.monotonic()
+        last_count, last_progress_at = 0, time.monotonic()
         while tally.delivered < tally.expected_total:
-            if tally.delivered > delivered:
-                delivered, last_progress_at = tally.delivered, time.monotonic()
+            if tally.delivered > last_count:
+                last_count, last_progress_at = tally.delivered, time.monotonic()
             elif time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
-                missing = tally.expected_total - delivered
+                missing = tally.expected_total - last_count
                 _print_status(f"warning: {missing} messages did not arrive")
                 return
             await asyncio.sleep(0.05)
 
     async def _wait_for_stage(self, stage: int) -> None:
-        """Wait until all other members reach `stage`. A member that has left counts as done."""
+        """Wait until all other members reach `stage`. A departed member counts as _DONE."""
         for peer in self._live_members():
             while peer != self.node.id:
                 progress = await self._query_progress(peer)
@@ -232,7 +230,7 @@ class _BenchMember(Delegate):
 
     async def _measure_clock_offset(self, peer: NodeId) -> _ClockOffset:
         """Estimate the clock offset of `peer`, assuming that it replied halfway through the RTT."""
-        best = _ClockOffset(0, 1 << 62)
+        best_offset = _ClockOffset(0, 1 << 62)
         for _ in range(_CLOCK_SAMPLES):
             sent_ns = time.monotonic_ns()
             progress = await self._query_progress(peer)
@@ -240,9 +238,9 @@ class _BenchMember(Delegate):
             if progress is None:
                 raise PlumtreeError(f"publisher {peer} disappeared before the run finished")
             error_ns = (received_ns - sent_ns) // 2
-            if error_ns < best.error_ns:
-                best = _ClockOffset(progress[1] - sent_ns - error_ns, error_ns)
-        return best
+            if error_ns < best_offset.error_ns:
+                best_offset = _ClockOffset(progress[1] - sent_ns - error_ns, error_ns)
+        return best_offset
 
 
 def _print_status(text: str) -> None:

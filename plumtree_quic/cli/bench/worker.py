@@ -2,8 +2,8 @@
 
 Started by cluster.py and by tests. Each command has an "op", and the worker reports back with JSON
 events on stdout. It counts deliveries and measures their latency, from the `broadcast` call to the
-subscriber's `async for`. Each payload starts with the sender's monotonic clock in nanoseconds,
-which all processes on a host share.
+subscriber's `async for`. Each payload starts with the time it was sent, in nanoseconds on the
+monotonic clock, which all processes on a host share.
 """
 
 import asyncio
@@ -45,18 +45,18 @@ def latency_of(bucket: int) -> float:
 
 
 def ranges_of(flags: bytes | bytearray) -> list[tuple[int, int]]:
-    """Return the runs of set flags as (first, last) ranges, 1-based like sequence numbers."""
+    """Return each range of set flags as (first, last), counting from 1 like sequence numbers."""
     return [(match.start() + 1, match.end()) for match in re.finditer(rb"\x01+", flags)]
 
 
 @attrs.define
 class Tally:
-    """One node's delivery counts for one run.
+    """One node's delivery counts for one benchmark run.
 
     Args:
         expected_counts: the number of messages from each publisher.
         base_seqs: each publisher's last sequence number before the run.
-        warmup_counts: how many messages per publisher to exclude from the redundancy figure.
+        warmup_counts: how many initial messages per publisher to ignore when measuring redundancy.
         clock_offsets_ns: how far each publisher's clock is ahead of ours; 0 on the same host.
     """
 
@@ -64,13 +64,13 @@ class Tally:
     base_seqs: dict[str, int]
     warmup_counts: dict[str, int]
     clock_offsets_ns: dict[str, int] = attrs.field(factory=dict)
-    seen: dict[str, bytearray] = attrs.field(factory=dict)  # a flag per expected message
+    seen: dict[str, bytearray] = attrs.field(factory=dict)  # by publisher: a flag per message
     expected_total: int = 0
     expected_after_warmup: int = 0
     delivered: int = 0
     duplicates: int = 0
     unexpected: int = 0
-    copies: int = 0
+    copies: int = 0  # messages received from links, before deduplication
     copies_after_warmup: int = 0
     latencies: Counter[int] = attrs.field(factory=Counter)
     max_latency_s: float = 0.0
@@ -79,7 +79,7 @@ class Tally:
     cpu_at_start: float = 0.0
 
     def start(self, node: Node) -> None:
-        """Start counting what `node` receives. Its subscriber must call `count`."""
+        """Start counting what `node` receives. Pass each delivered message to `count`."""
         for origin, count in self.expected_counts.items():
             if origin != node.id:
                 self.seen[origin] = bytearray(count)
@@ -87,38 +87,38 @@ class Tally:
                 self.expected_after_warmup += count - self.warmup_counts[origin]
         driver = driver_of(node)
         assert driver is not None
-        name_of = driver.core.node_id_of
+        node_id_of = driver.core.node_id_of
         driver.admission.on_bundle_copy = lambda bundle: self.count_copy(
-            name_of(bundle.origin), bundle
+            node_id_of(bundle.origin), bundle
         )
         self.cpu_at_start = time.process_time()
 
     def count(self, message: Message) -> None:
         """Count a message delivered to the subscriber."""
-        flags = self.seen.get(message.origin)
+        seen_flags = self.seen.get(message.origin)
         index = message.seq - self.base_seqs.get(message.origin, 0) - 1
-        if flags is None or not 0 <= index < len(flags):
+        if seen_flags is None or not 0 <= index < len(seen_flags):
             self.unexpected += 1
             return
-        if flags[index]:
+        if seen_flags[index]:
             self.duplicates += 1
             return
-        flags[index] = 1
+        seen_flags[index] = 1
         self.delivered += 1
         self.last_delivery_at = time.monotonic()
         sent_ns = int.from_bytes(message.payload[:TIMESTAMP_BYTES], "big")
         sent_ns -= self.clock_offsets_ns.get(message.origin, 0)
         self.first_sent_at = min(self.first_sent_at, sent_ns / 1e9)
-        latency = max(0.0, (time.monotonic_ns() - sent_ns) / 1e9)
-        self.latencies[bucket_of(latency)] += 1
-        self.max_latency_s = max(self.max_latency_s, latency)
+        latency_s = max(0.0, (time.monotonic_ns() - sent_ns) / 1e9)
+        self.latencies[bucket_of(latency_s)] += 1
+        self.max_latency_s = max(self.max_latency_s, latency_s)
 
     def count_copy(self, origin: NodeId | None, bundle: Bundle) -> None:
-        """Count a copy of a bundle received from a link, including duplicates."""
+        """Count the messages in a bundle (a batch) received from a link, even if a duplicate."""
         if origin is None or origin not in self.expected_counts:
             return
-        base = self.base_seqs.get(origin, 0)
-        first, last = bundle.first - base, bundle.last - base
+        base_seq = self.base_seqs.get(origin, 0)
+        first, last = bundle.first - base_seq, bundle.last - base_seq
         if last < 1:
             return
         self.copies += last - max(first, 1) + 1
@@ -129,8 +129,8 @@ class Tally:
     def report(self) -> dict[str, Any]:
         """Return the counts and this process's CPU and memory usage.
 
-        "due" is the number of expected messages and "foreign" the number of unexpected ones. Keys
-        that end in "_warm" exclude the warm-up.
+        "due" is the number of expected messages, and "foreign" is the number of messages that are
+        not part of this benchmark run. Keys that end in "_warm" exclude the warm-up.
         """
         return {
             "due": self.expected_total,
@@ -152,15 +152,15 @@ async def publish(node: Node, count: int, size: int, rate: float | None) -> int:
     """Broadcast `count` messages at `rate` per second and return the last sequence number."""
     padding = bytes(max(0, size - TIMESTAMP_BYTES))
     started_at = time.monotonic()
-    last = None
+    last_sent = None
     for index in range(count):
         if rate:
-            pause = started_at + index / rate - time.monotonic()
-            if pause > 0:
-                await asyncio.sleep(pause)
-        stamp = time.monotonic_ns().to_bytes(TIMESTAMP_BYTES, "big")
-        last = await node.broadcast(stamp + padding)
-    return last.id.seq if last else 0
+            pause_s = started_at + index / rate - time.monotonic()
+            if pause_s > 0:
+                await asyncio.sleep(pause_s)
+        timestamp = time.monotonic_ns().to_bytes(TIMESTAMP_BYTES, "big")
+        last_sent = await node.broadcast(timestamp + padding)
+    return last_sent.id.seq if last_sent else 0
 
 
 class _Worker(Delegate):
@@ -207,7 +207,7 @@ class _Worker(Delegate):
             lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
         )
         await self.node.start()
-        # Use the same GC setup as `plumtree-quic node`.
+        # As in `plumtree-quic node`, exempt startup objects from garbage collection.
         gc.freeze()
         self.tasks.append(asyncio.create_task(self._consume()))
         self.emit("ready", address=self.node.address, node_id=self.node.id)
@@ -239,7 +239,6 @@ class _Worker(Delegate):
             case "converge":
                 self.tasks.append(asyncio.create_task(self._report_when_converged(request)))
             case "expect":
-                # The fields are Tally's expected_counts, base_seqs and warmup_counts.
                 self.tally = Tally(request["expected"], request["base"], request["warm"])
                 self.tally.start(node)
                 self.done_emitted = False
@@ -278,8 +277,8 @@ class _Worker(Delegate):
                 self.emit("error", error=f"unknown op {other!r}")
 
     async def _report_when_converged(self, request: dict[str, Any]) -> None:
-        members, links = request["members"], request["links"]
-        while self.node.peer_count() < members or len(self.node.peers()) < links:
+        min_peers, min_links = request["members"], request["links"]
+        while self.node.peer_count() < min_peers or len(self.node.peers()) < min_links:
             await asyncio.sleep(0.02)
         self.emit("converged")
 
@@ -296,9 +295,8 @@ class _Worker(Delegate):
                 if tally is None:
                     continue
                 tally.count(message)
-                # A bundle (a batch of messages) is counted in `copies` as soon as it arrives.
-                # Report only once all its messages are delivered, so that `copies` and `delivered`
-                # cover the same messages.
+                # A bundle's messages are added to `copies` on arrival, but to `delivered` later.
+                # Report only when none are pending, so that both counters cover the same messages.
                 if not messages.pending and time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
                     reported_at = time.monotonic()
                     self.emit("progress", delivered=tally.delivered, copies=tally.copies)
