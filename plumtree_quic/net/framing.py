@@ -1,4 +1,4 @@
-"""Length-prefixed framing for lanes, the prioritized QUIC streams of a link.
+"""Length-prefixed framing for lanes, the prioritized QUIC streams of a connection.
 
 Each stream starts with a one-byte lane number, followed by frames: ``varint length | body``. The
 `wire` package encodes and decodes the bodies.
@@ -77,7 +77,7 @@ class FrameReader:
                 return []
             data = bytes(self._buffer)
             self._buffer.clear()
-        bodies: list[tuple[bytes, int]] = []
+        frames: list[tuple[bytes, int]] = []
         offset, end = 0, len(data)
         while offset < end:
             prefix_bytes = 1 << (data[offset] >> 6)
@@ -89,11 +89,11 @@ class FrameReader:
                 raise WireError("invalid frame length")
             if start + size > end:
                 break
-            bodies.append((data[start : start + size], prefix_bytes + size))
+            frames.append((data[start : start + size], prefix_bytes + size))
             offset = start + size
         if offset < end:
             self._buffer += data[offset:]
-        return bodies
+        return frames
 
     def _has_full_or_oversized_frame(self, buffer: bytearray) -> bool:
         prefix_bytes = 1 << (buffer[0] >> 6)

@@ -1,6 +1,6 @@
 """The Hello exchange: builds the first frame of a new connection and validates the peer's.
 
-A Hello carries the sender's wire versions, features, cluster name and signed member record.
+A Hello carries the sender's protocol versions, features, cluster name and signed membership record.
 """
 
 import os
@@ -48,9 +48,9 @@ class HelloExchange:
         )
 
     def accept(self, link: Link, now: float) -> bool:
-        """Validate the peer's Hello and strip its unverified parts.
+        """Validate the peer's Hello, and remove from it any parts that could not be verified.
 
-        Closes `link` and returns False if the peer is rejected.
+        Closes the connection, `link`, and returns False if the peer is rejected.
         """
         hello = link.hello
         assert hello is not None

@@ -1,8 +1,8 @@
 """The transport interface used by the driver: protocols, events and counters.
 
-A link is a QUIC connection to one peer. A lane is one of its prioritized streams, and the Hello is
-its first frame. The driver connects the protocol core to I/O. `Link`, `Endpoint` and `UdpSocket`
-implement these protocols, as does the simulator.
+The driver is the layer that connects the protocol state machines to I/O. A link is a QUIC
+connection to one peer, and a lane is one of its prioritized streams. The Hello is the first frame
+on a link. `Link`, `Endpoint`, `UdpSocket` and the simulator implement these interfaces.
 """
 
 # ruff: noqa: D102 - the members are documented on the implementing classes.
@@ -99,7 +99,7 @@ class EndpointProtocol(Protocol):
 
 
 class EndpointDelegate(Protocol):
-    """Supplies the endpoint with signed member records, and decides which peers may connect."""
+    """Supplies signed membership records to the endpoint, and decides which peers may connect."""
 
     def local_record(self) -> Record:
         """Return this node's own record, for the Hello."""
@@ -111,7 +111,7 @@ class EndpointDelegate(Protocol):
         """Return whether to keep a link to `peer` even if `maintain_link` was not called for it."""
 
     def admit(self, peer: NodeId, key_id: bytes) -> bool:
-        """Return whether this identity and certificate may connect."""
+        """Return whether `peer` may connect with the certificate whose fingerprint is `key_id`."""
 
     def is_revoked(self, path: Sequence[x509.Certificate], peer: NodeId) -> bool:
         """Return whether a certificate path (leaf first) or its identity is revoked."""
@@ -120,7 +120,7 @@ class EndpointDelegate(Protocol):
         """Return `hello` without its unverified parts, and a rejection reason ("" to accept it)."""
 
     def filter_for_legacy(self, frame: Frame) -> Frame | None:
-        """Convert a frame for a peer that runs release 0.1.0, or return None to drop it."""
+        """Convert a frame for a peer that runs plumtree-quic 0.1.0, or return None to drop it."""
 
 
 class EndpointFactory(Protocol):
@@ -193,8 +193,8 @@ class DialFailed:
         peer: the expected identity, or None if any was acceptable.
         error: the cause, with a hint on how to fix it.
         cert_rejected: whether the peer rejected this node's certificate.
-        incompatible: whether a node responded, but one side rejected the other's certificate,
-            cluster name or wire version.
+        incompatible: whether a node responded, but the two cannot connect, for example because of
+            a rejected certificate or a different cluster name or wire version.
     """
 
     address: tuple[str, int]
@@ -224,7 +224,7 @@ class DatagramReceived:
 
 @attrs.frozen
 class Writable:
-    """A blocked lane is writable again: at least half of its window is free."""
+    """A blocked lane is writable again: at least half of its flow control window is free."""
 
     link: "LinkProtocol"
     peer: NodeId
@@ -271,7 +271,7 @@ class Counters:
     filtered: int = 0  # datagrams dropped before they reached a connection
     retries: int = 0  # QUIC Retry packets sent
     bad_tokens: int = 0  # invalid Retry tokens
-    over_budget: int = 0  # incoming connections refused by a limit
+    over_budget: int = 0  # incoming connections rejected because a limit was reached
     accepted: int = 0  # incoming handshakes started
     dialled: int = 0  # outgoing handshakes started
     rejected: int = 0  # peers that failed our certificate check

@@ -1,8 +1,8 @@
 """Lanes: the prioritized streams of a link, with credit-based flow control.
 
 A link is a QUIC connection to one peer. Each side sends frames on one unidirectional stream per
-lane, starting with a Hello on the control lane. The receiver reports the bytes it has consumed in
-`Credit` frames, so a slow receiver applies backpressure to the sender.
+lane, starting with a Hello frame on the control lane. The receiver reports the bytes it has
+consumed in `Credit` frames, so a slow receiver applies backpressure to the sender.
 """
 
 from collections import deque
@@ -18,19 +18,19 @@ from plumtree_quic.net import framing
 from plumtree_quic.net.engine import Engine
 from plumtree_quic.net.framing import FrameReader, add_length_prefix, pop_bytes
 
-# The window of the control, graft and IHAVE lanes: just over two maximum-size frames. Credit is
-# granted after half a window, and an incomplete frame must fit in the other half.
+# The flow control window of the CONTROL, GRAFT and IHAVE lanes: just over two 64 KiB frames. Credit
+# is granted after half a window, and an incomplete frame must fit in the other half.
 SMALL_LANE_WINDOW = 139_264
 # The receiver grants more credit each time it has consumed this many bytes. It does not know the
 # sender's window size, so this is half of the smallest possible window.
 CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
-# Upper limit for `lane_window`. It must stay below the QUIC engine's per-stream buffer limit.
+# Maximum `lane_window` setting. Must stay below the QUIC engine's per-stream buffer limit.
 MAX_WINDOW_BYTES = 2 << 20
 MAX_CONTROL_BACKLOG_BYTES = 1 << 20
 MAX_BACKLOG_BYTES = 4 << 20
-# Limit on data received before the Hello. With 64 KiB of handshake data, this caps the memory of a
-# half-open connection at 192 KiB. A well-behaved peer sends at most an initial congestion window
-# before its Hello is acknowledged.
+# Limit on data received before the Hello. Together with the 64 KiB of handshake data, this caps the
+# memory of a half-open connection at 192 KiB. A well-behaved peer sends at most one initial
+# congestion window of data before its Hello is acknowledged.
 MAX_PRE_HELLO_BYTES = 131_072
 
 
@@ -43,7 +43,7 @@ class _SendingLane:
         queued: the total size of `queue`.
         sent: cumulative bytes passed to the engine.
         consumed: cumulative bytes that the peer has reported as consumed.
-        blocked: whether a sender is waiting for credit.
+        blocked: whether the lane ran out of credit and `pop_writable` has yet to report it.
     """
 
     lane: Lane
@@ -112,8 +112,8 @@ class SendingLanes:
             if stream.queue:
                 self._write_lane(stream)
         control = self._lanes[Lane.CONTROL]
-        unacknowledged = control.sent - self.engine.acknowledged_bytes(control.stream_id)
-        if unacknowledged > MAX_CONTROL_BACKLOG_BYTES:
+        unacked_control_bytes = control.sent - self.engine.acknowledged_bytes(control.stream_id)
+        if unacked_control_bytes > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
         elif self.engine.unacknowledged_bytes() > self._max_in_flight:
             # This can only happen if the peer grants credit for bytes that it never acknowledges.
@@ -189,11 +189,11 @@ class SendingLanes:
         """Return (lane, bytes sent, bytes queued) for each lane."""
         return [(stream.lane, stream.sent, stream.queued) for stream in self._lanes]
 
-    def inherit_waiters(self, older: "SendingLanes") -> None:
-        """Take over the senders that are blocked on `older`."""
-        for stream, old in zip(self._lanes, older._lanes, strict=True):
+    def inherit_waiters(self, replaced: "SendingLanes") -> None:
+        """Copy the blocked flags from the replaced link, so that waiting callers are woken here."""
+        for stream, old in zip(self._lanes, replaced._lanes, strict=True):
             stream.blocked = old.blocked
-        self.is_blocked = older.is_blocked
+        self.is_blocked = replaced.is_blocked
 
     def pop_writable(self) -> list[Lane]:
         """Unblock and return the blocked lanes that now have half of their window free."""
@@ -253,20 +253,20 @@ class ReceivingLanes:
         """
         if not data:
             return
-        entry = self._lanes.get(stream_id)
-        if entry is None:
-            entry, data = self._open(stream_id, data)
-        lane = entry.lane
+        stream = self._lanes.get(stream_id)
+        if stream is None:
+            stream, data = self._open(stream_id, data)
+        lane = stream.lane
         if not self.hello_received and lane is not Lane.CONTROL:
             self._pre_hello_bytes += len(data)
             if self._pre_hello_bytes > MAX_PRE_HELLO_BYTES:
                 raise WireError("too much data before Hello")
             self._pre_hello.setdefault(stream_id, bytearray()).extend(data)
             return
-        for body, size in entry.reader.feed(data):
+        for body, size in stream.reader.feed(data):
             message = self._decoder.decode(lane, body)
-            entry.consumed += size
-            if entry.consumed - entry.granted >= CREDIT_STEP_BYTES:
+            stream.consumed += size
+            if stream.consumed - stream.granted >= CREDIT_STEP_BYTES:
                 self._is_credit_due = True
             yield lane, message
         if lane is Lane.CONTROL:
@@ -274,7 +274,7 @@ class ReceivingLanes:
                 buffered, self._pre_hello = self._pre_hello, {}
                 for buffered_id, buffered_data in buffered.items():
                     yield from self.decode(buffered_id, bytes(buffered_data))
-        elif entry.consumed + entry.reader.buffered - entry.granted > MAX_WINDOW_BYTES:
+        elif stream.consumed + stream.reader.buffered - stream.granted > MAX_WINDOW_BYTES:
             raise WireError("flow control credit exceeded")
 
     def _open(self, stream_id: int, data: bytes) -> tuple[_ReceivingLane, bytes]:
@@ -287,8 +287,8 @@ class ReceivingLanes:
         if any(other.lane is lane for other in self._lanes.values()):
             raise WireError("lane opened twice")
         reader = FrameReader(framing.MAX_FRAME_BYTES_BY_LANE[lane])
-        entry = self._lanes[stream_id] = _ReceivingLane(lane, reader)
-        return entry, data[1:]
+        stream = self._lanes[stream_id] = _ReceivingLane(lane, reader)
+        return stream, data[1:]
 
     def withhold_credit(self, lane: Lane, held: bool) -> None:
         """Stop granting credit for `lane` if `held` is true; otherwise resume."""
@@ -303,25 +303,25 @@ class ReceivingLanes:
         if not self._is_credit_due:
             return None
         self._is_credit_due = False
-        due = [
-            entry
-            for entry in self._lanes.values()
-            if entry.lane not in self._withheld
-            and entry.lane is not Lane.CONTROL
-            and entry.consumed - entry.granted >= CREDIT_STEP_BYTES
+        due_streams = [
+            stream
+            for stream in self._lanes.values()
+            if stream.lane not in self._withheld
+            and stream.lane is not Lane.CONTROL
+            and stream.consumed - stream.granted >= CREDIT_STEP_BYTES
         ]
-        if not due:
+        if not due_streams:
             return None
-        for entry in due:
-            entry.granted = entry.consumed
-        return Credit(tuple((entry.lane, entry.consumed) for entry in due))
+        for stream in due_streams:
+            stream.granted = stream.consumed
+        return Credit(tuple((stream.lane, stream.consumed) for stream in due_streams))
 
     def received(self) -> dict[Lane, int]:
         """Return the cumulative bytes of complete frames per lane."""
-        return {entry.lane: entry.consumed for entry in self._lanes.values()}
+        return {stream.lane: stream.consumed for stream in self._lanes.values()}
 
     def clear(self) -> None:
         """Discard incomplete frames."""
         self._pre_hello.clear()
-        for entry in self._lanes.values():
-            entry.reader.clear()
+        for stream in self._lanes.values():
+            stream.reader.clear()

@@ -102,26 +102,26 @@ class Link:
     """One connection to one peer.
 
     Attributes:
-        advertised_wanted: whether this node has told the peer that it wants a link.
+        advertised_wanted: whether this node last told the peer that it wants to stay connected.
         alert: the TLS alert with which the peer rejected the handshake, or None.
-        announced: whether the driver has been told about the link; until then, its events are held.
+        announced: whether the driver (the I/O layer above) has been told about the link.
         close_code, close_reason, closed_by_peer: how the link ended.
         connection_ids: the IDs that the endpoint routes to this link.
         context: reserved for the driver's own state.
         dialed: whether this node is the dialer.
-        ended: whether the endpoint has handled the end of the link.
-        held_events: events buffered until the endpoint chooses between this link and an older one.
+        ended: whether the endpoint, which owns all links, has handled the end of this one.
+        held_events: events buffered until `announced` is set.
         hello: the peer's Hello, once received.
         initial_host: the peer's host when the link was created.
-        legacy_filter: converts or drops frames for a peer on release 0.1.0; otherwise None.
+        legacy_filter: converts or drops frames if the peer runs plumtree-quic 0.1.0, else None.
         link_id: identifies the link in this node's Hello.
         liveness_confirmed, liveness_timed_out: the result of `check_liveness`.
         policy: the handshake policy, including the credentials this node had at the time.
-        resume_hello_at: when to resume a Hello exchange that `BlackHoleDetector` has paused.
+        resume_hello_at: when to resume a Hello exchange paused by the MTU `BlackHoleDetector`.
         replaces: the `link_id` of the link that this one replaces.
         timer_at: when the link's timer fires; set by `Timers`.
         version: the negotiated wire version, (major, minor).
-        wanted_by_peer: whether the peer wants a link to this node.
+        wanted_by_peer: whether the peer wants to stay connected to this node.
         wanted_by_peer_changed: whether the endpoint has yet to handle a new LinkWanted frame.
         was_established: whether the link ever reached the UP state.
 
@@ -199,7 +199,7 @@ class Link:
     def authenticated_id(self) -> NodeId | None:
         """The peer's node ID, or None until the handshake completes.
 
-        It lacks the instance name until the peer's Hello has been accepted.
+        The `#instance` suffix is missing until the peer's Hello has been accepted.
         """
         return self._peer or self.engine.peer_id
 
@@ -210,7 +210,7 @@ class Link:
 
     @property
     def key_id(self) -> bytes:
-        """The key ID of the peer's certificate."""
+        """The fingerprint (truncated SHA-256) of the peer's certificate."""
         return key_id_of(self.engine.peer_certificates[0].public_bytes(Encoding.DER))
 
     def set_peer(self, node_id: NodeId) -> None:
@@ -220,9 +220,8 @@ class Link:
     def send(self, message: Frame) -> None:
         """Queue `message` on its lane. Does nothing once the link has ended.
 
-        At most 4 MiB are queued for a peer that does not read, including at most 1 MiB of control
-        frames. Beyond that, frames are dropped and the next flush closes the link with
-        LIMIT_EXCEEDED.
+        At most 4 MiB are queued for a peer that does not read, of which 1 MiB may be control
+        frames. Beyond that, frames are dropped and `flush` closes the link with LIMIT_EXCEEDED.
         """
         if self.state in (LinkState.UP, LinkState.DRAINING) and not self._sending.over_limit:
             if self.legacy_filter is not None:
@@ -284,12 +283,12 @@ class Link:
         self._mtu.start(max_size, self.address[0], now)
 
     def send_wanted(self, wanted: bool) -> None:
-        """Tell the peer whether this node wants a link to it."""
+        """Tell the peer whether this node wants to stay connected to it."""
         self.advertised_wanted = wanted
         self.send(LinkWanted(wanted))
 
     def drain(self, now: float) -> None:
-        """Close gracefully: once all queued data is acknowledged, or after `drain_s`."""
+        """Close gracefully once all queued data is acknowledged, or when `drain_s` expires."""
         if self.state is LinkState.UP:
             self._set_state(LinkState.DRAINING)
             self._state_deadline = now + self._settings.drain_s
@@ -317,7 +316,7 @@ class Link:
             self.engine.ping(_LIVENESS_UID)
 
     def inherit_waiters(self, older: "Link") -> None:
-        """Take over the senders that are blocked on `older`."""
+        """Take over the callers waiting for send capacity on the replaced link, `older`."""
         self._sending.inherit_waiters(older._sending)
         # Let the peer finish sending the requests it has queued on `older`. If we kept withholding
         # credit, they would be lost when `older` closes.
@@ -360,7 +359,7 @@ class Link:
                 if self.state is not LinkState.CLOSED:
                     self._set_state(LinkState.CLOSED)
             elif self.state in (LinkState.CLOSING, LinkState.CLOSED):
-                # Ignore anything that arrives after a protocol violation or a replacement.
+                # Ignore anything that arrives after the link has started to close.
                 continue
             elif isinstance(event, StreamDataReceived):
                 try:
@@ -457,34 +456,34 @@ class Link:
 
     @property
     def is_up_and_unblocked(self) -> bool:
-        """Whether the link is up and unblocked, so that sending cannot have produced events."""
+        """Whether the link is up and no lane is blocked, so sending cannot have produced events."""
         return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_blocked
 
     # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return the time at which `advance` must next be called."""
-        deadline = self.engine.get_timer()
-        due = min(self._state_deadline, self.resume_hello_at)
-        if deadline is not None:
-            due = min(due, deadline)
+        engine_deadline = self.engine.get_timer()
+        earliest = min(self._state_deadline, self.resume_hello_at)
+        if engine_deadline is not None:
+            earliest = min(earliest, engine_deadline)
         if self.state in (LinkState.UP, LinkState.DRAINING):
             last_seen_at, settings = self._last_seen_at, self._settings
             ping_at = max(last_seen_at + settings.ping_s, self._next_ping_at)
-            due = min(due, ping_at, last_seen_at + settings.idle_s, self._mtu.probe_at)
-            due = min(due, self._cert_expires_at)
+            earliest = min(earliest, ping_at, last_seen_at + settings.idle_s, self._mtu.probe_at)
+            earliest = min(earliest, self._cert_expires_at)
         if self._liveness_deadline is not None:
-            due = min(due, self._liveness_deadline)
-        return due
+            earliest = min(earliest, self._liveness_deadline)
+        return earliest
 
     def advance(self, now: float) -> None:
         """Handle all timers that are due."""
-        timer = self.engine.get_timer()
-        if timer is not None and timer <= now:
+        engine_deadline = self.engine.get_timer()
+        if engine_deadline is not None and engine_deadline <= now:
             self.engine.handle_timer(now)
         if self._liveness_deadline is not None and self._liveness_deadline <= now:
-            late_s, self._liveness_deadline = now - self._liveness_deadline, None
-            if late_s < STALL_THRESHOLD_S:
+            overdue_s, self._liveness_deadline = now - self._liveness_deadline, None
+            if overdue_s < STALL_THRESHOLD_S:
                 self.liveness_timed_out = not self.liveness_confirmed
             else:
                 # This process stalled, and the peer may have too. Repeat the check.
@@ -522,8 +521,8 @@ class Link:
         peer_expiry = self.engine.peer_not_after
         our_expiry = self.policy.credentials.leaf.not_valid_after_utc
         assert peer_expiry is not None
-        remaining = (min(peer_expiry, our_expiry) - self.policy.wall_clock()).total_seconds()
-        self._cert_expires_at = now + max(0.0, remaining)
+        remaining_s = (min(peer_expiry, our_expiry) - self.policy.wall_clock()).total_seconds()
+        self._cert_expires_at = now + max(0.0, remaining_s)
 
     # --- incoming frames --------------------------------------------------------------------------
 
@@ -565,7 +564,7 @@ class Link:
         return False
 
     def _count_redundant_frame(self) -> None:
-        """Limit redundant frames here, since they never reach the driver and its per-peer quota."""
+        """Count a redundant frame. The driver's per-peer quota never sees these frames."""
         self._redundant_frames += 1
         if self._redundant_frames > MAX_REDUNDANT_FRAMES:
             raise WireError("too many redundant frames")
@@ -573,7 +572,7 @@ class Link:
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:
         if self.hello is None or self.state not in (LinkState.UP, LinkState.DRAINING):
             return
-        # Newer minor versions may send datagram types that this one does not know.
+        # Peers on a newer minor version may send datagram types that this node does not know.
         with contextlib.suppress(WireError):
             message = wire.decode_datagram(data)
             if message is not None:

@@ -1,7 +1,7 @@
 """Duplicate link resolution: chooses the active link when a peer has several.
 
 Two nodes briefly have several links (QUIC connections) after a simultaneous dial, after a restart,
-and while one link replaces another. Both sides must choose the same one.
+and while one link replaces another. Both nodes must choose the same link.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced,
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
 # Limit on a peer's links besides the active one; replacement links are exempt. It is generous
-# because a node may dial up to 16 addresses of a DNS name at once, all of which can be one peer.
+# because a node may dial up to 16 addresses of a DNS name at once, and all may lead to one peer.
 MAX_LINKS_PER_PEER = 32
 
 
@@ -42,7 +42,7 @@ class PeerLinks:
 
     Args:
         is_wanted: returns whether this node wants a link to a given peer.
-        emit: receives events for the driver.
+        emit: called with each event for the driver (the I/O layer above).
         dirty: the endpoint's set of links with data to send.
         on_link_up: called with each link that becomes active, and the current time.
     """
@@ -59,7 +59,7 @@ class PeerLinks:
         """Add a newly established link, and resolve any conflict with the active one.
 
         - A newer epoch (process start time) wins immediately, because the peer has restarted.
-        - A link whose `replaces` names the active link replaces it.
+        - The new link wins if either node's Hello (first frame) marks it as a replacement.
         - Otherwise the active link is pinged. If the liveness check times out, the new link wins.
           If it succeeds, this was a simultaneous dial and `_rank` breaks the tie.
         """
@@ -67,24 +67,24 @@ class PeerLinks:
         if group is None:
             self._add_first(link, now)
             return
-        older, hello = group.active, link.hello
-        assert older.hello is not None
+        active, hello = group.active, link.hello
+        assert active.hello is not None
         assert hello is not None
-        old_epoch, new_epoch = older.hello.record.epoch, hello.record.epoch
-        replaces = link.replaces or hello.replaces
+        old_epoch, new_epoch = active.hello.record.epoch, hello.record.epoch
+        replaced_link_id = link.replaces or hello.replaces
         if new_epoch > old_epoch:
             code, reason = CloseCode.DUPLICATE_LINK, "peer restarted"
             for stale in group.links():
                 stale.close(code, reason, now)
                 self._dirty[stale] = None
-            self._emit(LinkDown(older, link.peer, code, reason, by_peer=False))
+            self._emit(LinkDown(active, link.peer, code, reason, by_peer=False))
             self._add_first(link, now)
         elif new_epoch < old_epoch:
-            # Drain instead of closing, so that our Hello still arrives. It tells the old process
-            # that a newer one has taken over its node ID.
+            # This link comes from an outdated process. Drain it instead of closing it, so that our
+            # Hello arrives and tells that process that a newer one has taken over its node ID.
             link.drain(now)
             self._dirty[link] = None
-        elif replaces and replaces in (older.link_id, older.hello.link_id):
+        elif replaced_link_id and replaced_link_id in (active.link_id, active.hello.link_id):
             self._replace(group, link, now)
         elif len(group.links()) > MAX_LINKS_PER_PEER:
             # Keep one identity from exhausting the endpoint's link limit.
@@ -92,8 +92,8 @@ class PeerLinks:
             link.close(CloseCode.OVERLOADED, "too many links", now)
         else:
             group.candidates.append(link)
-            older.check_liveness(now)
-            self._dirty[older] = None
+            active.check_liveness(now)
+            self._dirty[active] = None
 
     def resolve_duplicates(self, group: LinkGroup, now: float) -> None:
         """Keep the active link or promote a candidate, once the liveness check has a result."""
@@ -152,22 +152,22 @@ class PeerLinks:
         self._emit_link_up(link, now)
 
     def _replace(self, group: LinkGroup, link: Link, now: float) -> None:
-        older, group.active = group.active, link
+        old_link, group.active = group.active, link
         if link in group.candidates:
             group.candidates.remove(link)
-        older.drain(now)
-        group.draining.append(older)
-        link.inherit_waiters(older)
+        old_link.drain(now)
+        group.draining.append(old_link)
+        link.inherit_waiters(old_link)
         self._counters.replaced += 1
-        self._dirty[older] = self._dirty[link] = None
+        self._dirty[old_link] = self._dirty[link] = None
         assert link.hello is not None
         self._emit(LinkReplaced(link, link.peer, link.hello))
         self._emit_held_events(link)
         self._on_link_up(link, now)
         is_wanted = self._is_wanted(link.peer)
         if is_wanted != link.advertised_wanted:
-            # Our interest in the peer changed after this link's Hello was sent, and the peer was
-            # told only on the old link. Repeat the update on the new one.
+            # `is_wanted` changed after this link's Hello was sent, and the peer was told only on
+            # the old link. Repeat the update on the new link.
             link.send_wanted(is_wanted)
         if group.candidates:
             link.check_liveness(now)
@@ -177,17 +177,17 @@ class PeerLinks:
 
         Data queued on the old link is lost, so the driver sees LinkDown followed by LinkUp.
         """
-        older = group.active
+        old_link = group.active
         link = next((other for other in group.candidates if other.state is LinkState.UP), None)
         if link is None:
             return
         group.candidates.remove(link)
         group.active = link
-        if older.state is LinkState.UP:
-            older.close(CloseCode.DUPLICATE_LINK, "liveness check timed out", now)
-            self._dirty[older] = None
+        if old_link.state is LinkState.UP:
+            old_link.close(CloseCode.DUPLICATE_LINK, "liveness check timed out", now)
+            self._dirty[old_link] = None
         # Reported as a local close, whichever side closed it: this node chose another link.
-        self._emit(LinkDown(older, link.peer, older.close_code, older.close_reason, False))
+        self._emit(LinkDown(old_link, link.peer, old_link.close_code, old_link.close_reason, False))
         self._emit_link_up(link, now)
 
     def _emit_link_up(self, link: Link, now: float) -> None:

@@ -4,14 +4,14 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PROBES_PER_SIZE = 2
 MAX_LARGE_PACKET_LOSSES = 3
-# Delays between probe attempts; the last one repeats. After a fallback to the base packet size,
-# probing resumes at the second-to-last delay (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
+# Delays between probe attempts; the last one repeats. After a fallback to the base packet size, the
+# next probe follows the second-to-last delay (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
 # Common path MTUs, including IP and UDP headers: Ethernet, cloud overlay networks (1,450 and 1,460)
 # and tunnels (1,400 and 1,420).
 COMMON_MTUS = (1_500, 1_450, 1_400)
 IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 8
-# A probe's PING ID encodes its size. IDs below this one are reserved for other PINGs.
+# The ID of a probe's PING encodes the probe size. Lower IDs are reserved for other PINGs.
 _FIRST_PROBE_UID = 1_000
 
 
@@ -43,13 +43,13 @@ class MtuDiscovery:
     def probe(self, host: str, now: float) -> None:
         """Probe the path to `host` with the maximum packet size.
 
-        Later attempts also probe the common MTUs above the current size.
+        Every attempt after the first also probes the common MTUs above the current size.
         """
         sizes = [self._max_size]
         if self._attempts:
-            ip_bytes = IPV6_HEADER_BYTES if ":" in host else IPV4_HEADER_BYTES
-            headers = UDP_HEADER_BYTES + ip_bytes
-            sizes += [mtu - headers for mtu in COMMON_MTUS if mtu - headers < self._max_size]
+            ip_header_bytes = IPV6_HEADER_BYTES if ":" in host else IPV4_HEADER_BYTES
+            overhead = UDP_HEADER_BYTES + ip_header_bytes
+            sizes += [mtu - overhead for mtu in COMMON_MTUS if mtu - overhead < self._max_size]
         self.probe_at = now + PROBE_INTERVALS_S[min(self._attempts, len(PROBE_INTERVALS_S) - 1)]
         self._attempts += 1
         self._pending_uids.clear()

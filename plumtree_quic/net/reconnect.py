@@ -1,4 +1,4 @@
-"""Reconnects to the peers that this node wants links to, with exponential backoff and jitter."""
+"""Redials lost links (QUIC connections) to peers, with exponential backoff and jitter."""
 
 from collections.abc import Callable, Container, Sequence
 from random import Random
@@ -12,10 +12,10 @@ from plumtree_quic.net.rejections import peer_rejected_our_cert, should_back_off
 from plumtree_quic.net.settings import NetSettings
 
 FIRST_REDIAL_DELAY_S = (0.05, 0.5)  # range of the random delay after losing a link
-# Both sides redial a lost link. To avoid simultaneous dials, the node with the larger ID waits an
-# extra random time: from the first range before a redial, from the second before the initial dial.
-LARGER_ID_DELAY_S = (0.5, 1.0)
-LARGER_ID_INITIAL_DIAL_DELAY_S = (0.05, 0.15)
+# Both nodes dial each other. To avoid simultaneous dials, the node with the larger ID waits an
+# extra random time, drawn from these (min, max) ranges.
+LARGER_ID_DELAY_S = (0.5, 1.0)  # before a redial
+LARGER_ID_INITIAL_DIAL_DELAY_S = (0.05, 0.15)  # before the first dial
 
 
 @attrs.define
@@ -62,7 +62,7 @@ class Reconnector:
             return False
         desired = self._desired[peer] = DesiredLink(tuple(addresses))
         if not is_connected:
-            # Both sides usually discover each other at the same time.
+            # Both nodes usually discover each other at the same time, so stagger their dials.
             delay_s = (
                 self._rng.uniform(*LARGER_ID_INITIAL_DIAL_DELAY_S) if self._local_id > peer else 0.0
             )
@@ -89,14 +89,14 @@ class Reconnector:
         earliest = None
         for peer, desired in self._desired.items():
             if desired.pending_dial is not None or peer in connected:
-                # The next dial is scheduled when that dial or link ends.
+                # The next dial is scheduled when the pending dial fails or the link goes down.
                 continue
             if desired.dial_at <= now:
                 address = desired.addresses[desired.failures % len(desired.addresses)]
                 desired.pending_dial = dial(address, peer, now)
             elif earliest is None or desired.dial_at < earliest:
                 earliest = desired.dial_at
-        # Set last, so that a dial that raises is retried.
+        # Assigned last, so that the loop runs again if `dial` raises.
         self.next_dial_at = earliest
 
     def on_link_up(self, link: Link) -> None:

@@ -20,10 +20,10 @@ from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNSUPPORTED_KEY, Alert
 
 MAX_LOG_LINES_PER_MINUTE = 10
-# Close reasons that peers compare verbatim, so they must not be reworded. The first means that only
-# one of the two nodes has message signing enabled; the second, that too many processes (instances)
-# share one certificate identity.
+# Close reasons that peers compare verbatim, so they must not be reworded.
+# Only one of the two nodes has message signing enabled.
 SIGNING_MISMATCH = "one side signs, the other not"
+# Too many processes (instances) share one certificate identity.
 TOO_MANY_INSTANCES = "too many instances"
 
 # TLS alerts that mean the peer rejected our certificate. Redialing soon will not help.
@@ -80,14 +80,14 @@ class Rejections:
     counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REJECTION_REASONS, 0))
 
     def record_failed_handshake(self, link: Link, now: float) -> None:
-        """Count and log a link that ended before the Hello exchange completed."""
+        """Count and log a link (QUIC connection) that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
             self._counters.rejected += 1
             self.counts[_REASON_BY_STEP[failure.step]] += 1
             if failure.reason == OWN_IDENTITY:
-                # The peer presented our own identity, so our key may have been copied. This event
-                # has its own rate limit, so a flood of other rejections cannot suppress it.
+                # The peer presented our own identity, so our private key may have been copied. This
+                # event has its own rate limit, so other rejections cannot crowd it out.
                 self._log_identity_conflict(link, now)
             if self._may_log("handshake.rejected", now):
                 fields = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
@@ -99,7 +99,7 @@ class Rejections:
         elif link.alert is not None or link.close_code in _REASON_BY_CLOSE_CODE:
             self.counts["by_peer"] += 1
             if link.alert is not None and link.engine.peer_id == self._local_id:
-                # The peer runs an older release, which rejects any node that shares its identity.
+                # The peer shares our identity and runs an older release, which never allows that.
                 self._log_identity_conflict(link, now)
 
     def log_limit_hit(self, address: Address, limit: str, now: float) -> None:
@@ -120,12 +120,12 @@ class Rejections:
         self._emit(SecurityEvent("handshake.rejected", fields))
 
     def _may_log(self, kind: str, now: float) -> bool:
-        """Return whether the rate limit allows another line of this kind, and count it if so."""
-        recent = [time for time in self._logged_at.get(kind, ()) if time > now - 60.0]
-        self._logged_at[kind] = recent
-        if len(recent) >= MAX_LOG_LINES_PER_MINUTE:
+        """Return whether the rate limit allows another log line of `kind`, and if so record it."""
+        recent_times = [time for time in self._logged_at.get(kind, ()) if time > now - 60.0]
+        self._logged_at[kind] = recent_times
+        if len(recent_times) >= MAX_LOG_LINES_PER_MINUTE:
             return False
-        recent.append(now)
+        recent_times.append(now)
         return True
 
     def make_dial_failed_event(self, link: Link) -> DialFailed:

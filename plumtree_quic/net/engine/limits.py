@@ -11,7 +11,7 @@ KEY_UPDATE_S = 3_600.0
 
 # Send an ACK immediately after this many packets or bytes, otherwise after ACK_DELAY_S. This saves
 # wakeups at low rates and keeps the congestion window open at high rates (RFC 9000, section
-# 13.2.2). The byte threshold is below the initial window on loopback, which is two packets.
+# 13.2.2). The byte threshold is below the initial congestion window on loopback (two packets).
 ACK_THRESHOLD_PACKETS = 8
 ACK_THRESHOLD_BYTES = 24_000
 # ACK_DELAY_S stays below the advertised max_ack_delay of 25 ms. If a packet arrives when an ACK is

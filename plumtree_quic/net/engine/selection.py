@@ -6,8 +6,8 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettings, engine_module
 
-# Above this RTT, "auto" uses aioquic: qh3 treats every packet loss as congestion, which makes it
-# slow on long paths.
+# Above this RTT, engine="auto" uses aioquic: qh3 treats every packet loss as congestion, which
+# makes it slow on high-latency paths.
 MAX_QH3_RTT_S = 0.02
 # How long connections to a peer use small packets after an MTU black hole.
 BLACK_HOLE_TTL_S = 3_600.0
@@ -77,8 +77,8 @@ class EngineSelector:
         """
         small_packets = small_packets or now < self._black_holes.get(peer, now)
         if self._loopback and not small_packets:
-            # A peer without wire version 1.2 runs release 0.1.0, which accepts only Ethernet-sized
-            # packets when it listens on all addresses.
+            # A peer without wire version 1.2 runs plumtree-quic 0.1.0. If it listens on all
+            # addresses, it accepts only Ethernet-sized packets, so start at the confirmed size.
             initial_bytes = self._packet_bytes if speaks_wire_1_2 else confirmed_bytes
             return PathSettings(self._engine, initial_bytes, self._packet_bytes)
         if self._is_explicit:

@@ -35,7 +35,7 @@ _DOMAIN = "selftest"
 _MAX_ROUNDS = 20
 _MIN_VERSION, _FIRST_UNSUPPORTED_VERSION = (1, 9, 3), (1, 10, 0)
 # The acceptor's settings for each variant, keyed by the phrase used in error messages. Accepting
-# only P-256 forces a HelloRetryRequest, because a dialer does not send that key share at first.
+# only P-256 forces a HelloRetryRequest, because the first ClientHello has no P-256 key share.
 _VARIANTS = {
     "": EngineSettings(),
     " after a HelloRetryRequest": EngineSettings(key_exchanges=("SECP256R1",)),
@@ -46,8 +46,8 @@ _VARIANTS = {
 def self_test() -> None:
     """Refuse to start if the installed aioquic does not authenticate peers.
 
-    The handshakes that must fail have no certificate, a certificate from another CA, an expired
-    one, or the wrong identity.
+    The four handshakes that must fail use no certificate, a certificate from another CA, an expired
+    certificate, and an unexpected identity.
 
     Raises:
         ConfigError: Python is running with -O, the aioquic version is unsupported, or a handshake
@@ -62,7 +62,7 @@ def self_test() -> None:
 def _check_version(version: str) -> None:
     """Reject aioquic versions outside the range in pyproject.toml: their internals may differ.
 
-    A prerelease is treated like its final release, but those of the minimum version are too old.
+    A prerelease counts as its final release, except that prereleases of 1.9.3 are too old.
     """
     match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[-_.]?(a|b|c|rc|alpha|beta|pre|dev))?", version)
     if match is not None:
@@ -105,8 +105,8 @@ def _expect_outcome(
 ) -> None:
     for variant, settings in _VARIANTS.items():
         dialer = make_dialer()
-        accepted = _run_handshake(dialer, acceptor, settings)
-        connected = accepted is not None and accepted.peer_id is not None
+        server = _run_handshake(dialer, acceptor, settings)
+        connected = server is not None and server.peer_id is not None
         if isinstance(dialer, AioquicEngine):
             # The dialer completes the handshake before the acceptor has verified its certificate.
             connected = connected and dialer.peer_id is not None and not dialer.ended
@@ -122,28 +122,28 @@ def _expect_outcome(
 def _run_handshake(
     dialer: QuicConnection, acceptor: Credentials, settings: EngineSettings
 ) -> AioquicEngine | None:
-    accepted: AioquicEngine | None = None
+    server: AioquicEngine | None = None
     now = 0.0
     dialer.connect(_ACCEPTOR, now)
     for _ in range(_MAX_ROUNDS):
         now += 0.01
         to_acceptor = dialer.datagrams_to_send(now)
         for data, _address in to_acceptor:
-            if accepted is None:
+            if server is None:
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
-                accepted = accept(
+                server = accept(
                     HandshakePolicy(acceptor),
                     settings=settings,
                     original_destination_cid=header.destination_cid,
                     retry_source_cid=None,
                 )
-            accepted.receive_datagram(data, _DIALER, now)
-        to_dialer = accepted.datagrams_to_send(now) if accepted is not None else []
+            server.receive_datagram(data, _DIALER, now)
+        to_dialer = server.datagrams_to_send(now) if server is not None else []
         for data, _address in to_dialer:
             dialer.receive_datagram(data, _ACCEPTOR, now)
         if not to_acceptor and not to_dialer:
             break
-    return accepted
+    return server
 
 
 def _dial(credentials: Credentials, peer: NodeId | None) -> AioquicEngine:
@@ -161,8 +161,6 @@ def _dial_without_certificate() -> QuicConnection:
 
 
 class _InMemoryCa:
-    """An in-memory CA."""
-
     def __init__(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "selftest")])

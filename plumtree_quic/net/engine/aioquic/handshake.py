@@ -1,4 +1,4 @@
-"""Performs the handshake of a connection, then hands it over to the selected packet engine."""
+"""Performs a connection's handshake, then hands it to an engine (a QUIC implementation)."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ PADDED_INITIAL_BYTES = 1_352
 
 
 class Handshake(AioquicEngine):
-    """A connection during its handshake. `select_engine` picks the engine that then takes over."""
+    """A connection during its handshake. `select_engine` picks the engine that succeeds it."""
 
     def __init__(self, *, select_engine: SelectEngine, **kwargs: Any) -> None:
         self._select_engine = select_engine
@@ -33,9 +33,8 @@ class Handshake(AioquicEngine):
         self._cipher_suite: tls.CipherSuite | None = None
         self._flight_sent_at = 0.0
         self._flights = 0
-        # The RTT and the largest datagram known to get through, both measured by the Retry
-        # exchange. Later handshake packets wait for signatures to be computed, so they would
-        # overstate the RTT.
+        # The Retry exchange measures the RTT and confirms the largest datagram that gets through.
+        # Later handshake packets would overstate the RTT, because they are delayed by signing.
         self._retry_rtt_s = 0.0
         self._confirmed_bytes = HANDSHAKE_PACKET_BYTES
         super().__init__(**kwargs)
@@ -43,15 +42,17 @@ class Handshake(AioquicEngine):
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
         """See `Engine`. Pads the first flight with zeros to probe for a larger MTU.
 
-        Servers ignore the padding. A lost flight is retransmitted at the base size.
+        Servers ignore the padding. If the flight is lost, it is resent without the extra padding.
         """
-        sent = super().datagrams_to_send(now)
-        if sent and self._is_client and not self._flights and not self._handshake_complete:
-            sent = [(data.ljust(PADDED_INITIAL_BYTES, b"\0"), addr) for data, addr in sent]
-        if sent:
+        datagrams = super().datagrams_to_send(now)
+        if datagrams and self._is_client and not self._flights and not self._handshake_complete:
+            datagrams = [
+                (data.ljust(PADDED_INITIAL_BYTES, b"\0"), addr) for data, addr in datagrams
+            ]
+        if datagrams:
             self._flights += 1
             self._flight_sent_at = now
-        return sent
+        return datagrams
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """See `Engine`. A coalesced short header packet is passed to the successor engine."""
@@ -66,10 +67,10 @@ class Handshake(AioquicEngine):
             self._successor().receive_datagram(data[offset:], addr, now)
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
-        # Each datagram of the ClientHello triggers a Retry. Measure only the first valid one.
-        retries = self._retry_count
+        # Each datagram of the ClientHello triggers a Retry. Time only the first valid Retry.
+        retries_before = self._retry_count
         super()._receive_retry_packet(header, packet_without_tag, now)
-        if self._retry_count > retries:
+        if self._retry_count > retries_before:
             self._retry_rtt_s = now - self._flight_sent_at
             if self._flights == 1:
                 self._confirmed_bytes = PADDED_INITIAL_BYTES
@@ -95,15 +96,15 @@ class Handshake(AioquicEngine):
 
     def _hand_over(self, now: float) -> None:
         secrets, self._secrets = self._secrets, {}
-        peer = self.peer_id
-        assert peer is not None
+        peer_id = self.peer_id
+        assert peer_id is not None
         assert self._cipher_suite is not None
         if self._pending_server_transport_parameters is not None:
             # aioquic normally applies these when it installs the 1-RTT keys, which we withheld.
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
         rtt_s, packet_bytes = self._retry_rtt_s, self._confirmed_bytes
-        path_settings = self._select_engine(peer, rtt_s, packet_bytes, self.speaks_wire_1_2)
+        path_settings = self._select_engine(peer_id, rtt_s, packet_bytes, self.speaks_wire_1_2)
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,
@@ -136,8 +137,8 @@ class Handshake(AioquicEngine):
 
     def become_engine(self, handover: Handover) -> None:
         """Convert this connection to an `AioquicEngine` in place and install the 1-RTT keys."""
-        as_any: Any = self
-        as_any.__class__ = AioquicEngine
+        untyped_self: Any = self
+        untyped_self.__class__ = AioquicEngine
         suite, epoch = tls.CipherSuite(handover.cipher_suite), tls.Epoch.ONE_RTT
         self._update_traffic_key(tls.Direction.DECRYPT, epoch, suite, handover.read_secret)
         self._update_traffic_key(tls.Direction.ENCRYPT, epoch, suite, handover.write_secret)

@@ -23,7 +23,7 @@ from plumtree_quic.net.engine import limits
 # How long old read keys are retained, in probe timeouts (RFC 9001, section 6.5).
 KEY_RETENTION_PTOS = 3
 _PHASE_SHIFT, _LENGTH_BITS = 2, 0x03
-# The first byte of a short header, and its header-protected bits (RFC 9001, section 5.4).
+# In a short header's first byte: the fixed bit, and the protected bits (RFC 9001, section 5.4).
 _SHORT_FORM, _PROTECTED_BITS = 0x40, 0x1F
 # We send two-byte packet numbers. The header protection sample starts four bytes after the start of
 # the packet number.
@@ -43,15 +43,14 @@ class PacketKeys(CryptoPair):
         self._previous: CryptoContext | None = None
         self._next: CryptoContext | None = None
         self._previous_expires_at: float | None = None
-        # The lowest packet number received with the current keys.
+        # The lowest packet number received with the current read keys.
         self._lowest_number = 0
-        # When the current write keys took effect, their first packet number, and their key phase.
+        # When the current write keys took effect.
         self._updated_at: float | None = None
-        self._first_packet = 0
-        self._recorded_phase = 0
-        # A key update that is due must wait until `_may_update_at`, which is None as long as the
-        # peer has not confirmed the previous update.
+        self._first_packet = 0  # the first packet number sent with the current write keys
+        self._recorded_phase = 0  # the key phase of those keys
         self._is_update_due = False
+        # The earliest time for the next key update. None until the peer confirms the previous one.
         self._may_update_at: float | None = None
 
     @property
@@ -90,26 +89,28 @@ class PacketKeys(CryptoPair):
         self, packet: bytes, encrypted_offset: int, expected_packet_number: int, mask: bytes
     ) -> tuple[bytes, bytes, int]:
         """Like `decrypt_packet`, but with a precomputed header protection mask."""
-        current = self.recv
-        if current.aead is None:
+        read_keys = self.recv
+        if read_keys.aead is None:
             raise KeyUnavailableError("Decryption key is not available")
         # Equivalent to aioquic's `HeaderProtection.remove`, without copying the whole packet.
         offset = encrypted_offset
-        first = packet[0] ^ mask[0] & _PROTECTED_BITS
-        size = (first & _LENGTH_BITS) + 1
-        end = offset + size
-        if size == _PACKET_NUMBER_BYTES:
+        first_byte = packet[0] ^ mask[0] & _PROTECTED_BITS
+        number_size = (first_byte & _LENGTH_BITS) + 1
+        end = offset + number_size
+        if number_size == _PACKET_NUMBER_BYTES:
             truncated = (packet[offset] ^ mask[1]) << 8 | packet[offset + 1] ^ mask[2]
         else:
-            masked = int.from_bytes(packet[offset:end], "big")
-            truncated = masked ^ int.from_bytes(mask[1 : 1 + size], "big")
-        header = _SINGLE_BYTES[first] + packet[1:offset] + truncated.to_bytes(size, "big")
+            masked_number = int.from_bytes(packet[offset:end], "big")
+            truncated = masked_number ^ int.from_bytes(mask[1 : 1 + number_size], "big")
+        header = (
+            _SINGLE_BYTES[first_byte] + packet[1:offset] + truncated.to_bytes(number_size, "big")
+        )
         number = expected_packet_number
-        if truncated != number & 0xFFFF or size != _PACKET_NUMBER_BYTES:
-            number = decode_packet_number(truncated, 8 * size, number)
+        if truncated != number & 0xFFFF or number_size != _PACKET_NUMBER_BYTES:
+            number = decode_packet_number(truncated, 8 * number_size, number)
         ciphertext = packet[end:]
-        if first >> _PHASE_SHIFT & 1 == current.key_phase:
-            payload = current.aead.decrypt(ciphertext, header, number)
+        if first_byte >> _PHASE_SHIFT & 1 == read_keys.key_phase:
+            payload = read_keys.aead.decrypt(ciphertext, header, number)
             self._lowest_number = min(self._lowest_number, number)
         elif number < self._lowest_number:
             if self._previous is None or self._previous.aead is None:
@@ -117,7 +118,7 @@ class PacketKeys(CryptoPair):
             payload = self._previous.aead.decrypt(ciphertext, header, number)
         else:
             if self._next is None:
-                self._next = next_key_phase(current)
+                self._next = next_key_phase(read_keys)
             assert self._next.aead is not None
             payload = self._next.aead.decrypt(ciphertext, header, number)
             self._advance_read_keys(number)
@@ -129,27 +130,27 @@ class PacketKeys(CryptoPair):
         """Return protected 1-RTT packets for `payloads`, numbered from `first_number`."""
         if self._update_key_requested:
             self._update_key("local_update")
-        send = self.send
-        assert send.aead is not None
-        assert send.hp is not None
-        first_byte = _SHORT_FORM | spin_bit << 5 | send.key_phase << 2 | _PACKET_NUMBER_BYTES - 1
+        keys = self.send
+        assert keys.aead is not None
+        assert keys.hp is not None
+        first_byte = _SHORT_FORM | spin_bit << 5 | keys.key_phase << 2 | _PACKET_NUMBER_BYTES - 1
         prefix = bytes((first_byte,)) + peer_cid
-        encrypt = send.aead.encrypt
+        encrypt = keys.aead.encrypt
         headers, ciphertexts = [], []
         for number, payload in enumerate(payloads, first_number):
             header = prefix + (number & 0xFFFF).to_bytes(_PACKET_NUMBER_BYTES, "big")
             headers.append(header)
             ciphertexts.append(encrypt(payload, header, number))
-        if send.hp._is_chacha20:
-            return [send.hp.apply(*parts) for parts in zip(headers, ciphertexts, strict=True)]
+        if keys.hp._is_chacha20:
+            return [keys.hp.apply(*parts) for parts in zip(headers, ciphertexts, strict=True)]
         # Encrypt all samples in one call, one AES block each.
-        masks = send.hp._mask(b"".join([data[_SAMPLE] for data in ciphertexts]))
+        masks = keys.hp._mask(b"".join([data[_SAMPLE] for data in ciphertexts]))
         datagrams, offset = [], 0
         for number, ciphertext in enumerate(ciphertexts, first_number):
             masked_number = int.from_bytes(masks[offset + 1 : offset + 3], "big") ^ number & 0xFFFF
-            masked_first = _SINGLE_BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
+            masked_first_byte = _SINGLE_BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
             number_bytes = masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big")
-            datagrams.append(b"".join((masked_first, peer_cid, number_bytes, ciphertext)))
+            datagrams.append(b"".join((masked_first_byte, peer_cid, number_bytes, ciphertext)))
             offset += _SAMPLE_BYTES
         return datagrams
 
@@ -173,41 +174,41 @@ class PacketKeys(CryptoPair):
         self._update_key_requested = False
 
     def update_if_due(
-        self, now: float, next_packet: int, largest_acked: int, pto_s: Callable[[], float]
+        self, now: float, next_number: int, largest_acked: int, pto_s: Callable[[], float]
     ) -> None:
         """Update the write keys if an update is due. Call this before writing packets.
 
-        `next_packet` is the next packet number to send, and `pto_s` returns the current probe
-        timeout.
+        `next_number` is the next packet number to send. `pto_s` returns the current probe timeout.
         """
         self._discard_old_keys(now, pto_s)
         if self._updated_at is None or self.key_phase != self._recorded_phase:
-            # The peer updated the keys. Both sides use the same limits, so restart our count too.
-            self._record_update(now, next_packet)
+            # The peer updated the keys, or this is the first call. Restart our packet count and
+            # timer, since both sides use the same limits.
+            self._record_update(now, next_number)
         elif not self._is_update_due and (
-            next_packet - self._first_packet >= limits.KEY_UPDATE_PACKETS
+            next_number - self._first_packet >= limits.KEY_UPDATE_PACKETS
             or now - self._updated_at >= limits.KEY_UPDATE_S
         ):
             self._is_update_due = True
         if self._may_update_at is None:
-            # The peer must have responded to our last update with its own.
+            # The peer must have responded to our last key update by updating its own keys.
             peer_has_updated = (
                 self._read_generation == self._write_generation and not self._update_key_requested
             )
             if peer_has_updated and largest_acked >= self._first_packet:
-                # Packets protected with the old keys may arrive until then (RFC 9001, section 6.5).
+                # Wait while packets with the old keys may still arrive (RFC 9001, section 6.5).
                 self._may_update_at = now + KEY_RETENTION_PTOS * pto_s()
         elif self._is_update_due and now >= self._may_update_at:
             self.update_key()
-            self._record_update(now, next_packet)
+            self._record_update(now, next_number)
 
-    def _record_update(self, now: float, next_packet: int) -> None:
-        self._updated_at, self._first_packet = now, next_packet
+    def _record_update(self, now: float, next_number: int) -> None:
+        self._updated_at, self._first_packet = now, next_number
         self._recorded_phase = self.key_phase
         self._is_update_due, self._may_update_at = False, None
 
     def _discard_old_keys(self, now: float, pto_s: Callable[[], float]) -> None:
-        """Discard the previous read keys three PTOs after the first packet with the new ones."""
+        """Discard the previous read keys three probe timeouts after switching to new ones."""
         if self._previous is None:
             return
         if self._previous_expires_at is None:

@@ -1,7 +1,7 @@
 """Stream reassembly that stores out-of-order data in small blocks.
 
 aioquic uses a single buffer from the first missing byte to the highest offset received, so one byte
-at the end of the window allocates the whole window.
+at the end of the flow control window allocates memory for the whole window.
 """
 
 from aioquic.quic import events
@@ -11,8 +11,8 @@ from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 # The unit of allocation. Even a single out-of-order byte takes up a whole block; a typical packet
 # takes one or two.
 BLOCK_BYTES = 1_024
-# Limit on out-of-order ranges, each of which may cost a block. aioquic's own limit depends on its
-# buffer, which is unused here. For scale, 2 MiB with every fifth packet lost produces 230 ranges.
+# Limit on out-of-order ranges, each of which may cost a block. aioquic's own limit applies only to
+# the buffer that we replace. For scale, 2 MiB with every fifth packet lost produces 230 ranges.
 MAX_RANGES = 512
 
 
@@ -70,17 +70,17 @@ class Reassembly(QuicStreamReceiver):
             position += len(part)
 
     def _pop_contiguous(self) -> bytes:
-        first = self._buffer_start
-        if not len(self._ranges) or self._ranges[0].start != first:
+        start_offset = self._buffer_start
+        if not len(self._ranges) or self._ranges[0].start != start_offset:
             return b""
-        end = self._ranges.shift().stop
-        indexes = range(first // BLOCK_BYTES, -(-end // BLOCK_BYTES))
+        end_offset = self._ranges.shift().stop
+        indexes = range(start_offset // BLOCK_BYTES, -(-end_offset // BLOCK_BYTES))
         data = b"".join([self._blocks[index] for index in indexes])
-        start = first - indexes.start * BLOCK_BYTES
-        # The last block may also hold data from after the gap.
-        first_needed = self._ranges[0].start // BLOCK_BYTES if len(self._ranges) else indexes.stop
+        skip_bytes = start_offset - indexes.start * BLOCK_BYTES
+        # Keep the last block if it also holds data from beyond the next gap.
+        first_to_keep = self._ranges[0].start // BLOCK_BYTES if len(self._ranges) else indexes.stop
         for index in indexes:
-            if index < first_needed:
+            if index < first_to_keep:
                 del self._blocks[index]
-        self._buffer_start = end
-        return data[start : start + end - first]
+        self._buffer_start = end_offset
+        return data[skip_bytes : skip_bytes + end_offset - start_offset]

@@ -18,13 +18,13 @@ from aioquic.quic.recovery import K_GRANULARITY, K_PACKET_THRESHOLD, QuicPacketR
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.engine.aioquic.congestion import LossTolerantCongestionControl
 
-# Paths with a lower RTT are not paced. The value is an estimate: a few event loop timer ticks.
+# Paths with a lower RTT are not paced. The value is a few event loop timer ticks; not measured.
 MIN_PACING_RTT_S = 0.005
 # The initial and maximum reordering window, in eighths of an RTT. A packet is declared lost after
 # one RTT plus this window.
 REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
-# The reordering window shrinks by an eighth of an RTT after this many real losses in a row. It has
-# to shrink because it can grow too large: a packet also seems reordered if its first ACK is lost.
+# The reordering window shrinks by an eighth of an RTT after this many real losses in a row. It can
+# grow too large, because a packet whose first ACK was lost also appears to have been reordered.
 LOSSES_BEFORE_SHRINKING = 32
 # How many recently lost packets are remembered, to detect spurious losses.
 MAX_RECENT_LOSSES = 32
@@ -32,7 +32,7 @@ MAX_RECENT_LOSSES = 32
 
 @attrs.define(eq=False, weakref_slot=False)
 class SentPacket:
-    """A lightweight replacement for aioquic's QuicSentPacket, used by the fast path.
+    """A lightweight QuicSentPacket, for 1-RTT packets that we build ourselves (the fast path).
 
     Attributes:
         stream_ranges: a flat sequence with three items per STREAM frame: the stream's sender, the
@@ -77,7 +77,7 @@ class Recovery(QuicPacketRecovery):
     Attributes:
         lost: the number of packets declared lost, excluding MTU probes.
         large_losses: the number of packets over 1,200 bytes lost since such a packet was last
-            acknowledged. This may indicate an MTU black hole.
+        acknowledged. A high count may indicate an MTU black hole.
         size_probes: the packet numbers of the MTU probes in flight. Losing one does not indicate
             congestion (RFC 9000, section 14.4).
     """
@@ -93,7 +93,7 @@ class Recovery(QuicPacketRecovery):
         self._is_reordering = False
         self._reorder_eighths = REORDER_EIGHTHS
         self._consecutive_losses = 0
-        # For each recently lost packet: the reordering window at the time, and the entry's expiry.
+        # Maps each recently lost packet number to (reordering window at the time, expiry time).
         self._recent_losses: dict[int, tuple[int, float]] = {}
 
     def on_ack_received(
@@ -104,9 +104,9 @@ class Recovery(QuicPacketRecovery):
             self._detect_spurious_losses(ack_rangeset, now)
         if self._controller is not None:
             self._controller.ack_delay_s = min(ack_delay, self.max_ack_delay)
-        newest = space.sent_packets.get(ack_rangeset.stop - 1)
-        if newest is not None and newest.sent_bytes > HANDSHAKE_PACKET_BYTES:
-            self._last_large_acked = newest.packet_number
+        newest_acked = space.sent_packets.get(ack_rangeset.stop - 1)
+        if newest_acked is not None and newest_acked.sent_bytes > HANDSHAKE_PACKET_BYTES:
+            self._last_large_acked = newest_acked.packet_number
             self.large_losses = 0
         if len(space.sent_packets) > 2:
             self._remove_acked(ack_rangeset, now, space)
@@ -118,27 +118,27 @@ class Recovery(QuicPacketRecovery):
             # The peer's ACK delay is not part of the path's RTT.
             min_rtt_s = min(min_rtt_s, max(self._controller.min_rtt_s, K_GRANULARITY))
         if min_rtt_s < MIN_PACING_RTT_S:
-            # Timers are too coarse for such a low RTT (RFC 9002, section 7.7). Pacing would wake
-            # the loop every few packets and use 50% more CPU.
+            # Disable pacing: timers are too coarse for such a low RTT (RFC 9002, section 7.7).
+            # Pacing would wake the event loop every few packets and use 50% more CPU.
             self._pacer.packet_time = None
 
     def _remove_acked(self, ack_rangeset: Any, now: float, space: Any) -> None:
         """Remove acknowledged packets in bulk from the front of the sent packet table.
 
         The base class runs each packet's callbacks separately; here adjacent stream ranges are
-        acknowledged together. The last packet is left for the base class to take its RTT sample.
+        acknowledged together. The last packet is left so that the base class can sample the RTT.
         """
-        sent = space.sent_packets
-        oldest = next(iter(sent))
+        sent_packets = space.sent_packets
+        oldest_number = next(iter(sent_packets))
         for ack_range in ack_rangeset:
-            if ack_range.stop > oldest:
+            if ack_range.stop > oldest_number:
                 break
         else:
             return
-        if ack_range.start > oldest:
+        if ack_range.start > oldest_number:
             return
         acked = []
-        for number, packet in sent.items():
+        for number, packet in sent_packets.items():
             if number >= ack_range.stop or type(packet) is not SentPacket:
                 break
             acked.append(packet)
@@ -149,7 +149,7 @@ class Recovery(QuicPacketRecovery):
         in_flight = []
         sender, start, end = None, 0, 0
         for packet in acked:
-            del sent[packet.packet_number]
+            del sent_packets[packet.packet_number]
             if packet.is_ack_eliciting:
                 in_flight.append(packet)
             if packet.on_ack is not None:
@@ -175,29 +175,29 @@ class Recovery(QuicPacketRecovery):
     def on_fast_path_sent(self, packets: list[SentPacket], space: Any) -> bool:
         """Record packets sent by the fast path. Return whether any of them is ack-eliciting."""
         assert self._controller is not None
-        sent = space.sent_packets
+        sent_packets = space.sent_packets
         space.largest_sent_packet = packets[-1].packet_number
-        count = size = 0
+        ack_eliciting_count = ack_eliciting_bytes = 0
         for packet in packets:
-            sent[packet.packet_number] = packet
+            sent_packets[packet.packet_number] = packet
             if packet.is_ack_eliciting:
-                count += 1
-                size += packet.sent_bytes
-        if not count:
+                ack_eliciting_count += 1
+                ack_eliciting_bytes += packet.sent_bytes
+        if not ack_eliciting_count:
             return False
-        space.ack_eliciting_in_flight += count
+        space.ack_eliciting_in_flight += ack_eliciting_count
         self._time_of_last_sent_ack_eliciting_packet = packets[-1].sent_time
-        self._controller.on_bytes_sent(size)
+        self._controller.on_bytes_sent(ack_eliciting_bytes)
         return True
 
     def on_first_flight_rejected(self, *, now: float) -> None:
-        """Discard the first flight without counting it as lost, since a Retry answered it."""
-        lost = self.lost
+        """Discard the first flight after a Retry, without counting it as lost."""
+        lost_before = self.lost
         super().on_first_flight_rejected(now=now)
-        self.lost = lost
+        self.lost = lost_before
 
     def _detect_spurious_losses(self, ack_rangeset: Any, now: float) -> None:
-        for number, (window, expires_at) in tuple(self._recent_losses.items()):
+        for number, (window_at_loss, expires_at) in tuple(self._recent_losses.items()):
             if expires_at < now:
                 del self._recent_losses[number]
                 self._consecutive_losses += 1
@@ -209,7 +209,7 @@ class Recovery(QuicPacketRecovery):
                 self._consecutive_losses = 0
                 if not self._is_reordering:
                     self._is_reordering = True
-                elif window == self._reorder_eighths < MAX_REORDER_EIGHTHS:
+                elif window_at_loss == self._reorder_eighths < MAX_REORDER_EIGHTHS:
                     # Only a spurious loss under the current window shows that it is too small.
                     self._reorder_eighths += 1
 
@@ -218,7 +218,7 @@ class Recovery(QuicPacketRecovery):
         rtt_s = max(self._rtt_latest, self._rtt_smoothed)
         if not self._rtt_initialized:
             rtt_s = self._rtt_initial
-        delay_s = (1 + self._reorder_eighths / 8) * rtt_s
+        loss_delay_s = (1 + self._reorder_eighths / 8) * rtt_s
         largest_acked = space.largest_acked_packet
         packet_threshold = -1 if self._is_reordering else largest_acked - K_PACKET_THRESHOLD
         lost = []
@@ -226,8 +226,8 @@ class Recovery(QuicPacketRecovery):
         for number, packet in space.sent_packets.items():
             if number > largest_acked:
                 break
-            if number > packet_threshold and packet.sent_time + delay_s > now:
-                space.loss_time = packet.sent_time + delay_s
+            if number > packet_threshold and packet.sent_time + loss_delay_s > now:
+                space.loss_time = packet.sent_time + loss_delay_s
                 break
             lost.append(packet)
         if not lost:
@@ -235,7 +235,7 @@ class Recovery(QuicPacketRecovery):
         if space.is_application_data:
             window = self._reorder_eighths if self._is_reordering else 0
             for packet in lost[-MAX_RECENT_LOSSES:]:
-                self._recent_losses[packet.packet_number] = (window, now + delay_s)
+                self._recent_losses[packet.packet_number] = (window, now + loss_delay_s)
             while len(self._recent_losses) > MAX_RECENT_LOSSES:
                 del self._recent_losses[next(iter(self._recent_losses))]
         persistent = self._in_persistent_congestion(packets=lost)
@@ -250,7 +250,7 @@ class Recovery(QuicPacketRecovery):
                 super()._on_packets_lost(
                     packets=probes, congestion_event=False, now=kwargs["now"], space=kwargs["space"]
                 )
-                # Lost probes alone may have caused the persistent congestion, so do not report it.
+                # The lost probes alone may have looked like persistent congestion, so ignore it.
                 kwargs["persistent_congestion"] = False
         self.lost += len(packets)
         for packet in packets:

@@ -2,8 +2,8 @@
 
 aioquic requests a client certificate "for test purposes only" and does not verify it. Every
 connection therefore uses `MutualTlsContext`, which runs the 13 numbered steps of `CHECKS` in
-security/identity.py before the handshake can complete. If aioquic ever stops calling these
-overrides, `selftest.self_test` prevents the node from starting.
+security/identity.py before the handshake can complete. If a future aioquic stops calling the
+methods overridden here, `selftest.self_test` prevents the node from starting.
 """
 
 import hmac
@@ -37,9 +37,9 @@ from plumtree_quic.security.signatures import key_id_of
 
 ALPN = "plumtree-quic/1"
 ALPN_1_2 = "plumtree-quic/1.2"
-"""Signals during the handshake that the peer supports wire version 1.2 and all node ID formats."""
+"""Signals that a node supports wire version 1.2, and therefore all node ID formats."""
 ALPN_INSPECT = "plumtree-quic/1.2-look"
-"""Like ALPN_1_2, but for inspection: the client reads the server's Hello frame, then closes."""
+"""Like ALPN_1_2, but the client only reads the server's first frame (the Hello), then closes."""
 
 _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,
@@ -57,7 +57,7 @@ _SCHEMES_BY_CURVE = {
 }
 
 # The encryption level of the next message in each state (RFC 9001, section 4.1.3). The two
-# post-handshake states are omitted: we never offer session resumption, so they allow no messages.
+# post-handshake states are omitted: without session resumption, no message is valid in them.
 _LEVEL_BY_STATE = {
     tls.State.CLIENT_EXPECT_SERVER_HELLO: tls.Epoch.INITIAL,
     tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS: tls.Epoch.HANDSHAKE,
@@ -73,7 +73,7 @@ _LEVEL_BY_STATE = {
 
 
 class CheckAlert(tls.Alert):
-    """Wraps a failed check as a TLS alert for the connection to send."""
+    """Wraps a failed certificate check as a TLS alert for the connection to send."""
 
     def __init__(self, failed: CheckFailed) -> None:
         super().__init__(failed.reason)
@@ -181,10 +181,10 @@ class MutualTlsContext(tls.Context):
     def _client_handle_certificate_request(self, input_buf: Buffer) -> None:
         super()._client_handle_certificate_request(input_buf)
         request = cast(tls.CertificateRequest, self._certificate_request)
-        offered = request.signature_algorithms or ()
-        usable = self._signature_algorithms_for_private_key()
-        if not any(algorithm in offered for algorithm in usable):
-            # aioquic would send an empty Certificate.
+        server_algorithms = request.signature_algorithms or ()
+        our_algorithms = self._signature_algorithms_for_private_key()
+        if not any(algorithm in server_algorithms for algorithm in our_algorithms):
+            # Fail now; otherwise aioquic would send an empty Certificate message.
             raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, UNSUPPORTED_KEY)
 
     def _client_handle_certificate(self, input_buf: Buffer) -> None:
@@ -211,7 +211,7 @@ class MutualTlsContext(tls.Context):
         leaf, *chain = parse_certificates([der for der, _extensions in entries])
         self._peer_certificate, self._peer_certificate_chain = leaf, chain
         self._mark_passed(4)
-        # Check the keys before any signature, because a huge key makes verification slow.
+        # Check the public keys before verifying any signature, which a huge key would make slow.
         check_key(public_key_of(leaf))
         check_issuer_keys(chain)
         self._mark_passed(5)
@@ -238,12 +238,12 @@ class MutualTlsContext(tls.Context):
         policy, credentials = self.policy, self.policy.credentials
         now = policy.wall_clock()
         check_clock(now)
-        path = check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
+        cert_path = check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
         self._mark_passed(8)
         self._mark_passed(9)
         peer = parse_identity(leaf, credentials.trust_domain)
         self._mark_passed(10)
-        if policy.is_revoked is not None and policy.is_revoked(path, peer):
+        if policy.is_revoked is not None and policy.is_revoked(cert_path, peer):
             raise CheckFailed(11, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer)
         self._mark_passed(11)
         local_id = None if policy.allow_own_identity else credentials.node_id
@@ -277,7 +277,7 @@ class MutualTlsContext(tls.Context):
         input_buf.seek(position)
         self._mark_passed(1)
 
-    # --- the report -----------------------------------------------------------------------------
+    # --- recording the result of each step --------------------------------------------------------
 
     def _mark_passed(self, step: int) -> None:
         self.report.append(StepResult(step, True))
@@ -293,7 +293,7 @@ class MutualTlsContext(tls.Context):
         raise CheckAlert(failed)
 
     def _next_step(self) -> int:
-        """Return the first step that has not passed."""
+        """Return the step after the highest one recorded in `report`, or 13 if that is the last."""
         return min(max((result.step for result in self.report), default=0) + 1, 13)
 
 

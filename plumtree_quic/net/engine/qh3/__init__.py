@@ -1,4 +1,4 @@
-"""The qh3 packet engine, whose Rust core takes over a connection after aioquic's handshake.
+"""The qh3 QUIC implementation, whose Rust core takes over a connection after aioquic's handshake.
 
 qh3 is installed by the `turbo` extra. Importing this module does not load it.
 """
@@ -22,8 +22,8 @@ def unavailable_reason() -> str:
         return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL_COMMAND})"
     from plumtree_quic.net.engine.qh3 import selftest
 
-    fault = selftest.run_self_test()
-    return f"qh3 {installed} failed its self-test: {fault}" if fault else ""
+    failure = selftest.run_self_test()
+    return f"qh3 {installed} failed its self-test: {failure}" if failure else ""
 
 
 def take_over(handover: Handover, path_settings: PathSettings, now: float) -> Engine:

@@ -85,21 +85,21 @@ def make_core(handover: Handover, path_settings: PathSettings, now: float) -> An
         initial_time=now,
     )
     _install_keys(core, handover)
-    peer = handover.peer_limits
+    peer_limits = handover.peer_limits
     core.apply_peer_transport_parameters(
-        peer.max_data,
-        # We open no bidirectional streams, so their three limits are irrelevant.
+        peer_limits.max_data,
+        # The zeros are the three limits on bidirectional streams, which we never open.
         0,
         0,
-        peer.max_stream_data_uni,
+        peer_limits.max_stream_data_uni,
         0,
-        peer.max_streams_uni,
+        peer_limits.max_streams_uni,
         _ACK_DELAY_EXPONENT,
-        peer.ack_delay_s,
-        peer.idle_timeout_s,
-        peer.datagram_frame_bytes,
+        peer_limits.ack_delay_s,
+        peer_limits.idle_timeout_s,
+        peer_limits.datagram_frame_bytes,
         handover.reset_token or None,
-        peer.max_connection_ids,
+        peer_limits.max_connection_ids,
         max_udp_payload_size=path_settings.max_packet_bytes,
     )
     core.handshake_complete()
@@ -121,8 +121,8 @@ def _install_keys(core: Any, handover: Handover) -> None:
 def wrap_error(operation: str, error: BaseException) -> EngineFailed:
     """Wrap an error from the core in an EngineFailed for the caller to raise.
 
-    Rust panics are wrapped too, although they derive directly from BaseException. Other exceptions
-    of that kind, such as KeyboardInterrupt, are re-raised.
+    Rust panics are wrapped too, although they do not derive from Exception. Anything else that does
+    not derive from Exception, such as KeyboardInterrupt, is re-raised.
     """
     if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
         raise error

@@ -1,4 +1,4 @@
-"""The qh3 packet engine: an adapter for qh3's Rust core, which handles all 1-RTT packets.
+"""The qh3 engine (QUIC implementation): adapts qh3's Rust core, which handles 1-RTT packets.
 
 aioquic still processes long header packets, and with them TLS, the transport parameters and their
 validation. Every short header packet goes to the core.
@@ -41,13 +41,12 @@ from plumtree_quic.net.engine.qh3.core import make_core, wrap_error
 from plumtree_quic.net.engine.qh3.send_queue import SendQueue
 
 _LONG_HEADER = 0x80
-# The core delays the ACK of a single packet by 1 ms. We advance its clock by that much when
-# sending, so that the ACK is piggybacked.
+# The core delays the ACK of a lone packet by 1 ms. When sending, we advance the core's clock by
+# that much, so that the ACK is piggybacked on the outgoing data.
 CORE_ACK_DELAY_S = 0.001_001
-# A packet larger than this contains more than ACKs. If such a packet produces no event, we assume
-# that it arrived out of order.
+# A packet larger than this holds more than ACKs; if it yields no event, we assume it is reordered.
 MAX_ACK_ONLY_BYTES = 100
-# Packets sent between size checks of the core's table of sent packets.
+# The size of the core's table of sent packets is checked each time this many packets are sent.
 TABLE_CHECK_INTERVAL = 1_024
 CLOSING_PERIOD_PTOS = 3
 MAX_ADDRESS_CHANGES = 2
@@ -55,7 +54,7 @@ MAX_ADDRESS_CHANGES = 2
 RECHECK_DELAY_S = 0.001
 # Allowance for floating-point rounding in the core's timers.
 ROUNDING_S = 1e-6
-# With more outstanding packets than this, send a PING so that the peer acknowledges them.
+# With more unacknowledged packets than this, send a PING to elicit an ACK.
 SENT_PACKETS_PING_THRESHOLD = 512
 # Suspect an MTU black hole after this many PTOs and this many seconds without an ACK.
 BLACK_HOLE_PTOS, BLACK_HOLE_S = 3, 0.8
@@ -84,7 +83,7 @@ class Qh3Engine:
         self._is_client = handover.is_client
         self._initial_rtt_s = handover.settings.initial_rtt_s
         self._peer_ack_delay_s = handover.peer_limits.ack_delay_s
-        # `_new_address` is the most recent source address that differed from the peer's.
+        # `_new_address` is the latest source address other than the peer's: a possible migration.
         self._peer_address = self._new_address = handover.address
         self._cids = [handover.connection_id]
         self._core = make_core(handover, path_settings, now)
@@ -92,7 +91,7 @@ class Qh3Engine:
         self._events: deque[EngineEvent] = deque()
         self._now = now
         self._max_packet_bytes = path_settings.packet_bytes
-        # True if the core must be polled, regardless of its counters.
+        # True to force a poll of the core for packets, even if no data is queued and no ACK is due.
         self._must_poll = True
         # Packets and bytes received since the last transmit.
         self._unacked_packets = self._unacked_bytes = 0
@@ -119,7 +118,7 @@ class Qh3Engine:
     # --- receiving --------------------------------------------------------------------------------
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """See `Engine`. Events stay in the core until `next_event`, which merges stream data."""
+        """See `Engine`. Events stay in the core until `next_event`, so stream data is merged."""
         if data and data[0] & _LONG_HEADER:
             self._must_poll = True
             self._handshake.receive_datagram(data, addr, now)
@@ -236,10 +235,9 @@ class Qh3Engine:
         return self._termination
 
     def _check_handshake_ended(self) -> None:
-        """End the connection if the handshake connection has ended.
+        """End this connection if the aioquic connection that ran the handshake has ended.
 
-        The server can still reject the client's certificate after the client has completed its
-        handshake.
+        A server can still reject the certificate after the client has completed its handshake.
         """
         if self._termination is None and self._handshake.ended:
             self._termination = self._handshake.close_event
@@ -247,10 +245,7 @@ class Qh3Engine:
             self.close_pending = self._handshake.close_pending
 
     def _on_peer_migration(self) -> None:
-        """Close the connection when the peer moves to a fourth address.
-
-        The core keeps the first four addresses forever and ignores packets from any other.
-        """
+        """Count a migration. The core ignores a fifth peer address, so close at the fourth."""
         self.address_changes += 1
         if self.address_changes > MAX_ADDRESS_CHANGES:
             self.close(QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many address changes")
@@ -259,30 +254,30 @@ class Qh3Engine:
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
         self._now = now
-        out: list[tuple[bytes, Address]] = []
+        datagrams: list[tuple[bytes, Address]] = []
         try:
             if not self._is_confirmed:
                 self._must_poll = True
-                out = self._handshake.datagrams_to_send(now)
+                datagrams = self._handshake.datagrams_to_send(now)
                 self._check_handshake_ended()
             send_queue = self._send_queue
             if self._termination is not None:
-                self._send_close(now, out)
+                self._send_close(now, datagrams)
             elif (
                 self._must_poll
                 or send_queue.queued
                 or send_queue.datagrams
                 or self._is_transmit_due(now)
             ):
-                self._transmit(now, out)
+                self._transmit(now, datagrams)
         except BaseException as error:
             raise wrap_error("sending", error)
-        return out
+        return datagrams
 
-    def _send_close(self, now: float, out: list[tuple[bytes, Address]]) -> None:
+    def _send_close(self, now: float, datagrams: list[tuple[bytes, Address]]) -> None:
         if self._ends_at is None:
             self._ends_at = now + CLOSING_PERIOD_PTOS * self.path().pto_s
-        self._poll(now, out)
+        self._poll(now, datagrams)
         self.close_pending = False
 
     def _is_transmit_due(self, now: float) -> bool:
@@ -297,7 +292,7 @@ class Qh3Engine:
         )
 
     def _transmit(self, now: float, out: list[tuple[bytes, Address]]) -> None:
-        core, before = self._core, len(out)
+        core, count_before = self._core, len(out)
         window_open = core.bytes_in_flight + self._max_packet_bytes <= core.congestion_window
         if self._unacked_packets and window_open:
             # Piggyback the ACK. Otherwise the core would send it 1 ms later in a separate packet.
@@ -317,7 +312,7 @@ class Qh3Engine:
                 self._poll(now, out)
         elif not self._must_poll:
             self._poll(now, out)
-        self._after_transmit(core, now, len(out) - before)
+        self._after_transmit(core, now, len(out) - count_before)
 
     def _poll(self, now: float, out: list[tuple[bytes, Address]]) -> None:
         poll, peer = self._core.poll_transmit, self._peer_address
@@ -338,11 +333,11 @@ class Qh3Engine:
             )
 
     def _to_socket_address(self, core_address: Any) -> Address:
-        """Map an address from the core back to the socket's, which may be a ReturnAddress."""
+        """Convert the core's address to the socket's own object, which may be a `ReturnAddress`."""
         address = (core_address[0], core_address[1])
         return self._new_address if address == self._new_address else address
 
-    def _after_transmit(self, core: Any, now: float, sent: int) -> None:
+    def _after_transmit(self, core: Any, now: float, sent_count: int) -> None:
         self._must_poll = False
         self._unacked_packets = self._unacked_bytes = 0
         self._ack_at = None
@@ -352,18 +347,18 @@ class Qh3Engine:
         self._in_flight = in_flight
         window_open = in_flight + self._max_packet_bytes <= core.congestion_window
         was_recovering = self._send_queue.on_transmitted(window_open=window_open)
-        # After a loss, the core is slow to report that everything has been acknowledged. The caller
-        # may be waiting for that, so check again shortly.
+        # After a loss, the core is slow to report that everything has been acknowledged. The link
+        # may be waiting for that report, so check again shortly.
         has_recovered = was_recovering and not self._send_queue.retransmit_pending
         self._recheck_at = now + RECHECK_DELAY_S if has_recovered else None
         if was_recovering and not in_flight:
             # `_on_received` could not mark the data as acknowledged earlier, because some lost data
             # might still have needed retransmission.
             self._send_queue.on_nothing_in_flight()
-        if not sent:
+        if not sent_count:
             return
-        self._packets_sent += sent
-        if sent > 1:
+        self._packets_sent += sent_count
+        if sent_count > 1:
             # The core may have discovered a larger path MTU.
             self._max_packet_bytes = core.active_path[5]
         if self._packets_sent >= self._next_table_check:
@@ -371,10 +366,10 @@ class Qh3Engine:
 
     def _check_tables(self) -> None:
         self._next_table_check = self._packets_sent + TABLE_CHECK_INTERVAL
-        outstanding = len(self._core.outstanding_application_packets)
-        if outstanding > MAX_SENT_PACKETS:
+        unacked_packets = len(self._core.outstanding_application_packets)
+        if unacked_packets > MAX_SENT_PACKETS:
             self.close(QuicErrorCode.INTERNAL_ERROR, 0, "too many unacknowledged packets")
-        elif outstanding > SENT_PACKETS_PING_THRESHOLD:
+        elif unacked_packets > SENT_PACKETS_PING_THRESHOLD:
             # ACK-only packets stay in the table until a later packet is acknowledged.
             self._core.send_ping(_TABLE_PING_UID)
             self._must_poll = True
@@ -439,22 +434,22 @@ class Qh3Engine:
         if self._termination is not None:
             # None until the CONNECTION_CLOSE has been sent.
             return self._ends_at
-        due = None if self._is_confirmed else self._handshake.get_timer()
+        earliest = None if self._is_confirmed else self._handshake.get_timer()
         timer = self._core.get_timer() if self._has_received or self._timers_enabled() else None
         if timer is not None:
             kind, fires_at = timer
             if kind == "ack_application":
                 fires_at = self._now + ACK_DELAY_S if self._ack_at is None else self._ack_at
-            due = fires_at if due is None else min(due, fires_at)
+            earliest = fires_at if earliest is None else min(earliest, fires_at)
         if self._recheck_at is not None:
-            due = self._recheck_at if due is None else min(due, self._recheck_at)
-        return due
+            earliest = self._recheck_at if earliest is None else min(earliest, self._recheck_at)
+        return earliest
 
     def _timers_enabled(self) -> bool:
         """Whether the core's timers may run. On a client, they wait for the first packet.
 
-        If a PTO fired before that packet, the core would be stuck at 1,200-byte packets forever,
-        and would fail on larger frames.
+        If a probe timeout fired before that packet arrived, the core would be stuck at 1,200-byte
+        packets forever, and would fail on larger frames.
         """
         if not self._has_received:
             self._has_received = self._core.received_authenticated_packet
@@ -485,7 +480,7 @@ class Qh3Engine:
         core = self._core
         timer = core.get_timer()
         if timer is not None and timer[0] == "ack_application":
-            # The core reports only one timer, and this one masks the others.
+            # The core reports only its earliest timer. Fire the ACK timer to reveal the next one.
             core.handle_timer(timer[1] + ROUNDING_S)
             timer = core.get_timer()
         if timer is not None and timer[0] == "loss_detection":

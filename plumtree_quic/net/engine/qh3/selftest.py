@@ -1,7 +1,7 @@
 """In-memory self-test of the installed qh3 core.
 
-Two connections exchange data on two streams while every seventh packet is dropped, update their
-keys, and close. This exercises all of the private API that engine.py depends on.
+Two endpoints exchange data on two streams while every seventh packet is dropped, update their keys,
+and close. This exercises every private qh3 API that engine.py depends on.
 """
 
 import os
@@ -38,7 +38,7 @@ def run_self_test() -> str:
 
 
 class _SelfTest:
-    """Runs two connections against each other in virtual time."""
+    """Connects a dialer to an acceptor in virtual time."""
 
     def __init__(self) -> None:
         dialer_policy, acceptor_policy = map(HandshakePolicy, temporary_credentials("a", "b"))
@@ -90,7 +90,7 @@ class _SelfTest:
         received = self._received = {stream: bytearray() for stream in sent}
         for stream, data in sent.items():
             self._dialer.send_stream_data(stream, data)
-        if not self._run_until(lambda: all(len(received[key]) >= len(sent[key]) for key in sent)):
+        if not self._run_until(lambda: all(len(received[sid]) >= len(sent[sid]) for sid in sent)):
             return "data was lost"
         return "" if received == sent else "data was corrupted"
 
@@ -106,7 +106,7 @@ class _SelfTest:
                 self._dialer = self._process_events(self._dialer)
         return False
 
-    def _step(self, engine: Any, address: tuple[str, int]) -> None:
+    def _step(self, engine: Any, source: tuple[str, int]) -> None:
         timer = engine.get_timer()
         if timer is not None and timer <= self._now:
             engine.handle_timer(self._now)
@@ -117,11 +117,11 @@ class _SelfTest:
             if self._acceptor is None:
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
                 self._acceptor = self._accept(header.destination_cid)
-            other = self._acceptor if engine is self._dialer else self._dialer
-            other.receive_datagram(data, address, self._now)
+            receiver = self._acceptor if engine is self._dialer else self._dialer
+            receiver.receive_datagram(data, source, self._now)
 
     def _process_events(self, engine: Any) -> Any:
-        """Process one side's events and return its current engine."""
+        """Process the events of `engine`. Return its successor after a handover, else `engine`."""
         while (event := engine.next_event()) is not None:
             if isinstance(event, StreamDataReceived):
                 self._received[event.stream_id] += event.data

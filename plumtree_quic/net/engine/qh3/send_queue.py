@@ -20,7 +20,7 @@ PACKET_OVERHEAD_BYTES = 64
 
 @attrs.define
 class _Lane:
-    """One outgoing stream. `queue` holds the `queued` bytes not yet passed to the core."""
+    """One outgoing stream. `queue` is the data not yet passed to the core; `queued` is its size."""
 
     queue: deque[bytes] = attrs.field(factory=deque)
     queued: int = 0
@@ -33,8 +33,7 @@ class SendQueue:
 
     Attributes:
         lanes: the open streams, by stream ID.
-        queued: the queued bytes of all streams.
-        datagrams: the queued datagrams.
+        queued: the total bytes queued on all streams.
         retransmit_pending: whether lost data has yet to be fully retransmitted.
     """
 
@@ -76,11 +75,10 @@ class SendQueue:
         return self.lanes[stream_id]
 
     def feed_core(self, packet_bytes: int) -> bool:
-        """Give the core queued data that fits in the congestion window. Return whether any did.
+        """Pass queued data to the core, up to the congestion window. Return True if any was passed.
 
-        Lanes are served in priority order. A call moves on to the next lane only while it has
-        passed less than one packet's worth of data. If the core had more data than the window
-        allows, it would hold back ACKs as well.
+        The core must not get more than the window allows, or it would hold back ACKs as well. Lanes
+        are served in priority order, and a call stops once it has passed a full packet's worth.
         """
         if not self.queued and not self.datagrams:
             return False
@@ -113,7 +111,7 @@ class SendQueue:
         return self.retransmit_pending or self._core.loss_total != self._last_loss_total
 
     def on_transmitted(self, *, window_open: bool) -> bool:
-        """Update `retransmit_pending` after a transmit. Return the prior value of `is_recovering`.
+        """Update `retransmit_pending` after sending. Return the previous value of `is_recovering`.
 
         `window_open` is whether the congestion window allows another packet.
         """
@@ -137,9 +135,9 @@ class SendQueue:
     def acknowledged(self, stream_id: int) -> int:
         """Estimate `Engine.acknowledged_bytes`.
 
-        The core does not report bytes in flight per stream, so all of them are charged to this one.
-        Bytes that arrived after a lost packet count as acknowledged. The result equals `written`
-        only if everything has arrived.
+        The core does not report bytes in flight per stream, so all of them are attributed to this
+        stream. Bytes that arrived after a lost packet count as acknowledged. The result equals the
+        bytes written only if everything has arrived.
         """
         lane = self.lanes.get(stream_id)
         if lane is None:
