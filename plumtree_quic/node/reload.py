@@ -1,4 +1,4 @@
-"""Hot-reloads certificates, CRLs and the policy when their files change.
+"""Hot-reloads certificates, CRLs and the authorization policy when their files change.
 
 If the new files are invalid, the node reports the error and keeps the previous configuration.
 """
@@ -28,7 +28,7 @@ SecurityEvent = tuple[str, dict[str, object]]
 # Warn a week, a day and an hour before the node's certificate expires.
 EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
 # Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
-# certificates that last only hours or days, and renew them when a third or a half remains.
+# certificates that last only hours or days, and renew them with a third to a half of that left.
 EXPIRY_WARNING_FRACTION = 0.25
 
 
@@ -40,12 +40,12 @@ def _check_record_size(driver: Driver, credentials: Credentials) -> None:
 class Reloader:
     """Watches a node's credential and policy files.
 
-    Methods that take the driver are generators of security events. Report each event before
+    Methods that take the driver yield security events. The caller must report each event before
     advancing the generator.
 
     Attributes:
         generation: the version number of the credentials that the driver is using.
-        revocation_reason: why the node's certificate is revoked or denied and what to do, or "".
+        revocation_reason: if the node's certificate is revoked or denied, the cause and the fix.
 
     Raises:
         ConfigError: the `policy` file is unusable.
@@ -75,7 +75,7 @@ class Reloader:
 
     @property
     def disk_error(self) -> str:
-        """Why a file currently on disk is unusable, or "". Its previous version stays in use."""
+        """Why a file now on disk is invalid, or "". Its last valid version stays in use."""
         return "; ".join(filter(None, (self._credentials_error, self._policy_error)))
 
     @property
@@ -112,7 +112,7 @@ class Reloader:
         yield from self._check_crls(driver)
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Apply changed files. A file is reported once, if it is unusable on two polls in a row."""
+        """Apply changed files. Report an invalid file once, after it fails two polls in a row."""
         yield from self._check_expiry()
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
@@ -170,10 +170,10 @@ class Reloader:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
         except ConfigError as error:
             problem = str(error)
-        before, self._last_policy_read = self._last_policy_read, (text, problem)
+        previous_read, self._last_policy_read = self._last_policy_read, (text, problem)
         if not problem:
             self._policy_error = ""
-        elif self._last_policy_read == before and problem != self._policy_error:
+        elif self._last_policy_read == previous_read and problem != self._policy_error:
             self._policy_error = problem
             yield "policy.refused", {"reason": problem}
         if policy is None:
@@ -185,7 +185,7 @@ class Reloader:
         yield from self._check_own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Revalidate all peers when a CRL becomes stale or fresh. Report each problem once."""
+        """Revalidate all peers when a CRL expires or is renewed. Report each problem once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
         unknown_reasons = tuple(driver.keys.unknown_status_reasons)
@@ -199,9 +199,9 @@ class Reloader:
                 yield "crl.unusable", {"reason": reason}
 
     def _check_own_revocation(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Report, once, that this node's certificate is revoked or denied."""
-        before, self.revocation_reason = self.revocation_reason, driver.keys.own_rejection_reason()
-        if self.revocation_reason and not before:
+        previous_reason = self.revocation_reason
+        self.revocation_reason = driver.keys.own_rejection_reason()
+        if self.revocation_reason and not previous_reason:
             yield "credentials.revoked", {"node_id": driver.keys.node_id}
 
     def _check_expiry(self) -> Iterator[SecurityEvent]:

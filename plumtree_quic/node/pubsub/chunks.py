@@ -1,14 +1,14 @@
 """The reassembly buffer: holds the chunks of large messages until they are complete.
 
 A message too large for one bundle (the unit that is signed and forwarded) is split into chunks.
-Each chunk is a bundle with its own sequence number, and is stored and repaired like any other.
-Chunks arrive in any order. The first to arrive sets the chunk count, and the message is dropped if
-a later chunk conflicts with it. A stream is all the messages that one origin sends in one epoch
-(between two restarts).
+Each chunk is a bundle with its own sequence number, so chunks can arrive in any order. The first to
+arrive sets the chunk count, and the message is dropped if a later chunk conflicts with it. Here,
+"stream" means the messages that one origin sends in one epoch (between two restarts), not a QUIC
+stream.
 
-Memory is bounded per origin, per link and per node, so an origin or peer that never completes its
-messages exhausts only its own share. When a limit is exceeded, the oldest message is evicted. The
-caller supplies the time.
+Memory is bounded per origin, per link (peer connection) and per node, so an origin or peer that
+never completes its messages exhausts only its own share. When a limit is exceeded, the oldest
+message is evicted. The caller supplies the current time.
 """
 
 from collections import OrderedDict
@@ -21,15 +21,15 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, MAX_PARTIALS_PER_NODE, Bundle
 
-# The per-origin limit, in maximum-size messages. An origin sends large messages one at a time, but
-# may start the next while the previous one is being repaired.
+# The per-origin limit, as a multiple of the maximum message size. An origin sends one large message
+# at a time, but may start the next while chunks of the last are being retransmitted.
 MAX_ORIGIN_MESSAGES = 2
-# The minimum buffer size when `max_message_size` is small; one origin may use a quarter of it.
-# After a partition heals, the chunks of several messages arrive at once.
+# The minimum buffer size, which matters when `max_message_size` is small: after a partition heals,
+# the chunks of several messages arrive at once. One origin may use a quarter of it.
 MIN_CAPACITY_BYTES = 64 << 20
 # Memory overhead per chunk.
 CHUNK_OVERHEAD_BYTES = 600
-# How many dropped messages to remember, so that their late chunks are ignored. A rough estimate.
+# How many dropped messages to remember, so that their late chunks are ignored. Not measured.
 MAX_TOMBSTONES = 1_024
 
 _T = TypeVar("_T")
@@ -43,16 +43,16 @@ class DropReason(Enum):
     MEMORY = "memory"
     """A memory limit was exceeded."""
     TIMEOUT = "time"
-    """No chunk has arrived for so long that no member still has the missing ones."""
+    """No chunk has arrived for so long that no member can still retransmit the missing chunks."""
     UNAVAILABLE = "past"
-    """The missing chunks predate this node, were rejected, or were evicted."""
+    """The missing chunks were sent before this node joined, were rejected, or were evicted."""
     CONFLICT = "lie"
     """The chunks conflict with each other."""
 
 
 @attrs.frozen
 class CompleteMessage(Generic[_T]):
-    """A complete message. `chunks` has the values passed to `ChunkBuffer.put`, in order."""
+    """A reassembled message's sequence range, and the values passed to `put`, in chunk order."""
 
     first: int
     last: int
@@ -84,7 +84,7 @@ class ChunkCounters:
 
 @attrs.define(eq=False)
 class _PartialMessage(Generic[_T]):
-    """An incomplete message. `by_link` counts the bytes received over each link."""
+    """An incomplete message, whose chunks are numbered from sequence number `first`."""
 
     key: MessageKey
     origin: MemberKey
@@ -137,7 +137,6 @@ class ChunkBuffer(Generic[_T]):
     bytes: int = 0
 
     def __len__(self) -> int:
-        """Return the number of incomplete messages."""
         return len(self._partials)
 
     def put(
@@ -145,8 +144,8 @@ class ChunkBuffer(Generic[_T]):
     ) -> CompleteMessage[_T] | None:
         """Add a new, verified chunk, and return its message if it is now complete.
 
-        `chunk` is the value to store for `bundle`. Call `pop_dropped` afterward, because adding a
-        chunk can drop other messages.
+        `chunk` is the value to store for `bundle`, and `link` is the peer that it came from. Call
+        `pop_dropped` afterward, because adding a chunk can drop other messages.
         """
         first, last = bundle.chunk_range
         key = (bundle.origin, bundle.epoch, first)
@@ -163,7 +162,7 @@ class ChunkBuffer(Generic[_T]):
             or partial.total_bytes != bundle.chunk_bytes
             or partial.topic != bundle.topics[0]
         ):
-            # Sequence numbers are never reused, so no valid chunk can replace this one.
+            # Sequence numbers are never reused, so a correct copy of this chunk will never come.
             self._drop(partial, DropReason.CONFLICT)
             return None
         if bundle.chunk_index in partial.chunks:
@@ -192,8 +191,8 @@ class ChunkBuffer(Generic[_T]):
     def drop_unavailable(self, seen_through: Callable[[MemberKey, int, int], int]) -> None:
         """Drop messages whose missing chunks will never arrive.
 
-        Call this only after every delivered chunk has been added. `seen_through` maps (origin,
-        epoch, seq) to the end of the contiguous range from `seq` that this node has seen.
+        Call this only after adding every chunk that the node has received. `seen_through(origin,
+        epoch, seq)` returns the highest number up to which the node has seen everything from `seq`.
         """
         for partial in list(self._partials.values()):
             if seen_through(*partial.key) >= partial.last:
@@ -209,7 +208,10 @@ class ChunkBuffer(Generic[_T]):
         return [chunk for partial in self._partials.values() for chunk in partial.chunks.values()]
 
     def start_seq(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return `seq`, or the first chunk's number if `seq` - 1 is in an incomplete message."""
+        """Return where a subscription must start so as not to split an incomplete message.
+
+        That is `seq`, unless `seq` - 1 is in such a message; then it is the message's first chunk.
+        """
         for partial in self._by_stream.get((origin, epoch), {}).values():
             if partial.first < seq <= partial.last + 1:
                 return partial.first
@@ -220,7 +222,7 @@ class ChunkBuffer(Generic[_T]):
         return (origin, epoch) in self._by_stream
 
     def end_before_incomplete(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
-        """Return `end`, lowered so that `seq` through `end` overlaps no incomplete message."""
+        """Return `end`, lowered if needed so that `seq`..`end` overlaps no incomplete message."""
         for partial in self._by_stream.get((origin, epoch), {}).values():
             if partial.first <= end and partial.last >= seq:
                 end = max(partial.first, seq) - 1
@@ -272,8 +274,8 @@ class ChunkBuffer(Generic[_T]):
         self._remove_partial(partial)
         self._add_tombstone(partial.key)
         self._dropped.append(partial.as_dropped(reason))
-        name = f"chunks_dropped_{reason.value}"
-        setattr(self.counters, name, getattr(self.counters, name) + 1)
+        counter_name = f"chunks_dropped_{reason.value}"
+        setattr(self.counters, counter_name, getattr(self.counters, counter_name) + 1)
 
     def _add_tombstone(self, key: MessageKey) -> None:
         self._tombstones[key] = None
@@ -282,20 +284,20 @@ class ChunkBuffer(Generic[_T]):
 
     def _remove_partial(self, partial: _PartialMessage[_T]) -> None:
         del self._partials[partial.key]
-        stream = self._by_stream[partial.key[:2]]
-        del stream[partial.first]
-        if not stream:
+        stream_partials = self._by_stream[partial.key[:2]]
+        del stream_partials[partial.first]
+        if not stream_partials:
             del self._by_stream[partial.key[:2]]
         self.bytes -= partial.bytes
         _decrement(self._bytes_by_origin, partial.origin, partial.bytes)
-        for link, size in partial.by_link.items():
-            _decrement(self._bytes_by_link, link, size)
+        for link, link_bytes in partial.by_link.items():
+            _decrement(self._bytes_by_link, link, link_bytes)
 
 
 _K = TypeVar("_K")
 
 
-def _decrement(counts: dict[_K, int], key: _K, size: int) -> None:
-    counts[key] -= size
+def _decrement(counts: dict[_K, int], key: _K, amount: int) -> None:
+    counts[key] -= amount
     if not counts[key]:
         del counts[key]

@@ -1,9 +1,10 @@
 """Delivers received messages to subscriptions and to the application's delegate.
 
-Messages arrive in bundles. A bundle's `at` is its store offset (0 if it has none), and `history`
-means that it predates this node's membership. Live subscriptions receive messages as they arrive.
-Store-backed ones read from the store when they lag or request history; see catchup.py. Ordered
-subscriptions (order="fifo") hold back messages that arrive early.
+Messages arrive in bundles (signed batches from one origin). A `StoredBundle`'s `at` is its store
+offset (0 if it has none), and its `history` flag means that it was sent before this node joined.
+Live subscriptions receive messages as they arrive. Store-backed subscriptions read from the store
+when they lag or request history; see catchup.py. Ordered subscriptions (order="fifo") hold back
+messages that arrive early. Large messages arrive as several bundles, called chunks.
 """
 
 import asyncio
@@ -43,8 +44,8 @@ from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
 from plumtree_quic.store.names import subscription_key
 
-# How often ordered subscriptions recheck whether a missing message can still arrive. Much shorter
-# than their timeouts, and much longer than an event loop iteration.
+# How often ordered subscriptions recheck whether a missing message can still arrive. This is much
+# shorter than their gap timeouts, and much longer than an event loop iteration.
 RELEASE_INTERVAL_S = 0.05
 
 
@@ -71,10 +72,10 @@ class Delivery:
         self._driver = driver
         store = self._store = state.store
         self._started_at = time.monotonic()
-        # Store offsets: the first one written since startup, and the next one to deliver.
+        # Both offsets start at the end of the store. `live_offset` is the next one to deliver.
         self._startup_offset = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
-        # Peers can retransmit missing chunks for as long as they retain bundles.
+        # Wait for missing chunks as long as peers can retransmit them from a cache or a store.
         retention_s = store.retention_s if store is not None else 0.0
         self._reassembler = Reassembler(
             state.node_id,
@@ -104,8 +105,8 @@ class Delivery:
         if stored.at:
             self.live_offset = stored.next_at
         is_own = stored.origin == self._local_id
-        # Large messages are counted by the reassembler. Those that are history never reach it, so
-        # they are counted here, on their first chunk.
+        # The reassembler counts large messages, but it never sees history. A large message from
+        # before this node joined is therefore counted here, on its first chunk.
         if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
         for catch_up in self.subscriptions.catch_ups:
@@ -123,7 +124,7 @@ class Delivery:
         self._reassembler.check_overlap(bundle)
         subscriptions = self.subscriptions.match_live(bundle.topics, is_own)
         notify_delegate = self._callbacks.has_on_deliver and not is_own
-        # Oversized messages are counted here, even if only store-backed subscriptions read them.
+        # Decode even without a live subscription if there may be oversized messages to count.
         may_be_oversized = bundle.body_bytes > self._config.max_message_size
         if not (subscriptions or notify_delegate or may_be_oversized):
             return
@@ -140,13 +141,12 @@ class Delivery:
         self.schedule_release()
 
     def _record_latency(self, stored: StoredBundle, count: int) -> None:
-        """Record the delivery latency and hop count of `count` messages."""
         if not count:
             return
         latency_s = time.time() - stored.bundle.signed_at / 1000
         now = time.monotonic()
         self.clock_skew.on_message(stored.origin, latency_s, now)
-        # Ignore messages sent before this node started. Timestamps have millisecond resolution.
+        # Ignore messages sent before this node started, allowing 1 ms for timestamp rounding.
         if latency_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
@@ -155,9 +155,9 @@ class Delivery:
     def _decode(self, stored: StoredBundle) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
         messages = decode_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
-        limit = self._config.max_message_size
-        if stored.bundle.body_bytes > limit:
-            messages = [message for message in messages if len(message.payload) <= limit]
+        max_bytes = self._config.max_message_size
+        if stored.bundle.body_bytes > max_bytes:
+            messages = [message for message in messages if len(message.payload) <= max_bytes]
         return messages
 
     def decode_stored(self, stored: StoredBundle) -> list[Message]:
@@ -173,7 +173,7 @@ class Delivery:
         return self._reassembler.assemble(chunks)
 
     def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
-        """When a message's first chunk arrives, load any that were stored before a restart."""
+        """Pass `on_chunk` any chunks of the same message that were stored before a restart."""
         self._reassembler.fetch_chunks(stored, on_chunk)
 
     def when_durable(self, ticket: int) -> Awaitable[None]:
@@ -191,7 +191,7 @@ class Delivery:
     # --- subscriptions --------------------------------------------------------------------------
 
     def resume(self, options: SubscribeOptions) -> AnySubscription:
-        """Subscribe for a `Node.subscriber`, starting where the last shutdown left off."""
+        """Open the subscription of a `Node.subscriber` callback where it stopped at shutdown."""
         if self._bookmark is None or options.reads_from_store:
             return self.subscribe(options)
         store_backed = attrs.evolve(options, reads_from_store=True, when_full="wait")
@@ -207,10 +207,10 @@ class Delivery:
     ) -> AnySubscription:
         """Open a subscription (see `Node.subscribe`), optionally at an earlier store offset."""
         check_store(options, has_store=self._store is not None)
-        key = ""
+        durable_key = ""
         if self._store is not None and options.name:
-            key = subscription_key(self._store, options.name, options.uid)
-        if key and self.subscriptions.is_durable_open(key):
+            durable_key = subscription_key(self._store, options.name, options.uid)
+        if durable_key and self.subscriptions.is_durable_open(durable_key):
             raise LocalProtocolError(
                 f"a subscription named {options.name!r} is already open; close it or use another "
                 "name"
@@ -231,31 +231,31 @@ class Delivery:
         self.subscriptions.add(subscription, options.uid)
         if self._store is not None and options.reads_from_store:
             start_offset = start_offset or self.live_offset
-            self._start_catch_up(self._store, subscription, options, key, start_offset)
+            self._start_catch_up(self._store, subscription, options, durable_key, start_offset)
         return subscription
 
     def _new_ordered(self, options: SubscribeOptions) -> OrderedSubscription:
-        config, timeout_s = self._config, options.gap_timeout_s
+        config, gap_timeout_s = self._config, options.gap_timeout_s
         ordered = OrderedSubscription(
             self.subscriptions.remove,
             options.topic,
             options.own,
             options.buffer,
-            gap_timeout_s=config.message_cache_ttl if timeout_s is None else timeout_s,
+            gap_timeout_s=config.message_cache_ttl if gap_timeout_s is None else gap_timeout_s,
             quiet_s=2 * config.graft_timeout + config.ihave_interval,
             when_full=options.when_full,
             buffer_bytes=options.buffer_bytes,
         )
         streams, now = self._driver.core.broadcasts.streams, time.monotonic()
         if options.reads_from_store:
-            # Start at each origin's oldest epoch, because the store may hold a newer epoch's bundle
-            # ahead of an older epoch's last one.
-            for key, epoch in streams.oldest_epochs():
-                ordered.start_at(key, epoch, None, now)
+            # Start at each origin's oldest epoch (an origin starts a new epoch when it restarts),
+            # because the store may hold a new epoch's bundle before the old epoch's last bundle.
+            for origin, epoch in streams.oldest_epochs():
+                ordered.start_at(origin, epoch, None, now)
         else:
-            for key, epoch, next_seq in streams.frontiers():
-                start_seq = self._reassembler.chunks.start_seq(key, epoch, next_seq)
-                ordered.start_at(key, epoch, start_seq, now)
+            for origin, epoch, next_seq in streams.frontiers():
+                start_seq = self._reassembler.chunks.start_seq(origin, epoch, next_seq)
+                ordered.start_at(origin, epoch, start_seq, now)
         return ordered
 
     def _start_catch_up(
@@ -263,32 +263,32 @@ class Delivery:
         store: MessageStore,
         subscription: AnySubscription,
         options: SubscribeOptions,
-        name: str,
+        durable_key: str,
         start_offset: int,
     ) -> None:
-        """Attach a `CatchUp`. `name` is a durable subscription's key in the store, or ""."""
+        """Attach a `CatchUp`. `durable_key` is "" unless the subscription is durable."""
         since_ms = options.since_ms
         cursor = Cursor(start_offset if since_ms is None else 1, since_ms, self.live_offset)
-        if name:
+        if durable_key:
             try:
-                state = store.reader(name, None if since_ms is None else 1)
+                saved = store.reader(durable_key, None if since_ms is None else 1)
             except StoreError:
                 subscription.close()
                 raise
-            delivered_below = self.subscriptions.delivered_offsets.get(name, 1)
+            first_undelivered = self.subscriptions.delivered_offsets.get(durable_key, 1)
             cursor = Cursor(
-                state.start,
+                saved.start,
                 since_ms,
                 # `since` never skips a message that was delivered but not acknowledged.
-                self.live_offset if state.is_new else state.start,
-                name,
-                Intervals.of(state.acked),
-                max(self._startup_offset, delivered_below),
-                delivered_below,
+                self.live_offset if saved.is_new else saved.start,
+                durable_key,
+                Intervals.of(saved.acked),
+                max(self._startup_offset, first_undelivered),
+                first_undelivered,
             )
-        chunks = self._reassembler.new_buffer()
+        chunk_buffer = self._reassembler.new_buffer()
         catch_up = CatchUp(
-            store, subscription, cursor, self._local_id, self, chunks, self._signer_validator
+            store, subscription, cursor, self._local_id, self, chunk_buffer, self._signer_validator
         )
         self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
@@ -301,16 +301,16 @@ class Delivery:
         """Delete a durable subscription's state from the store. See `Node.forget_reader`."""
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
-        key = subscription_key(self._store, name, uid)
-        if self.subscriptions.is_durable_open(key):
+        durable_key = subscription_key(self._store, name, uid)
+        if self.subscriptions.is_durable_open(durable_key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
-        self._store.forget_reader(key)
-        self.subscriptions.delivered_offsets.pop(key, None)
+        self._store.forget_reader(durable_key)
+        self.subscriptions.delivered_offsets.pop(durable_key, None)
 
     def schedule_release(self) -> None:
         """Schedule `release_ordered` if an ordered subscription is waiting for a message.
 
-        The check is delayed because the message may already be on its way to the subscription.
+        The check is delayed because the message may have arrived without being delivered yet.
         """
         if self._release_timer is None and any(
             subscription.is_waiting for subscription in self.subscriptions.ordered()
@@ -319,13 +319,13 @@ class Delivery:
             self._release_timer = loop.call_later(RELEASE_INTERVAL_S, self.release_ordered)
 
     def release_ordered(self) -> None:
-        """Release held-back messages that no longer need to wait."""
+        """Release the held-back messages of all ordered subscriptions that can now proceed."""
         self._release_timer, now = None, time.monotonic()
         for subscription in self.subscriptions.ordered():
             catch_up = self.subscriptions.catch_up_for(subscription)
             if catch_up is None or catch_up.is_live:
-                chunks = (catch_up or self._reassembler).chunks
-                release_held(self._driver, subscription, chunks, now)
+                chunk_buffer = (catch_up or self._reassembler).chunks
+                release_held(self._driver, subscription, chunk_buffer, now)
         self.schedule_release()
 
     # --- periodic work and shutdown ---------------------------------------------------------------
@@ -341,7 +341,7 @@ class Delivery:
         self._reassembler.expire()
 
     def close(self, error: PlumtreeError | None) -> None:
-        """Close all subscriptions, or fail them with `error`. Buffered messages stay readable."""
+        """Close all subscriptions, or fail them with `error`. Their buffers can still be read."""
         if self._release_timer is not None:
             self._release_timer.cancel()
         for subscription in self.subscriptions:
@@ -371,11 +371,11 @@ def release_held(
             origin, epoch, seq, persistence.seen_through(origin, epoch, seq)
         )
 
-    def is_awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
+    def is_awaited(origin: MemberKey, epoch: int, before_seq: int | None) -> bool:
         return (
             persistence.is_pending((origin, epoch))
             or chunks.has_incomplete(origin, epoch)
-            or baseline.expects_more(origin, epoch, before, now)
+            or baseline.expects_more(origin, epoch, before_seq, now)
         )
 
     subscription.release_ready(seen_through, is_awaited, now, has_baseline=baseline.is_set)

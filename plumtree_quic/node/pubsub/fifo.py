@@ -1,15 +1,14 @@
 """Per-origin FIFO ordering for one subscription, implemented with a hold-back queue.
 
 Bundles (batches of one origin's consecutive messages) arrive out of order. Each is held back until
-every earlier one has arrived, is known not to be coming (it was rejected, or sent before this node
-joined), or has timed out. The subscription receives a `MissingRange` in place of timed-out
-messages, which are dropped if they arrive later.
+every earlier bundle has arrived, is known not to be coming (it was rejected, or sent before this
+node joined), or has timed out. The subscription receives a `MissingRange` in place of timed-out
+messages, which are dropped if they arrive later. The caller supplies the current time.
 
-An origin starts a new epoch each time it restarts, and an epoch is held back until the previous one
-is complete. An epoch's first bundle states where the previous epoch ended. If the origin does not
-remember that, the previous epoch is considered complete after a quiet period.
-
-The caller supplies the time.
+An origin starts a new epoch each time it restarts. Here, "stream" means the messages of one origin
+and epoch, not a QUIC stream. A new epoch is held back until the previous epoch is complete. Its
+first bundle states where the previous epoch ended; if the origin does not remember that, the
+previous epoch is considered complete after a quiet period.
 """
 
 from bisect import bisect_left
@@ -27,11 +26,14 @@ _T = TypeVar("_T")
 SeenThrough = Callable[[MemberKey, int, int], int]
 """(origin, epoch, seq) -> the end of the contiguous range from `seq` that this node has seen.
 
-Returns `seq` - 1 if there is none. If the node has seen a message but has not passed it to the
-subscription, it never will.
+Returns `seq` - 1 if the node has not seen `seq`. A message that the node has seen but has not
+passed to the subscription will never be passed to it.
 """
 IsAwaited = Callable[[MemberKey, int, int | None], bool]
-"""(origin, epoch, before) -> whether an announced message below `before` has yet to arrive."""
+"""(origin, epoch, before) -> whether a message that a peer announced has yet to arrive.
+
+Only sequence numbers below `before` count, unless `before` is None.
+"""
 
 
 @attrs.frozen
@@ -49,8 +51,6 @@ _Output = list[_T | MissingRange]
 
 @attrs.frozen
 class _ReleaseContext:
-    """The arguments of one `HoldBackQueue.release_ready` call."""
-
     seen_through: SeenThrough
     is_awaited: IsAwaited
     now: float
@@ -59,16 +59,16 @@ class _ReleaseContext:
 
 @attrs.define(eq=False)
 class _Stream(Generic[_T]):
-    """One epoch of one origin.
+    """The ordering state of one epoch of one origin.
 
     Attributes:
         updated_at: when the latest bundle arrived.
         next_seq: the next sequence number to deliver; None while the start is unknown.
         held: the held-back ranges, as {first sequence number: (last sequence number, items)}.
-        starts: the keys of `held`, sorted.
+        held_starts: the keys of `held`, sorted.
         blocked_at: when the first held-back range started waiting.
-        reported: the sequence numbers already reported as missing.
-        previous: the previous epoch and its last sequence number, if the first bundle stated them.
+        reported_missing: the sequence numbers for which a `MissingRange` was returned.
+        previous_end: (previous epoch, its last sequence number), if the first bundle stated them.
     """
 
     updated_at: float
@@ -87,9 +87,9 @@ class _Origin(Generic[_T]):
     Attributes:
         current_epoch: the epoch being delivered.
         has_started: whether anything from this origin has been delivered.
-        entries: the number of held-back items plus ranges.
+        entries: the number of held-back items, plus one for each held-back range.
         bytes: the total size of the held-back items.
-        has_left: whether to remove this origin once nothing is held back.
+        has_left: whether the origin left the cluster. It is removed once nothing is held back.
     """
 
     current_epoch: int
@@ -106,13 +106,13 @@ class HoldBackQueue(Generic[_T]):
 
     Args:
         gap_timeout_s: how long a missing message may block later ones.
-        quiet_s: the quiet period. If nothing arrives for this long and no message is known to be
-            missing, an epoch is considered complete, and a stream whose start is unknown starts at
+        quiet_s: how long to wait when no message is known to be missing. After this long, an idle
+            epoch is considered complete, and a stream whose start is unknown is assumed to start at
             its lowest held-back message.
-        max_items: the limit on held-back items plus ranges. When it is exceeded, the first gap of
-            the origin with the most held back is skipped immediately. An origin that omits sequence
-            numbers on purpose therefore cannot cause gaps for others.
-        max_bytes: the same limit for the total size of the items.
+        max_items: the limit on held-back items; each range counts as one more. When it is exceeded,
+            the origin with the most held back has its first gap skipped immediately. An origin that
+            omits sequence numbers on purpose therefore cannot cause gaps for other origins.
+        max_bytes: the limit on the total size of the items, enforced in the same way.
         size_of: returns an item's size.
 
     Attributes:
@@ -141,7 +141,7 @@ class HoldBackQueue(Generic[_T]):
         return bool(self._blocked_origins)
 
     def start_at(self, origin: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
-        """Start an origin at `next_seq` of `epoch` (None if unknown), ignoring anything older."""
+        """Start delivering `origin` at `next_seq` (None if unknown) of `epoch`, and no earlier."""
         stream: _Stream[_T] = _Stream(now, next_seq)
         self._origins[origin] = _Origin(epoch, next_seq is not None, {epoch: stream})
 
@@ -157,8 +157,8 @@ class HoldBackQueue(Generic[_T]):
     ) -> _Output[_T]:
         """Add messages `first` through `last`, and return the items that are now deliverable.
 
-        `items` are the messages that match the subscription. `previous` is the previous epoch and
-        its last sequence number, if the bundle states them.
+        `items` are the messages that match the subscription. `previous` is the pair (previous
+        epoch, its last sequence number), if the bundle states it.
         """
         state = self._origins.get(origin)
         if state is None:
@@ -175,34 +175,34 @@ class HoldBackQueue(Generic[_T]):
         stream.updated_at = now
         if stream.next_seq is not None and first < stream.next_seq:
             self.late += last - first + 1
-            # Report the range, unless that was done when it timed out. A range that was assumed to
-            # predate this node was skipped without a report.
+            # Report the range as missing, unless it was already reported when it timed out. It is
+            # still unreported if it was skipped on the assumption that it predated this node.
             is_reported = stream.reported.covers(first, last)
             return [] if is_reported else [MissingRange(origin, epoch, first, last)]
         if first == 1:
             stream.next_seq = 1
             self._record_previous(state, epoch, previous, now)
-        out: _Output[_T] = []
+        output: _Output[_T] = []
         if epoch == state.current_epoch and stream.next_seq == first and not stream.starts:
             stream.next_seq = last + 1
             state.has_started = True
-            out += items
+            output += items
         else:
             if not self._hold(state, stream, first, last, items, now):
-                return out
+                return output
             self._blocked_origins[origin] = None
             if epoch == state.current_epoch:
-                self._release(state, stream, now, out)
+                self._release(state, stream, now, output)
         while self._is_epoch_complete(state):
-            self._advance_epoch(origin, state, now, out)
+            self._advance_epoch(origin, state, now, output)
         self._clean_up(origin)
         while self._entries > self._max_items:
             largest = max(self._blocked_origins, key=lambda key: self._origins[key].entries)
-            out += self._skip_first_gap(largest, now)
+            output += self._skip_first_gap(largest, now)
         while self._bytes > self._max_bytes:
             largest = max(self._blocked_origins, key=lambda key: self._origins[key].bytes)
-            out += self._skip_first_gap(largest, now)
-        return out
+            output += self._skip_first_gap(largest, now)
+        return output
 
     def _hold(
         self,
@@ -228,16 +228,16 @@ class HoldBackQueue(Generic[_T]):
         return True
 
     def _update_totals(self, state: _Origin[_T], items: Sequence[_T], sign: int) -> None:
-        """Update the totals for a range that is added (`sign` 1) or released (-1)."""
-        entries, size = sign * (len(items) + 1), sign * sum(map(self._size_of, items))
+        """Add a range to the totals if `sign` is 1, or subtract it if `sign` is -1."""
+        entries, size_bytes = sign * (len(items) + 1), sign * sum(map(self._size_of, items))
         self.held += sign * len(items)
         self._entries += entries
         state.entries += entries
-        self._bytes += size
-        state.bytes += size
+        self._bytes += size_bytes
+        state.bytes += size_bytes
 
     def on_chunk(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
-        """Restart the gap timeout because a chunk of the message starting at `first` arrived."""
+        """Restart the gap timeout: part of the large message that starts at `first` arrived."""
         state = self._origins.get(origin)
         stream = state.epochs.get(epoch) if state is not None else None
         if stream is not None and stream.next_seq in (None, first):
@@ -253,18 +253,18 @@ class HoldBackQueue(Generic[_T]):
     ) -> _Output[_T]:
         """Return the items that no longer need to wait.
 
-        Call this periodically while `is_waiting`, but only after every delivered bundle has been
-        added. `has_baseline` means that the node knows which messages predate it. Those count as
-        seen, so every stream can start at 1.
+        Call this periodically while `is_waiting`, but only after every received bundle has been
+        passed to `put`. `has_baseline` means that the node knows which messages were sent before it
+        joined. Those count as seen, so every stream can start at sequence number 1.
         """
-        out: _Output[_T] = []
+        output: _Output[_T] = []
         context = _ReleaseContext(seen_through, is_awaited, now, has_baseline)
         for origin in tuple(self._blocked_origins):
             state = self._origins[origin]
-            while self._step(origin, state, context, out):
+            while self._step(origin, state, context, output):
                 pass
             self._clean_up(origin)
-        return out
+        return output
 
     def remove_origin(self, origin: MemberKey) -> None:
         """Remove a departed origin as soon as it has nothing held back."""
@@ -275,48 +275,48 @@ class HoldBackQueue(Generic[_T]):
 
     def flush(self, now: float) -> _Output[_T]:
         """Release everything that is held back, with a `MissingRange` for each gap."""
-        out: _Output[_T] = []
+        output: _Output[_T] = []
         while self._blocked_origins:
-            out += self._skip_first_gap(next(iter(self._blocked_origins)), now)
-        return out
+            output += self._skip_first_gap(next(iter(self._blocked_origins)), now)
+        return output
 
     # --- one origin -----------------------------------------------------------------------------
 
     def _step(
-        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, out: _Output[_T]
+        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, output: _Output[_T]
     ) -> bool:
         """Advance toward the first held-back range. Return False if it is still blocked."""
         epoch = state.current_epoch
         stream = state.epochs[epoch]
         if not stream.starts:
-            return self._step_to_next_epoch(origin, state, context, out)
-        lowest = stream.starts[0]
+            return self._step_to_next_epoch(origin, state, context, output)
+        first_held = stream.starts[0]
         blocked_s = context.now - stream.blocked_at
         if stream.next_seq is None:
-            end = context.seen_through(origin, epoch, 1)
-            if end >= 1 or context.has_baseline:
-                stream.next_seq = min(end + 1, lowest)
-            elif blocked_s >= self._quiet_s and not context.is_awaited(origin, epoch, lowest):
+            seen_through = context.seen_through(origin, epoch, 1)
+            if seen_through >= 1 or context.has_baseline:
+                stream.next_seq = min(seen_through + 1, first_held)
+            elif blocked_s >= self._quiet_s and not context.is_awaited(origin, epoch, first_held):
                 # No peer has announced earlier messages, so the stream begins here.
-                stream.next_seq = lowest
+                stream.next_seq = first_held
             elif blocked_s >= self._gap_timeout_s:
-                self._skip_missing(origin, epoch, stream, 1, out)
+                self._skip_missing(origin, epoch, stream, 1, output)
             else:
                 return False
         else:
-            end = context.seen_through(origin, epoch, stream.next_seq)
-            if end >= stream.next_seq:
+            seen_through = context.seen_through(origin, epoch, stream.next_seq)
+            if seen_through >= stream.next_seq:
                 # These messages were rejected, or predate this node.
-                stream.next_seq = min(end + 1, lowest)
+                stream.next_seq = min(seen_through + 1, first_held)
             elif blocked_s >= self._gap_timeout_s:
-                self._skip_missing(origin, epoch, stream, stream.next_seq, out)
+                self._skip_missing(origin, epoch, stream, stream.next_seq, output)
             else:
                 return False
-        self._release(state, stream, context.now, out)
+        self._release(state, stream, context.now, output)
         return True
 
     def _step_to_next_epoch(
-        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, out: _Output[_T]
+        self, origin: MemberKey, state: _Origin[_T], context: _ReleaseContext, output: _Output[_T]
     ) -> bool:
         """Move to the next epoch if the current one, which has nothing held back, is complete."""
         next_epoch = _following_epoch(state)
@@ -327,72 +327,72 @@ class HoldBackQueue(Generic[_T]):
         blocked_s = context.now - next_stream.blocked_at
         if not self._is_epoch_complete(state) and blocked_s < self._gap_timeout_s:
             next_seq = stream.next_seq or 1
-            end = context.seen_through(origin, epoch, next_seq)
-            if end >= next_seq:
+            seen_through = context.seen_through(origin, epoch, next_seq)
+            if seen_through >= next_seq:
                 # These messages were rejected, or predate this node.
-                stream.next_seq = end + 1
+                stream.next_seq = seen_through + 1
                 return True
             if next_stream.previous is not None or not next_stream.starts:
                 return False
             is_start_missing = context.has_baseline and next_stream.starts[0] > 1
             if is_start_missing and context.seen_through(origin, next_epoch, 1) == 0:
-                # The new epoch's first bundle has yet to arrive, and may state where this one ends.
+                # Wait for the next epoch's first bundle, which may say where the current one ends.
                 return False
             is_active = context.now - stream.updated_at < self._quiet_s
             if is_active or context.is_awaited(origin, epoch, None):
                 return False
-        return self._advance_epoch(origin, state, context.now, out)
+        return self._advance_epoch(origin, state, context.now, output)
 
     def _record_previous(
-        self, state: _Origin[_T], epoch: int, previous: Range | None, now: float
+        self, state: _Origin[_T], epoch: int, previous_end: Range | None, now: float
     ) -> None:
-        """Record which epoch precedes this one, and wait for that epoch if it was unknown."""
-        state.epochs[epoch].previous = previous
-        if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
+        """Record which epoch precedes `epoch`. If nothing from it has arrived yet, wait for it."""
+        state.epochs[epoch].previous = previous_end
+        if previous_end is None or previous_end[0] in state.epochs or previous_end[0] >= epoch:
             return
-        if previous[0] > state.current_epoch or not state.has_started:
-            state.epochs[previous[0]] = _Stream(now, blocked_at=now)
-            state.current_epoch = min(state.current_epoch, previous[0])
+        if previous_end[0] > state.current_epoch or not state.has_started:
+            state.epochs[previous_end[0]] = _Stream(now, blocked_at=now)
+            state.current_epoch = min(state.current_epoch, previous_end[0])
 
     def _is_epoch_complete(self, state: _Origin[_T]) -> bool:
-        """Return whether the next epoch's first bundle shows that the current one is complete."""
+        """Return whether the current epoch has been delivered up to its stated end."""
         next_epoch = _following_epoch(state)
         stream = state.epochs.get(state.current_epoch)
         if next_epoch is None or stream is None or stream.starts:
             return False
-        previous = state.epochs[next_epoch].previous
-        if previous is None or previous[0] > state.current_epoch:
+        previous_end = state.epochs[next_epoch].previous
+        if previous_end is None or previous_end[0] > state.current_epoch:
             return False
-        return previous[0] < state.current_epoch or (stream.next_seq or 1) > previous[1]
+        return previous_end[0] < state.current_epoch or (stream.next_seq or 1) > previous_end[1]
 
     def _advance_epoch(
-        self, origin: MemberKey, state: _Origin[_T], now: float, out: _Output[_T]
+        self, origin: MemberKey, state: _Origin[_T], now: float, output: _Output[_T]
     ) -> bool:
         next_epoch = _following_epoch(state)
         if next_epoch is None:
             return False
-        finished = state.epochs.pop(state.current_epoch)
-        previous = state.epochs[next_epoch].previous
-        next_seq = finished.next_seq or 1
-        if previous is not None and previous[0] == state.current_epoch and next_seq <= previous[1]:
-            out.append(MissingRange(origin, state.current_epoch, next_seq, previous[1]))
+        old_stream = state.epochs.pop(state.current_epoch)
+        old_end = state.epochs[next_epoch].previous
+        next_seq = old_stream.next_seq or 1
+        if old_end is not None and old_end[0] == state.current_epoch and next_seq <= old_end[1]:
+            output.append(MissingRange(origin, state.current_epoch, next_seq, old_end[1]))
         state.current_epoch = next_epoch
         state.has_started = True
         stream = state.epochs[state.current_epoch]
         stream.blocked_at = now
-        self._release(state, stream, now, out)
+        self._release(state, stream, now, output)
         return True
 
     def _skip_missing(
-        self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, out: _Output[_T]
+        self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, output: _Output[_T]
     ) -> None:
-        lowest = stream.starts[0]
-        out.append(MissingRange(origin, epoch, first, lowest - 1))
-        stream.reported.add(first, lowest - 1)
-        stream.next_seq = lowest
+        first_held = stream.starts[0]
+        output.append(MissingRange(origin, epoch, first, first_held - 1))
+        stream.reported.add(first, first_held - 1)
+        stream.next_seq = first_held
 
     def _release(
-        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: _Output[_T]
+        self, state: _Origin[_T], stream: _Stream[_T], now: float, output: _Output[_T]
     ) -> None:
         """Move the contiguous ranges starting at `next_seq` to `out`."""
         while stream.starts and stream.starts[0] == stream.next_seq:
@@ -401,23 +401,22 @@ class HoldBackQueue(Generic[_T]):
             stream.next_seq = last + 1
             stream.blocked_at = now
             self._update_totals(state, items, -1)
-            out += items
+            output += items
 
     def _skip_first_gap(self, origin: MemberKey, now: float) -> _Output[_T]:
-        """Skip the first gap of `origin`, and return the items that it was blocking."""
-        out: _Output[_T] = []
+        output: _Output[_T] = []
         state = self._origins[origin]
         while not state.epochs[state.current_epoch].starts:
-            if not self._advance_epoch(origin, state, now, out):
+            if not self._advance_epoch(origin, state, now, output):
                 break
         stream = state.epochs[state.current_epoch]
         if stream.starts:
             first = stream.next_seq if stream.next_seq is not None else 1
             if first < stream.starts[0]:
-                self._skip_missing(origin, state.current_epoch, stream, first, out)
-            self._release(state, stream, now, out)
+                self._skip_missing(origin, state.current_epoch, stream, first, output)
+            self._release(state, stream, now, output)
         self._clean_up(origin)
-        return out
+        return output
 
     def _clean_up(self, origin: MemberKey) -> None:
         state = self._origins[origin]
@@ -429,5 +428,4 @@ class HoldBackQueue(Generic[_T]):
 
 
 def _following_epoch(state: _Origin[_T]) -> int | None:
-    """Return the first known epoch after the current one, or None."""
     return min((epoch for epoch in state.epochs if epoch > state.current_epoch), default=None)

@@ -24,8 +24,8 @@ class _BufferedBroadcast:
 class JoinBuffer:
     """Holds up to `max_messages` broadcasts that a node accepts before it has joined.
 
-    If they were sent right away, a member that this node discovers later could mistake them for
-    messages from before it joined, and never request them.
+    If they were sent right away, a member that this node has not discovered yet could later assume
+    that they were sent before that member joined, and never request them.
 
     Attributes:
         done: set once the buffer has been flushed or abandoned.
@@ -43,16 +43,16 @@ class JoinBuffer:
     ) -> Receipt | None:
         """Buffer messages and return their receipt, or None if the caller must wait for `done`.
 
-        The caller must wait if the buffer is full or being flushed, or if a payload needs chunking.
+        It must wait if the buffer is full or being flushed, or if a payload must be split up.
         """
-        first, last = self._count + 1, self._count + len(payloads)
+        first_seq, last_seq = self._count + 1, self._count + len(payloads)
         needs_chunking = max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
-        if self._is_flushing or last > self._max_messages or needs_chunking:
+        if self._is_flushing or last_seq > self._max_messages or needs_chunking:
             return None
-        self._count = last
+        self._count = last_seq
         epoch = self._state.driver().signer.epoch
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
-        receipt = make_receipt(self._state, epoch, first, last)
+        receipt = make_receipt(self._state, epoch, first_seq, last_seq)
         self._entries.append(_BufferedBroadcast(payloads, topic, trace_context, headers, receipt))
         return receipt
 
@@ -70,16 +70,16 @@ class JoinBuffer:
 
     async def _send(self, entry: _BufferedBroadcast) -> None:
         driver, index = self._state.driver(), 0
-        # The epoch may have increased if a member remembered an earlier run of this node.
+        # The epoch (restart counter) increases if a member remembers this node's previous process.
         update_epoch(entry.receipt, driver.signer.epoch)
         while index < len(entry.payloads):
             if not driver.publisher.is_writable:
                 await driver.publisher.wait_writable()
                 self._state.driver()  # raises if the node stopped during the wait
             batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            _, count, is_bundle_full = driver.publisher.accept(
+            _, accepted_count, is_bundle_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace_context, entry.headers
             )
-            index += count
+            index += accepted_count
             if is_bundle_full:
                 await asyncio.sleep(0)

@@ -1,8 +1,8 @@
 """Reassembles large (chunked) messages for a node's subscriptions.
 
-Live subscriptions share the `ChunkBuffer` in this module. Each store-backed subscription has its
-own (see catchup.py), and uses only `assemble` and `fetch_chunks`. A chunk's `at` is its store
-offset.
+Subscriptions that receive messages as they arrive ("live") share one `ChunkBuffer`. Each
+subscription that reads from the store has its own buffer (see catchup.py), and uses only `assemble`
+and `fetch_chunks`. Each chunk is a signed bundle, whose `at` is its store offset.
 """
 
 import time
@@ -37,7 +37,7 @@ class Reassembler:
         max_message_bytes: larger messages are discarded, and counted in `oversized`.
         timeout_s: drop an incomplete message after this long without a new chunk.
         callbacks: the application's delegate, which validates and receives messages.
-        on_delivered: called after subscriptions have received something.
+        on_delivered: called after a chunk has been passed to the subscriptions.
 
     Attributes:
         chunks: the buffer shared by live subscriptions.
@@ -56,13 +56,13 @@ class Reassembler:
     chunks: ChunkBuffer[StoredBundle] = attrs.field(init=False)
     delivered: int = 0
     oversized: int = 0
-    # Messages rejected by the application.
+    # Large messages rejected by the delegate's `validate`.
     _rejected: int = 0
     # The next three fields are set by `recover`.
     _store: MessageStore | None = None
     _recovered_streams: frozenset[StreamKey] = frozenset()
     _startup_offset: int = 1
-    # The number of store reads in progress for each message.
+    # The number of store reads in progress, by (origin, epoch, first sequence number).
     _reads_in_progress: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
 
     def __attrs_post_init__(self) -> None:
@@ -71,13 +71,13 @@ class Reassembler:
     def recover(self, store: MessageStore, streams: frozenset[StreamKey], head: int) -> None:
         """Enable loading chunks that were stored before the last restart.
 
-        `streams` are the streams that may have such chunks, and `head` is the first offset written
-        since the restart.
+        `streams` are the (origin, epoch) pairs that may have such chunks, and `head` is the first
+        store offset written since the restart.
         """
         self._store, self._recovered_streams, self._startup_offset = store, streams, head
 
     def new_buffer(self) -> ChunkBuffer[StoredBundle]:
-        """Return an empty chunk buffer for a store-backed subscription."""
+        """Return an empty chunk buffer, which shares this reassembler's counters."""
         max_bytes = self._max_message_bytes
         return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
 
@@ -100,16 +100,16 @@ class Reassembler:
         if is_own and not subscriptions:
             return
         incomplete_count = len(self.chunks)
-        complete = self.chunks.put(bundle, stored, now, stored.link)
+        completed = self.chunks.put(bundle, stored, now, stored.link)
         if len(self.chunks) > incomplete_count:
             self.fetch_chunks(stored, self.add_chunk)
         for subscription in subscriptions:
             subscription.on_chunk(stored, now)
         self._report_dropped()
-        if complete is not None:
-            messages = self.assemble(complete.chunks)
+        if completed is not None:
+            messages = self.assemble(completed.chunks)
             for subscription in subscriptions:
-                subscription.deliver(complete.chunks[0], messages, now, complete.last)
+                subscription.deliver(completed.chunks[0], messages, now, completed.last)
             if not is_own:
                 self.delivered += len(messages)
                 for message in messages:
@@ -134,41 +134,42 @@ class Reassembler:
     def fetch_chunks(self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None]) -> None:
         """Load a message's chunks from before the last restart, and pass each to `on_chunk`.
 
-        `stored` is the first chunk of that message to reach the subscription.
+        `stored` is whichever chunk of that message reached the subscription first.
         """
         store, bundle = self._store, stored.bundle
-        key = (bundle.origin, bundle.epoch)
-        if store is None or key not in self._recovered_streams or stored.at < self._startup_offset:
+        stream = (bundle.origin, bundle.epoch)
+        is_recovered = stream in self._recovered_streams
+        if store is None or not is_recovered or stored.at < self._startup_offset:
             return
         first, last = bundle.chunk_range
 
         def on_page(page: Page) -> None:
-            last_read = last
+            last_read_seq = last
             for chunk in page.kept:  # the bundles that were read
-                last_read = chunk.bundle.last
+                last_read_seq = chunk.bundle.last
                 if chunk.at < self._startup_offset and chunk.bundle.is_chunk and not chunk.history:
                     on_chunk(chunk)
-            if page.more and page.kept and last_read < last:
-                store.read(key, last_read + 1, last, PAGE_BYTES, on_page)
+            if page.more and page.kept and last_read_seq < last:
+                store.read(stream, last_read_seq + 1, last, PAGE_BYTES, on_page)
             else:
-                self._reads_in_progress[*key, first] -= 1
-                if not self._reads_in_progress[*key, first]:
-                    del self._reads_in_progress[*key, first]
+                self._reads_in_progress[*stream, first] -= 1
+                if not self._reads_in_progress[*stream, first]:
+                    del self._reads_in_progress[*stream, first]
 
-        self._reads_in_progress[*key, first] += 1
-        store.read(key, first, last, PAGE_BYTES, on_page)
+        self._reads_in_progress[*stream, first] += 1
+        store.read(stream, first, last, PAGE_BYTES, on_page)
 
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return `[message]`, or an empty list if the message is malformed or rejected."""
-        head, origin = chunks[0].bundle, chunks[0].origin
+        bundle, origin = chunks[0].bundle, chunks[0].origin
         try:
             payload = b"".join(wire.open_chunk(chunk.bundle) for chunk in chunks)
         except WireError as error:
-            self._driver.penalties.on_malformed(head.origin, str(error), time.monotonic())
+            self._driver.penalties.on_malformed(bundle.origin, str(error), time.monotonic())
             return []
         hops, now = max(chunk.hop for chunk in chunks), time.monotonic()
-        message = Message(origin, head.epoch, head.first, head.topics[0], payload, hops, now)
-        attach_traces_and_headers([message], head)
+        message = Message(origin, bundle.epoch, bundle.first, bundle.topics[0], payload, hops, now)
+        attach_traces_and_headers([message], bundle)
         must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):
             self._rejected += 1

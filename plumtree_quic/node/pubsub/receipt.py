@@ -1,6 +1,6 @@
-"""Broadcast receipts: the message ID, and a way to wait for delivery confirmations (coverage).
+"""Broadcast receipts: the message ID, and a way to wait for delivery confirmations.
 
-The coverage protocol itself is in proto/flow/coverage.py.
+"Coverage" is the set of members that have confirmed a message; see proto/flow/coverage.py.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from plumtree_quic.node.state import NodeState
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
 
-ROUND_TIMEOUT_S = 2.0  # for one round of coverage queries
+ROUND_TIMEOUT_S = 2.0  # how long each round of queries waits for confirmations
 ROUND_DELAY_S = 0.1  # between rounds
 
 
@@ -33,15 +33,15 @@ class Receipt(NotPicklable):
     """Confirms that a broadcast was accepted and assigned a sequence number.
 
     Attributes:
-        id: the message's ID; for `broadcast_many`, the first message's. Its epoch can still
-            increase while the node is joining.
+        id: the message's ID; for `broadcast_many`, the ID of the first message. The ID's epoch
+            (restart counter) can still increase while the node is joining.
     """
 
     id: MessageId
-    # The last sequence number. Large messages and `broadcast_many` use more than one.
+    # The last sequence number. A large message or a `broadcast_many` call uses more than one.
     _last: int = attrs.field(eq=False, repr=False)
-    # Returns the driver, or raises if the node is not running. The name is part of the public
-    # constructor.
+    # Returns the driver, or raises if the node is not running. Cannot be renamed, because `running`
+    # is an argument of the public constructor.
     _running: "Callable[[], Driver]" = attrs.field(eq=False, repr=False)
 
     async def covered(
@@ -49,12 +49,12 @@ class Receipt(NotPicklable):
         enough: int | float = 1.0,
         timeout: float = 10.0,  # noqa: ASYNC109
     ) -> Coverage:
-        """Wait until enough other members confirm the message (or the whole `broadcast_many`).
+        """Wait until enough other members confirm the message (all messages, for `broadcast_many`).
 
-        Call this soon after broadcasting: it also waits for members that joined after the message
-        was sent, and they may never receive it.
+        Call this soon after broadcasting. Members that joined after the message was sent count
+        toward the total, but may never receive it.
 
-        A member counts even if it rejected the message (in `validate`, or because of its topic or
+        A member confirms even a message that it rejected (in `validate`, or because of its topic or
         size). A member with a durable store confirms an accepted message only after writing it to
         disk. A member that is allowed to relay can forward the message for as long as it retains
         it; with the default `sign` setting, it can do so even after this node has stopped.
@@ -66,64 +66,63 @@ class Receipt(NotPicklable):
 
         Raises:
             NotCovered: too few members confirmed within `timeout`; its `missing` attribute lists
-                the rest. A member confirms about 50 calls per second, so use `broadcast_many` for
-                high message rates.
+                the members that did not. Each member answers about 50 `covered` calls per second,
+                so use `broadcast_many` for high message rates.
             ConfigError: an argument is out of range.
             NodeClosed: the node was shut down.
         """
         return await self._covered(self._last, enough, timeout)
 
-    async def _covered(self, last: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
-        """Wait for coverage of the messages from this one through sequence number `last`."""
+    async def _covered(self, last_seq: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
         from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, MAX_QUERY_IDS
 
-        count, fraction = _parse_enough(enough)
+        min_count, min_fraction = _parse_enough(enough)
         timeout_s = check_timeout(timeout)
         self._running()
         message_id = self.id
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         # A coverage query spans at most MAX_QUERY_IDS messages. This maps the start of each such
-        # range to the members that confirmed it, each identified by a prefix of its key.
+        # range to the members that confirmed it, each identified by a prefix of its member key.
         confirmed_by: dict[int, set[bytes]] = {
-            first: set() for first in range(message_id.seq, last + 1, MAX_QUERY_IDS)
+            first: set() for first in range(message_id.seq, last_seq + 1, MAX_QUERY_IDS)
         }
-        range_ends = {first: min(first + MAX_QUERY_IDS - 1, last) for first in confirmed_by}
+        range_ends = {first: min(first + MAX_QUERY_IDS - 1, last_seq) for first in confirmed_by}
         # The key prefixes of all other members; None until the first round completes.
         peer_prefixes: set[bytes] | None = None
-        wide = False  # whether to query all links instead of only the broadcast tree
+        all_links = False  # whether to query all links instead of only the broadcast tree
         while True:
             round_timeout_s = max(0.001, min(deadline - time.monotonic(), ROUND_TIMEOUT_S))
             queries = [
-                self._query(first, range_ends[first], prefixes, round_timeout_s, wide=wide)
+                self._query(first, range_ends[first], prefixes, round_timeout_s, wide=all_links)
                 for first, prefixes in confirmed_by.items()
                 if peer_prefixes is None or not peer_prefixes <= prefixes
             ]
             await asyncio.gather(*queries)
-            alive = [
+            peers = [
                 record.node_id
                 for record, state in self._running().core.table.members()
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
-            prefix_by_peer = {peer: member_key(peer)[:KEY_PREFIX_BYTES] for peer in alive}
+            prefix_by_peer = {peer: member_key(peer)[:KEY_PREFIX_BYTES] for peer in peers}
             peer_prefixes = set(prefix_by_peer.values())
             confirmed = set.intersection(*confirmed_by.values())
-            missing = tuple(peer for peer in alive if prefix_by_peer[peer] not in confirmed)
-            coverage = Coverage(len(alive) - len(missing), missing)
-            # The messages may still be in the join buffer.
-            is_sent = last <= self._running().publisher.last_seq
-            if is_sent and coverage.count >= max(count, round(fraction * len(alive), 6)):
+            missing = tuple(peer for peer in peers if prefix_by_peer[peer] not in confirmed)
+            coverage = Coverage(len(peers) - len(missing), missing)
+            # The messages may still be buffered, because nothing is sent until the node has joined.
+            is_sent = last_seq <= self._running().publisher.last_seq
+            if is_sent and coverage.count >= max(min_count, round(min_fraction * len(peers), 6)):
                 return coverage
             if time.monotonic() >= deadline:
                 names = ", ".join(missing[:5])
                 detail = f"missing: {names}" if missing else "no other members are alive"
                 raise NotCovered(
-                    f"{coverage.count} of {len(alive)} other members confirmed message "
+                    f"{coverage.count} of {len(peers)} other members confirmed message "
                     f"{message_id} within {timeout:g} s; {detail}",
                     missing,
                 )
-            # A member that got the message through repair may be off the tree, so query all links.
-            wide = True
+            # A member that got the message by retransmission may not be in the broadcast tree.
+            all_links = True
             await asyncio.sleep(min(ROUND_DELAY_S, max(0.0, deadline - time.monotonic())))
 
     async def _query(

@@ -50,28 +50,28 @@ def describe_topics(topic: str | tuple[str, ...] | None) -> str:
         return "all topics"
     if isinstance(topic, str):
         return f"topic {str(topic)!r}"
-    more = f" and {len(topic) - 5} more" if len(topic) > 5 else ""
-    return f"topics {', '.join(repr(str(name)) for name in topic[:5])}{more}"
+    suffix = f" and {len(topic) - 5} more" if len(topic) > 5 else ""
+    return f"topics {', '.join(repr(str(name)) for name in topic[:5])}{suffix}"
 
 
 class SubscriptionRegistry:
     """A node's open subscriptions, indexed by topic.
 
     Attributes:
-        catch_ups: the `CatchUp` of each store-backed subscription.
-        delivered_offsets: for each durable subscription name, the offset after the last message
-            delivered to it since startup.
+        catch_ups: the `CatchUp` (store reader) of each subscription that reads from the store.
+        delivered_offsets: for each durable subscription name, the store offset that follows the
+            last message delivered to that subscription since startup.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         # Keyed by id(), because the weak reference may be cleared before the entry is removed.
         self._entries: dict[int, _Entry] = {}
-        # Consulted for every bundle. Ordered subscriptions need all bundles, whatever the topic.
+        # Searched for every bundle (batch of messages). Ordered subscriptions are kept apart,
+        # because they must see every sequence number, whatever the topic.
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
-        # The total number of dot-separated pattern segments, by uid. None stands for the node's
-        # owner.
+        # The number of dot-separated pattern segments in use, by uid (None for the node's owner).
         self._segments: Counter[int | None] = Counter()
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
         self._collected: deque[AnySubscription] = deque()
@@ -88,17 +88,16 @@ class SubscriptionRegistry:
     def add(self, subscription: AnySubscription, uid: int | None = None) -> None:
         """Register a subscription. Raises ConfigError if it exceeds the limit on patterns.
 
-        `uid` identifies a local user other than the node's owner. Each such user has a separate
-        limit.
+        `uid` identifies a Unix user other than the node's owner; each has a separate limit.
         """
-        segments = count_segments(subscription.patterns)
+        segment_count = count_segments(subscription.patterns)
         limit, scope = (MAX_NODE_SEGMENTS, "node") if uid is None else (MAX_GUEST_SEGMENTS, "user")
-        if self._segments[uid] + segments > limit:
+        if self._segments[uid] + segment_count > limit:
             raise ConfigError(
                 f"too many topics and patterns: the limit is {limit:,} segments across all "
                 f"subscriptions of a {scope}; close some, or use wildcards"
             )
-        self._segments[uid] += segments
+        self._segments[uid] += segment_count
         waiters = subscription.attach(self._on_collected)
         entry = self._entries[id(subscription)] = _Entry(weakref.ref(subscription), waiters, uid)
         if isinstance(subscription, OrderedSubscription):
@@ -108,7 +107,7 @@ class SubscriptionRegistry:
                 self._by_topic.add(pattern, entry)
 
     def attach_catch_up(self, subscription: AnySubscription, catch_up: CatchUp) -> None:
-        """Make a subscription store-backed."""
+        """Mark a subscription as store-backed: `catch_up` feeds it from the store."""
         self._entries[id(subscription)].catch_up = catch_up
         self.catch_ups = [*self.catch_ups, catch_up]
 
@@ -159,7 +158,7 @@ class SubscriptionRegistry:
     def match_live(self, topics: Sequence[str], is_own: bool) -> list[AnySubscription]:
         """Return the live (not store-backed) subscriptions that receive a bundle with `topics`.
 
-        If the bundle is this node's own, only subscriptions with own=True receive it.
+        If this node published the bundle, only subscriptions with own=True receive it.
         """
         entries = self._by_topic.find(topics[0])
         if len(topics) > 1:
@@ -174,7 +173,7 @@ class SubscriptionRegistry:
         ]
 
     def signal_gap(self) -> None:
-        """Queue a gap notification in every subscription that has an `on_gap` callback."""
+        """Tell every subscription with an `on_gap` callback that messages may have been missed."""
         for subscription in self:
             if isinstance(subscription, Subscription):
                 subscription.signal_gap()
@@ -185,9 +184,9 @@ class SubscriptionRegistry:
         return [item for item in subscriptions if isinstance(item, OrderedSubscription)]
 
     def lagging(self, cutoff: float) -> tuple[tuple[str, float], ...]:
-        """Return (topics, loss risk from 0 to 1) for each lagging subscription.
+        """Return each lagging subscription's topics and its risk of losing messages (0 to 1).
 
-        A subscription is lagging if its oldest message arrived before monotonic time `cutoff`.
+        A subscription lags if its oldest unread message arrived before monotonic time `cutoff`.
         """
         lagging = []
         for subscription in self:

@@ -1,4 +1,4 @@
-"""Revalidates the signer of a stored bundle of messages before it is delivered."""
+"""Rechecks, before delivery, whether the signer of a stored bundle of messages was revoked."""
 
 from collections.abc import Callable
 
@@ -16,7 +16,7 @@ class StoredSignerValidator:
     """Revalidates signers on behalf of all of a node's subscriptions.
 
     Args:
-        check: returns the current status of a bundle's signer.
+        check: returns the current revocation status of a bundle's signer.
         penalties: counts and logs withheld messages.
     """
 
@@ -33,14 +33,14 @@ class StoredSignerValidator:
         return self._check(stored.bundle, stored.origin).is_rejected
 
     def report_waiting(self, stored: StoredBundle) -> None:
-        """Report that a subscription is blocked on this bundle."""
+        """Report that a subscription cannot proceed until this bundle's signer can be checked."""
         result = self._check(stored.bundle, stored.origin)
         self._penalties.on_delivery_blocked(stored.origin, result.reason)
 
     def report_withheld(self, stored: StoredBundle, count: int) -> bool:
         """Report `count` withheld messages, and return whether the rejection is permanent.
 
-        If it is, a durable subscription should acknowledge them.
+        After a permanent rejection, a durable subscription should acknowledge the messages.
         """
         result = self._check(stored.bundle, stored.origin)
         if count:

@@ -1,8 +1,8 @@
 """Runs subscribers: the callbacks registered with `Node.subscriber`.
 
 Each subscriber has its own subscription and receives one message at a time. Its `on_gap` callback
-is called when messages may have been missed. The calls themselves are made by `SubscriberRunner`. A
-subscription is durable if its options have a `name`.
+is called when messages may have been missed (a "gap"). `SubscriberRunner` makes the actual calls. A
+subscription is durable, meaning that the store keeps its position, if its options have a `name`.
 """
 
 import asyncio
@@ -35,11 +35,11 @@ logger = logging.getLogger("plumtree_quic")
 YIELD_INTERVAL_S = 0.01
 # The delay between attempts to reopen a subscription.
 RETRY_DELAY_S = 1.0
-# The counters of message losses that affect every subscription. A loss that affects only one
-# subscription fails that subscription with an error instead.
+# The names of the loss counters that indicate a gap in every subscription. A loss that affects only
+# one subscription fails that subscription with an error instead.
 GAP_REASONS = frozenset(
     {
-        "tree_ids_lost",  # abandoned because their stream had too many gaps
+        "tree_ids_lost",  # abandoned because their origin's sequence had too many holes
         "tree_ids_missed",  # no peer can retransmit them any longer
         "chunks_dropped_memory",  # large messages evicted from the reassembly buffer
         "chunks_dropped_time",  # large messages that timed out
@@ -49,11 +49,11 @@ GAP_REASONS = frozenset(
 
 
 class _Subscriber(SubscriberRunner):
-    """A subscriber of a node.
+    """One registered callback and its subscription.
 
     Attributes:
         subscription: None until the node starts.
-        tasks: the task that reads messages and, if there is an `on_gap`, the one that calls it.
+        tasks: one task that reads messages, plus one that calls `on_gap` if that is set.
     """
 
     def __init__(
@@ -83,11 +83,11 @@ class _Subscriber(SubscriberRunner):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call is in progress or due."""
+        """Whether a call is in progress or waiting to be made."""
         if self.lock.locked() or self.context is not None:
             return True
-        is_gap_due = self.on_gap is not None and self.gap_pending.is_set()
-        return not self.is_stopped and (self.backlog > 0 or is_gap_due)
+        is_gap_pending = self.on_gap is not None and self.gap_pending.is_set()
+        return not self.is_stopped and (self.backlog > 0 or is_gap_pending)
 
     async def watch_gaps(self) -> None:
         """Call `on_gap` even when no messages are arriving."""
@@ -114,9 +114,9 @@ class Subscribers:
 
     Args:
         subscribe: opens a subscription, or raises if the node is not running.
-        callbacks: counts errors in application code, and provides the context that it runs in.
+        callbacks: counts errors in application code, and provides its `contextvars` context.
         on_gap: signals a possible gap to the subscriptions opened with `Node.subscribe`.
-        absence: detects when the node has been offline for too long.
+        absence: detects when the node has been offline long enough to miss messages.
     """
 
     _subscribe: Callable[[SubscribeOptions], AnySubscription]
@@ -132,7 +132,7 @@ class Subscribers:
     def add(
         self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
     ) -> None:
-        """Register a subscriber. Raises ConfigError; see `Node.subscriber`."""
+        """Register a subscriber. See `Node.subscriber` for when this raises ConfigError."""
         subscriber = _Subscriber(options, function, on_gap, self._callbacks)
         if self._is_open:
             self._start_subscriber(subscriber, self._subscribe)
@@ -160,21 +160,21 @@ class Subscribers:
         self, subscriber: _Subscriber, subscribe: Callable[[SubscribeOptions], AnySubscription]
     ) -> None:
         subscriber.subscription = subscribe(subscriber.options)
-        name, context = f"subscriber {subscriber.label}", self._callbacks.context
-        subscriber.tasks.append(SupervisedTask(name, partial(self._run, subscriber), context))
+        task_name, context = f"subscriber {subscriber.label}", self._callbacks.context
+        subscriber.tasks.append(SupervisedTask(task_name, partial(self._run, subscriber), context))
         if subscriber.on_gap is not None:
-            subscriber.tasks.append(SupervisedTask(name, subscriber.watch_gaps, context))
+            subscriber.tasks.append(SupervisedTask(task_name, subscriber.watch_gaps, context))
 
     # --- shutdown (see shutdown.py for the sequence) ----------------------------------------------
 
     def prepare_shutdown(self) -> None:
-        """From now on, immediately restart any task that a stopping event loop has canceled."""
+        """From now on, restart tasks without delay if the stopping event loop cancels them."""
         for subscriber in self._subscribers:
             for task in subscriber.tasks:
                 task.skip_restart_delay()
 
     def non_durable_subscriptions(self) -> list[AnySubscription]:
-        """Return the non-durable subscriptions."""
+        """Return the subscriptions whose position is not kept in the store."""
         return [
             subscriber.subscription
             for subscriber in self._subscribers
@@ -182,7 +182,7 @@ class Subscribers:
         ]
 
     def close(self) -> None:
-        """Stop queuing messages."""
+        """Close the subscriptions, so that no more messages are queued."""
         self._is_open = False
         for subscriber in self._subscribers:
             if subscriber.subscription is not None and subscriber.options.name:
@@ -195,7 +195,7 @@ class Subscribers:
         return (subscriber.call for subscriber in self._subscribers if subscriber.is_busy)
 
     def stop(self) -> None:
-        """Stop making new calls."""
+        """Stop calling the subscribers, and warn about any unprocessed messages."""
         self.close()
         for subscriber in self._subscribers:
             if subscriber.backlog and not subscriber.is_stopped:
@@ -245,7 +245,7 @@ class Subscribers:
                         error,
                         extra={"event": "subscriber.behind"},
                     )
-                # Do not request the `since` history again: it has been either read or lost.
+                # Do not request the history from `since` again: it was either read or lost.
                 subscriber.options = attrs.evolve(subscriber.options, since_ms=None)
                 subscriber.subscription = await self._reopen(subscriber.options)
                 subscriber.gap_pending.set()
@@ -282,7 +282,6 @@ class Subscribers:
     # --- gaps -----------------------------------------------------------------------------------
 
     def _signal_gap(self) -> None:
-        """Signal a possible gap to every subscriber and subscription."""
         for subscriber in self._subscribers:
             subscriber.gap_pending.set()
         self._on_gap()
@@ -295,7 +294,7 @@ class Subscribers:
     def on_event(self, effect: Effect, *, has_baseline: bool) -> None:
         """Signal a gap if this protocol event means that messages may have been missed.
 
-        `has_baseline` is true once this node receives every new broadcast.
+        `has_baseline` is true once this node has joined and is sure to receive every new broadcast.
         """
         if self._absence.on_event(effect, time.monotonic(), has_baseline=has_baseline):
             self._signal_gap()

@@ -39,7 +39,7 @@ class GapReached(Exception):
 
 
 def raise_on_gap() -> None:
-    """Raise in the reading task. Code that forwards messages passes this as its `on_gap`."""
+    """Raise `GapReached` in the reading task. Used as `on_gap` by code that forwards messages."""
     raise GapReached
 
 
@@ -52,11 +52,11 @@ class _Reader(NotPicklable, Generic[_T]):
     """The base class of subscriptions: a queue that the application reads with `async for`.
 
     The node holds a strong reference only to `_waiters`, which references the waiting tasks. A
-    subscription therefore closes itself once the application has dropped it and no task is waiting
-    on it.
+    subscription is therefore garbage collected, and closed, once the application no longer
+    references it and no task is waiting on it.
 
-    `end` is called with the subscription when it closes. If `own` is true, the subscription also
-    receives this node's broadcasts.
+    `end` is a callback that receives the subscription when it closes. If `own` is true, the
+    subscription also receives this node's own broadcasts.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class _Reader(NotPicklable, Generic[_T]):
         self._when_full = when_full
         self._drops = DropLog(topic)
         self.dropped = 0
-        # A None entry marks a possible gap; see `Subscription.on_gap`.
+        # A None entry marks a gap: a point where messages may have been missed.
         self._queue: deque[Any] = deque()
         self._bytes = 0
         self._waiters = Waiters()
@@ -82,7 +82,7 @@ class _Reader(NotPicklable, Generic[_T]):
         self._closed = False
         self._error: str | PlumtreeError = ""
         self._on_collected: Callable[[object], None] | None = None
-        # Set only for store-backed subscriptions. Called when the buffer is at most half full.
+        # Set only if the subscription reads from the store. Called when at most half full.
         self.on_capacity: Callable[[], None] | None = None
         self.topic = topic
         self.own = own
@@ -119,8 +119,8 @@ class _Reader(NotPicklable, Generic[_T]):
     def loss_risk(self, cutoff: float) -> float:
         """Return how full the buffer is, from 0 to 1, if the subscription is lagging.
 
-        Returns 0 unless the oldest message arrived before monotonic time `cutoff`. Also returns 0
-        once messages have been dropped, because that is reported separately.
+        It is lagging if its oldest message arrived before monotonic time `cutoff`; otherwise this
+        returns 0. It also returns 0 once messages have been dropped, which is reported separately.
         """
         oldest = next((item for item in self._queue if isinstance(item, Message)), None)
         if oldest is None or oldest.received_at >= cutoff or self.dropped:
@@ -185,7 +185,7 @@ class _Reader(NotPicklable, Generic[_T]):
 
     @property
     def is_store_backed(self) -> bool:
-        """Whether this subscription is fed by a `CatchUp` instead of live delivery."""
+        """Whether this subscription reads from the store (through a `CatchUp`)."""
         return self.on_capacity is not None
 
     @property
@@ -320,7 +320,7 @@ class Subscription(_Reader[Message]):
             if inspect.isawaitable(result):
                 await result
         except asyncio.CancelledError:
-            # The wait was canceled, by a timeout for example, before `on_gap` finished reloading.
+            # The read was canceled (by a timeout, say) before `on_gap` finished. Call it again.
             self._add_gap(self._queue.appendleft)
             raise
 
@@ -371,9 +371,9 @@ class OrderedSubscription(_Reader[Message | Gap]):
     """Like `Subscription`, but delivers each origin's messages in the order they were sent (FIFO).
 
     Out-of-order messages are held back for as long as `gap_timeout` and the buffer size allow.
-    After that, iteration yields a `Gap` in place of the missing messages, and the released messages
-    count against the buffer. Origins never block one another. After an origin restarts, its new
-    messages follow its old ones; the last of the old ones may be missing without a `Gap`.
+    After that, iteration yields a `Gap` in place of the missing messages, and the held-back
+    messages move to the buffer. Origins never block one another. After an origin restarts, its new
+    messages follow its old ones, but its last messages before restarting may be lost with no `Gap`.
 
     Example::
 
@@ -430,11 +430,11 @@ class OrderedSubscription(_Reader[Message | Gap]):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether `release_ready` may have work to do."""
+        """Whether anything is held back, in which case `release_ready` must be called."""
         return self._hold_back.is_waiting
 
     def start_at(self, key: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
-        """Start an origin at `next_seq` of `epoch`; see `HoldBackQueue.start_at`."""
+        """Set where delivery starts for the origin `key`; see `HoldBackQueue.start_at`."""
         self._hold_back.start_at(key, epoch, next_seq, now)
 
     def deliver(
@@ -442,7 +442,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
     ) -> None:
         """Add a bundle's messages, and queue those that are now in order.
 
-        For a large message, `stored` is its first chunk and `last` is its last sequence number.
+        A large message spans several bundles (chunks). `stored` is then its first chunk, and `last`
+        is its last sequence number.
         """
         bundle = stored.bundle
         self._now = now
@@ -463,10 +464,10 @@ class OrderedSubscription(_Reader[Message | Gap]):
     ) -> None:
         """Queue a gap in place of a large message that was dropped."""
         self._now = now
-        key, epoch, first, last = dropped.origin, dropped.epoch, dropped.first, dropped.last
-        self._node_ids[key] = origin
-        missing: Sequence[Message | MissingRange] = [MissingRange(key, epoch, first, last)]
-        self._enqueue(self._hold_back.put(key, epoch, first, last, missing, now))
+        origin_key, epoch, first, last = dropped.origin, dropped.epoch, dropped.first, dropped.last
+        self._node_ids[origin_key] = origin
+        missing: Sequence[Message | MissingRange] = [MissingRange(origin_key, epoch, first, last)]
+        self._enqueue(self._hold_back.put(origin_key, epoch, first, last, missing, now))
 
     def remove_origin(self, origin: MemberKey) -> None:
         """Remove a departed origin as soon as it has nothing held back."""
@@ -485,7 +486,7 @@ class OrderedSubscription(_Reader[Message | Gap]):
     def close(self) -> None:
         """Stop receiving messages.
 
-        Buffered messages can still be read, as can held-back ones unless the buffer has overflowed.
+        Buffered messages can still be read. So can held-back ones, unless the buffer overflowed.
         """
         if not self._closed:
             self._flush_held()
@@ -498,7 +499,7 @@ class OrderedSubscription(_Reader[Message | Gap]):
         super().fail(error)
 
     def _flush_held(self) -> None:
-        """Queue everything held back. This uses no extra memory, so the limits do not apply."""
+        """Queue all held-back messages, ignoring the limits because they are already in memory."""
         self._when_full = "wait"
         self._enqueue(self._hold_back.flush(self._now))
 

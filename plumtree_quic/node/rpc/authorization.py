@@ -1,7 +1,7 @@
 """RPC authorization: enforces the policy's "call" and "serve" permissions.
 
-Each end applies its own policy. A caller never sends a request to a member that may not serve the
-handler, and a server never runs a handler for a member that may not call it.
+Each side applies its own policy. A caller never sends a request to a member that may not serve the
+handler, and a server never runs a handler for a member that may not call that handler.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc.transport import RpcTransport
 
 DELEGATE = ""
-"""The handler name that the policy uses for `Node.send` and for requests to a delegate."""
+"""The handler name that the policy uses for `Node.send` and for `Delegate.on_request`."""
 
 
 @attrs.frozen
@@ -35,13 +35,15 @@ class Authorization:
         """Raise NotAllowed unless the policy allows `member` to serve `handler`."""
         policy = self._reloader.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
-            what = f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
+            service = (
+                f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
+            )
             raise NotAllowed(
-                f"{policy.name} does not allow {member} to serve {what}; nothing was sent"
+                f"{policy.name} does not allow {member} to serve {service}; nothing was sent"
             )
 
     def no_handler_hint(self, handler: str) -> str:
-        """Return a suffix for a NoHandler message that mentions the policy, if it is relevant."""
+        """Return text to append to a NoHandler error if the policy restricts `handler`, or ""."""
         policy = self._reloader.policy
         return f" that {policy.name} allows it to serve" if policy.is_private(handler) else ""
 
@@ -57,6 +59,6 @@ class Authorization:
         else:
             return None
         self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})
-        # Older nodes do not know NOT_ALLOWED. They would treat it as "draining" and retry.
-        is_supported = self._transport.has_feature(caller, Feature.AUTHORIZATION)
-        return RejectReason.NOT_ALLOWED if is_supported else RejectReason.NO_HANDLER
+        # Older callers would mistake NOT_ALLOWED for "shutting down" and retry; send NO_HANDLER.
+        knows_not_allowed = self._transport.has_feature(caller, Feature.AUTHORIZATION)
+        return RejectReason.NOT_ALLOWED if knows_not_allowed else RejectReason.NO_HANDLER

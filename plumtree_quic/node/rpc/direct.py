@@ -1,4 +1,4 @@
-"""Point-to-point messages and requests between delegates (`on_direct` and `on_request`)."""
+"""Point-to-point messages and requests, received by the `Delegate` (application callbacks)."""
 
 import asyncio
 import logging
@@ -24,23 +24,23 @@ logger = logging.getLogger("plumtree_quic")
 
 
 class NoRequestCallback(NoHandler, TimeoutError):
-    """The member has no `Delegate.on_request`. Also a TimeoutError, as in version 0.1."""
+    """The target has no `Delegate.on_request`. Also a TimeoutError, which version 0.1 raised."""
 
 
 def check_size(payload: bytes, max_bytes: int) -> None:
     """Raise MessageTooLarge if `payload` does not fit in a direct message."""
     if len(payload) > max_bytes:
         is_frame_limit = max_bytes == wire.MAX_PAYLOAD_BYTES
-        limit = "the frame size limit" if is_frame_limit else "max_message_size"
+        limit_name = "the frame size limit" if is_frame_limit else "max_message_size"
         raise MessageTooLarge(
-            f"payload of {len(payload)} bytes exceeds {limit} ({max_bytes}); "
+            f"payload of {len(payload)} bytes exceeds {limit_name} ({max_bytes}); "
             "split it, because direct messages are not fragmented"
         )
 
 
 @attrs.define(eq=False)
 class DirectMessages:
-    """Sends and receives delegate-level messages and requests, each of which fits in one frame."""
+    """Sends and receives `on_direct` messages and `on_request` requests, one frame each."""
 
     _max_bytes: int
     _callbacks: Callbacks

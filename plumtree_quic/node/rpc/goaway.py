@@ -1,9 +1,9 @@
-"""GOAWAY: notifies callers that this node is draining, and tracks which peers are draining.
+"""GOAWAY: tells callers that this node is draining (shutting down), and tracks draining peers.
 
 A call that is in flight when a link closes may or may not have run, so it cannot fail over. A
-stopping node therefore sends GOAWAY. The peer stops calling it and responds with GOAWAY_ACK, which
-follows its last call on the same stream. Once the ACK has arrived, no more calls are in transit, so
-every call can be either answered or rejected.
+draining node therefore sends GOAWAY. The peer stops making calls and responds with GOAWAY_ACK,
+which follows its last call on the same QUIC stream. Once the ACK has arrived, no more calls are in
+transit, so the draining node can answer or reject every call.
 """
 
 import attrs
@@ -21,7 +21,7 @@ KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 
 @attrs.define(eq=False)
 class GoAway:
-    """Both sides of the exchange. State is tied to a link, so a peer's restart resets it."""
+    """Sends and receives GOAWAY. State is kept per link, so a peer's restart resets it."""
 
     _state: NodeState
     _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
@@ -29,7 +29,7 @@ class GoAway:
     _draining: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
 
     def announce(self) -> None:
-        """Send GOAWAY on every link that has not received one yet."""
+        """Send GOAWAY on every link that supports it, unless it was already sent there."""
         driver = self._state.driver()
         for link in driver.endpoint.links():
             if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
@@ -60,11 +60,11 @@ class GoAway:
             self._draining[peer] = link
 
     def is_draining(self, peer: NodeId) -> bool:
-        """Return whether `peer` would reject a call."""
+        """Return whether `peer` is draining, and would therefore reject a call."""
         link = self._draining.get(peer)
         return link is not None and link is self._state.driver().endpoint.link(peer)
 
     def link_down(self, peer: NodeId) -> None:
-        """Discard the state for `peer`."""
+        """Discard the state for a disconnected peer."""
         for links in (self._sent, self._acknowledged, self._draining):
             links.pop(peer, None)

@@ -1,8 +1,8 @@
 """The RPC server: runs named handlers with concurrency limits, queuing and deadlines.
 
 A request whose handler ran gets exactly one response, unless the caller stops waiting first. In
-that case an async handler is cancelled. A thread cannot be cancelled, so a `def` handler occupies
-its concurrency slot until it returns. Payloads too large for one frame are transferred in pieces.
+that case an async handler is canceled. A thread cannot be canceled, so a plain `def` handler keeps
+its concurrency slot until it returns. "Large" payloads exceed one frame and are sent in pieces.
 """
 
 import asyncio
@@ -76,8 +76,8 @@ class Request:
             `private_handlers`.
         handler: the handler name that the caller used.
         headers: the caller's headers.
-        deadline: the `time.monotonic()` value at which the caller stops waiting, plus the request's
-            transit time.
+        deadline: the `time.monotonic()` value at which the caller stops waiting. It is later than
+            the caller's own deadline by the request's transit time.
 
     Example::
 
@@ -95,7 +95,7 @@ class Request:
     handler: str = ""
     headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
-    # Whether the caller is still waiting. The name must match the public `asker` argument.
+    # Tracks whether the caller is waiting. Named after the public constructor argument `asker`.
     _asker: _CallerState = attrs.field(factory=_CallerState, repr=False, eq=False)
 
     @property
@@ -113,7 +113,7 @@ class _Handler:
 
     Attributes:
         label: the handler and function names, for logs.
-        threads: None for an `async def`.
+        threads: the thread pool that runs a plain `def`; None for an `async def`.
         running: the requests that hold a concurrency slot.
         waiting: the requests queued for a slot.
         arriving: large requests whose pieces are still being received.
@@ -135,21 +135,19 @@ class _Handler:
 
     @property
     def is_full(self) -> bool:
-        """Whether all concurrency slots are in use."""
         return len(self.running) >= self.concurrency
 
     @property
     def is_queue_full(self) -> bool:
-        """Whether the queue has reached its limit."""
         return len(self.waiting) + len(self.arriving) >= MAX_WAITING
 
     def health_issue(self, now: float) -> CallbackIssue | None:
         """Return the handler's current health issue, or None."""
         issue = self.health.check(now, is_overdue=bool(self.overdue))
-        waiting = len(self.waiting)
-        if waiting and now - self.queued_since > SATURATED_S:
+        queued_count = len(self.waiting)
+        if queued_count and now - self.queued_since > SATURATED_S:
             issue = issue or CallbackIssue(self.health.label)
-            issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=waiting)
+            issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=queued_count)
         return issue
 
     def call(self, context: Context, request: Request) -> asyncio.Future[CallOutcome]:
@@ -182,10 +180,10 @@ class _Job:
     """One request, from its arrival until its handler returns.
 
     Attributes:
-        timer: expires the request at its deadline, and then reports an overdue handler.
+        timer: fires at the deadline. Once the request is abandoned, it reports an overdue handler.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
-        transfer: a large request's memory reservation, held until the handler starts.
+        transfer: receives a large request, and reserves its memory until the handler starts.
     """
 
     handler: _Handler
@@ -214,10 +212,10 @@ class Handlers:
     Args:
         max_bytes: larger requests are rejected, and larger replies fail.
         advertise: publishes the handler names when they change. Raises ConfigError if they do not
-            fit in the node's record.
+            fit in the node's membership record.
 
     Attributes:
-        context: each call runs in a copy of this context.
+        context: each call runs in a copy of this `contextvars` context.
     """
 
     _max_bytes: int
@@ -275,21 +273,21 @@ class Handlers:
     # --- requests -------------------------------------------------------------------------------
 
     def receive(self, peer: NodeId, message: Direct) -> None:
-        """Handle a new call, or abandon one whose caller is no longer waiting."""
+        """Handle a new call, or abandon a call whose caller canceled it or refused the reply."""
         job, kind = self._jobs.get((peer, message.seq)), message.kind
         if kind is DirectKind.CANCEL or kind is DirectKind.REPLY_REFUSED:
             if job is not None:
                 if kind is DirectKind.REPLY_REFUSED:
-                    text = f"the reply exceeds max_message_size of {peer}"
-                    self._record_error(job, MessageTooLarge(text))
+                    error_text = f"the reply exceeds the max_message_size of {peer}"
+                    self._record_error(job, MessageTooLarge(error_text))
                 self._abandon(job)
             return
         if job is not None:
             return  # Duplicate: a handler never runs twice for one request.
-        large_size, packed = 0, message.payload
+        announced_size, encoded_call = 0, message.payload
         if kind is DirectKind.LARGE_CALL:
-            large_size, packed = wire.read_large_announcement(packed)
-        call = wire.read_call(packed)
+            announced_size, encoded_call = wire.read_large_announcement(encoded_call)
+        call = wire.read_call(encoded_call)
         handler = self._handlers.get(call.name)
         if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
             self._send_rejection(peer, message.seq, reason)
@@ -297,12 +295,12 @@ class Handlers:
             self._send_rejection(peer, message.seq, RejectReason.LEAVING)
         elif handler is None:
             self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
-        elif max(large_size, len(call.payload)) > self._max_bytes:
+        elif max(announced_size, len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
-        elif (handler.is_full or large_size) and handler.is_queue_full:
+        elif (handler.is_full or announced_size) and handler.is_queue_full:
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         else:
-            self._accept(handler, peer, message.seq, call, large_size)
+            self._accept(handler, peer, message.seq, call, announced_size)
 
     def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
@@ -313,7 +311,7 @@ class Handlers:
         )
 
     def link_down(self, peer: NodeId) -> None:
-        """Abandon the requests from a disconnected peer, since no response can reach it."""
+        """Abandon the requests from a disconnected peer, since no response can reach that peer."""
         for job in [job for (caller, _), job in self._jobs.items() if caller == peer]:
             self._abandon(job)
 
@@ -322,15 +320,15 @@ class Handlers:
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
     def _accept(
-        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, large_size: int
+        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int
     ) -> None:
-        caller, headers = _CallerState(), wire.read_headers(call.headers)
+        caller_state, headers = _CallerState(), wire.read_headers(call.headers)
         deadline = time.monotonic() + call.timeout_s
-        request = Request(call.payload, peer, call.name, headers, deadline, caller)
+        request = Request(call.payload, peer, call.name, headers, deadline, caller_state)
         timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
-        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller, timer)
-        if large_size:
-            self._receive_pieces(job, large_size)
+        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, timer)
+        if announced_size:
+            self._receive_pieces(job, announced_size)
         else:
             self._start_or_queue(job)
 
@@ -392,7 +390,7 @@ class Handlers:
             if not (job.caller.is_gone or isinstance(future, asyncio.Task)):
                 job.future = task = job.handler.call_async(context, lambda: result)
                 task.add_done_callback(partial(self._on_outcome, job, context))
-                # Close the coroutine in case the task is cancelled before it starts.
+                # Close the coroutine in case the task is canceled before it starts.
                 task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
@@ -435,7 +433,7 @@ class Handlers:
                 self._respond(job, response)
 
     def _needs_pieces(self, job: _Job, size: int) -> bool:
-        """Return whether to send a large reply in pieces. Raises if the caller cannot take them."""
+        """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
         caller = job.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
@@ -521,7 +519,7 @@ class Handlers:
     def calls(self) -> Iterator[UserCall | None]:
         """Yield the unfinished calls, and None for each large request still being received.
 
-        Queued requests are omitted, because they only exist while other calls are running.
+        Queued requests are omitted: while any exist, some other call is running and is yielded.
         """
         for handler in self._handlers.values():
             yield from (job.call for job in (*handler.running, *handler.arriving))
@@ -546,12 +544,12 @@ class Handlers:
                 handler.threads.shutdown()
 
     def log_unanswered(self, include: Callable[[UserCall | None], bool]) -> None:
-        """Log the handlers whose callers are still waiting."""
-        if pending := [job.handler.label for job in self._jobs.values() if include(job.call)]:
+        """Log the handlers whose callers are still waiting. `include` filters the calls."""
+        if labels := [job.handler.label for job in self._jobs.values() if include(job.call)]:
             logger.warning(
                 "the node is stopping, and %d requests are still pending in these handlers: %s",
-                len(pending),
-                ", ".join(sorted(set(pending))),
+                len(labels),
+                ", ".join(sorted(set(labels))),
                 extra={"event": "handler.unanswered"},
             )
 

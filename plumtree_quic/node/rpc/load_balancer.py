@@ -12,13 +12,13 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 
-# Latency estimates decay with this half-life, so that a once-slow member is tried again.
+# Latency estimates decay with this half-life, so that a member that was slow is tried again.
 HALF_LIFE_S = 10.0
 # The weight of the newest sample in the moving average.
 EWMA_WEIGHT = 0.3
 # How long a member's round-trip time is cached.
 RTT_CACHE_S = 1.0
-# The minimum latency recorded for a failed request. Otherwise, failing fast would attract traffic.
+# Record a failure as at least this slow, or a member that fails fast would attract traffic.
 FAILURE_PENALTY_S = 1.0
 
 
@@ -57,12 +57,12 @@ class Balancer:
             return members[0]
         candidates = self._rng.sample(members, 2)
         latencies_s = [self._latency_s(member, handler, now) for member in candidates]
-        # Assume that a member without samples is as fast as the other candidate. It wins ties, so
-        # that it gets measured.
+        # Assume that a member with no latency samples is as fast as the other candidate. The
+        # unmeasured member wins ties, so that it gets measured.
         default_s = max(latencies_s)
         scores = [
-            (self._expected_latency_s(member, handler, sample_s or default_s, now), sample_s > 0.0)
-            for member, sample_s in zip(candidates, latencies_s, strict=True)
+            (self._expected_latency_s(member, handler, recent_s or default_s, now), recent_s > 0.0)
+            for member, recent_s in zip(candidates, latencies_s, strict=True)
         ]
         return candidates[scores.index(min(scores))]
 
@@ -84,7 +84,7 @@ class Balancer:
         return max(latency_s, stats.rtt_s) * (1 + stats.in_flight)
 
     def on_request_start(self, member: NodeId, handler: str) -> None:
-        """Record the start of a request to `member`."""
+        """Count a request to `member` as in flight."""
         self._stats.setdefault((member, handler), _MemberStats()).in_flight += 1
 
     def on_request_end(

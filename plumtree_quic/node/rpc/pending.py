@@ -18,8 +18,8 @@ class PendingReplies(dict[tuple[NodeId, int], asyncio.Future[Direct]]):
         """Fail the requests to a member that has failed or disconnected."""
         for (target, _), response in self.items():
             if target == peer:
-                text = f"{peer} disconnected before replying; its handler may have run"
-                fail(response, ReplyLost(text))
+                error_text = f"{peer} disconnected before replying; its handler may have run"
+                fail(response, ReplyLost(error_text))
 
 
 def fail(response: asyncio.Future[Direct], error: PlumtreeError) -> None:

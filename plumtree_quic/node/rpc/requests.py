@@ -48,7 +48,7 @@ class OutgoingRequest:
 
 @attrs.define(eq=False)
 class Requests:
-    """A node's outgoing requests to handlers. `max_bytes` limits both payloads and replies."""
+    """Sends a node's requests to handlers. `max_bytes` limits the size of requests and replies."""
 
     _max_bytes: int
     _transport: RpcTransport
@@ -88,7 +88,7 @@ class Requests:
     async def call(
         self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
     ) -> bytes:
-        """Like `request`, with separate deadlines (loop time) for the reply and for connecting."""
+        """Like `request`, with separate event loop deadlines for the reply and for connecting."""
         loop = asyncio.get_running_loop()
         label = f"handler {request.handler!r} of {target}"
         self._authorization.check_may_serve(target, request.handler)
@@ -118,16 +118,16 @@ class Requests:
         else:
             seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))
             response = await self._wait_for_response(target, seq, deadline, timeout_error)
-        size = len(response.payload)
-        if response.kind is DirectKind.REPLY and size <= self._max_bytes:
+        reply_size = len(response.payload)
+        if response.kind is DirectKind.REPLY and reply_size <= self._max_bytes:
             return response.payload
         if response.kind is DirectKind.FAILURE:
             raise RemoteError(target, *wire.read_failure(response.payload), request.handler)
         if response.kind in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
             if response.kind is DirectKind.LARGE_REPLY:
-                size, _ = wire.read_large_announcement(response.payload)
-            text = f"the reply of {size} bytes exceeds the caller's max_message_size"
-            raise RemoteError(target, MessageTooLarge.__name__, text, request.handler)
+                reply_size, _ = wire.read_large_announcement(response.payload)
+            error_text = f"the reply of {reply_size} bytes exceeds the caller's max_message_size"
+            raise RemoteError(target, MessageTooLarge.__name__, error_text, request.handler)
         raise _rejection_error(wire.read_refusal(response.payload), label, len(call.payload))
 
     async def _call_large(
@@ -176,7 +176,8 @@ class Requests:
         if future is None:
             return
         if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING_REFUSAL:
-            self._goaway.mark_draining(peer)  # Older releases send no GOAWAY.
+            # Older releases send no GOAWAY, so this is the only sign that they are stopping.
+            self._goaway.mark_draining(peer)
         if future.done():
             return
         is_large = response.kind is DirectKind.LARGE_REPLY
@@ -197,14 +198,14 @@ class Requests:
         if transfer is None:
             return
 
-        def finish(payload_future: "asyncio.Future[bytes | None]") -> None:
+        def on_payload(payload_future: "asyncio.Future[bytes | None]") -> None:
             payload = payload_future.result()
             if payload is None:
                 fail(future, ReplyLost(f"{peer} stopped sending its reply; its handler has run"))
             elif not future.done():
                 future.set_result(Direct(DirectKind.REPLY, seq, payload))
 
-        transfer.payload.add_done_callback(finish)
+        transfer.payload.add_done_callback(on_payload)
         future.add_done_callback(lambda _: self._transport.release(transfer))
 
 

@@ -26,20 +26,20 @@ from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
 
-# Exponential backoff between retry rounds when all members are busy or unreachable.
+# Exponential backoff before trying every member again, when all are busy or unreachable.
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
-# A new handler is advertised within a second, so poll this long before raising NoHandler.
+# News of a new handler takes up to a second to spread, so poll this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
 # Fail over to another member if connecting takes longer than this.
 CONNECT_TIMEOUT_S = 2.0
-# Scanning 1,000 members takes about a millisecond, so cache the result.
+# How long to cache the members that serve a handler. Scanning 1,000 members takes about 1 ms.
 CACHE_TTL_S = 0.1
 # Errors for which retrying the same member is pointless.
 _NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
 
-# The members that the caller allows, or None for all. This node counts only if `own` is set.
+# The members that the caller allows, or None for all. This node is eligible only if `own` is true.
 _Among = tuple[NodeId, ...] | None
 
 
@@ -54,7 +54,7 @@ class Router:
     _authorization: Authorization
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
-    # Maps a handler name to the members that serve it and the entry's expiry time.
+    # Handler name -> (the members that serve it, when this cache entry expires).
     _cache: dict[str, tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
@@ -68,7 +68,7 @@ class Router:
         deadline, backoff_s = loop.time() + request.timeout_s, INITIAL_BACKOFF_S
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
         await self._wait_for_servers(request.handler, among, deadline, own=own)
-        give_up_at = inf
+        poll_until = inf
         while True:
             members = self._servers_of(request.handler, among, own=own)
             candidates = [node for node in members if node not in errors] if errors else members
@@ -81,19 +81,19 @@ class Router:
                     errors[target] = error
                     continue
             if all(isinstance(error, NoHandler) for error in errors.values()):
-                give_up_at = min(give_up_at, deadline, loop.time() + NO_HANDLER_WAIT_S)
-                if among != () and loop.time() + NO_HANDLER_POLL_S < give_up_at:
+                poll_until = min(poll_until, deadline, loop.time() + NO_HANDLER_WAIT_S)
+                if among != () and loop.time() + NO_HANDLER_POLL_S < poll_until:
                     await asyncio.sleep(NO_HANDLER_POLL_S)
                     errors.clear()
                     continue
                 scope = "no live member" if among is None else "none of these members"
                 hint = self._authorization.no_handler_hint(request.handler)
                 raise NoHandler(f"{scope} has a handler {request.handler!r}{hint}")
-            retryable = [e for e in errors.values() if not isinstance(e, _NOT_RETRYABLE)]
-            if not retryable:
+            retryable_errors = [e for e in errors.values() if not isinstance(e, _NOT_RETRYABLE)]
+            if not retryable_errors:
                 raise next(error for error in errors.values() if not isinstance(error, NoHandler))
             if loop.time() + backoff_s >= deadline:
-                raise retryable[0]
+                raise retryable_errors[0]
             await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             errors.clear()
@@ -106,7 +106,7 @@ class Router:
         targets = among
         if targets is None:
             await self._wait_while_joining(lambda: False, deadline)  # until the join is complete
-            # The cache may date from when only some members were known.
+            # The cached list may have been built during the join, when some members were unknown.
             self._cache.pop(request.handler, None)
             targets = tuple(self._servers_of(request.handler, None, own=own))
         else:
@@ -161,7 +161,7 @@ class Router:
         servers, expires_at = self._cache.get(handler, ((), 0.0))
         eligible = self._filter(servers, among, own=own) if now < expires_at else []
         if not eligible:
-            # This node's newest handlers may not be in its record yet.
+            # Use the local handler names for this node, whose membership record may be out of date.
             local_id, local_names = self._state.node_id, self._handlers.names
             servers = [
                 record.node_id
@@ -191,7 +191,7 @@ class Router:
             )
 
     async def _wait_while_joining(self, condition: Callable[[], bool], deadline: float) -> None:
-        """Wait for `condition` while the node is joining and its member list is incomplete."""
+        """Wait until `condition` is true, the node has finished joining, or `deadline` passes."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 await self._transport.wait_while_joining(condition)

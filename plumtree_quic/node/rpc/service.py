@@ -26,7 +26,7 @@ class RpcService:
         max_bytes: the `max_message_size` setting.
         metadata: advertises the handler names.
         report: emits a security event.
-        wait_while_joining: waits for a condition, but only while the node is joining.
+        wait_while_joining: waits until a condition is true or the node has finished joining.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class RpcService:
             self.requests.on_response(peer, message)
 
     def link_down(self, peer: NodeId) -> None:
-        """Abandon the calls from `peer`, and fail the requests to it."""
+        """Abandon the requests from a disconnected peer, and fail this node's requests to it."""
         self.handlers.link_down(peer)
         self.pending.fail_peer(peer)
         self.router.link_down(peer)
