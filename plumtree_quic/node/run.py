@@ -37,13 +37,13 @@ Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
 
 @attrs.define(eq=False)
 class AdminService:
-    """A node's admin server state.
+    """Tracks which admin server (control socket, health probes, metrics) serves a node.
 
     Attributes:
         settings: the settings that the node was created from, or None.
         has_own_server: whether the application created its own `AdminServer`.
         automatic: the server that `run` or `lifespan` starts if the application has none.
-        on_leave: called on `plumtree-quic leave`.
+        on_leave: called when an operator runs `plumtree-quic leave`.
     """
 
     settings: Settings | None = None
@@ -68,7 +68,7 @@ class AdminService:
 
 @contextlib.asynccontextmanager
 async def _serving(node: "Node", service: AdminService) -> AsyncIterator[None]:
-    """Run the node. The servers close last, so `plumtree-quic leave` can wait for the shutdown."""
+    """Run the node. The admin servers close last, so `plumtree-quic leave` can await shutdown."""
     has_started = False
     try:
         async with node:
@@ -91,17 +91,17 @@ async def lifespan(node: "Node", service: AdminService) -> AsyncIterator[None]:
         if (server := service.automatic) is not None:
             await node.leave()
             await node.shutdown()
-            # The web server owns the process, so do not exit. Health probes stay up and now fail.
+            # The web server owns the process, so do not exit. Health probes now report failure.
             if server.control is not None:
                 await server.control.close()
 
     async with _serving(node, service):
         service.on_leave = leave_requested.set
-        leaving = SupervisedTask("leave command", leave_on_request)
+        leave_task = SupervisedTask("leave command", leave_on_request)
         try:
             yield
         finally:
-            leaving.cancel()
+            leave_task.cancel()
 
 
 def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main | None) -> None:
@@ -131,10 +131,10 @@ async def _run(
 
     Returns the exception that `main` raised, if any.
     """
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop, stop_event = asyncio.get_running_loop(), asyncio.Event()
 
     def on_signal() -> None:
-        stop.set()
+        stop_event.set()
         # Restore the default handler, so that a second Ctrl-C exits immediately.
         loop.remove_signal_handler(signal.SIGINT)
 
@@ -143,9 +143,9 @@ async def _run(
         if signal.getsignal(signum) is not signal.SIG_IGN:
             loop.add_signal_handler(signum, on_signal)
     # A container may start this process with SIGTERM blocked, because the kernel discards signals
-    # sent to PID 1 before it has a handler. Unblock it now that there is one.
+    # that PID 1 has no handler for. The handler is now installed, so unblock SIGTERM.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    service.on_leave = stop.set
+    service.on_leave = stop_event.set
     async with _serving(node, service):
         if not lifecycle.state.is_live():
             return None  # A subscriber closed the node while the servers were starting.
@@ -153,21 +153,21 @@ async def _run(
         # Otherwise every full collection would pause the loop for 50 to 150 ms.
         gc.freeze()
         context, shutdown = isolate(lifecycle.context), lifecycle.running().shutdown
-        stopped, closed = loop.create_task(stop.wait()), loop.create_task(node.wait_closed())
+        stopped, closed = loop.create_task(stop_event.wait()), loop.create_task(node.wait_closed())
         stop_tasks: list[asyncio.Task[Any]] = [stopped]
         if main is not None:
-            task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
-            shutdown.main = (task, context[current_call])
-            stop_tasks.append(task)
+            main_task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
+            shutdown.main = (main_task, context[current_call])
+            stop_tasks.append(main_task)
         await asyncio.wait([*stop_tasks, closed], return_when=asyncio.FIRST_COMPLETED)
         if main is not None and not shutdown.has_cancelled_main:
             # `main` itself may have closed the node, so let it finish.
             await asyncio.wait(stop_tasks, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         closed.cancel()
-    if main is None or not task.done() or task.cancelled():
+    if main is None or not main_task.done() or main_task.cancelled():
         return None
-    _, error = task.result()
+    _, error = main_task.result()
     return None if isinstance(error, asyncio.CancelledError) else error
 
 

@@ -6,8 +6,8 @@
 4. Leave the cluster.
 5. Close.
 
-`leave` runs steps 1 to 4, and `shutdown` runs step 5. Without `leave`, `shutdown` cancels the
-handlers and skips steps 3 and 4. `drain` runs steps 1 to 3 but leaves subscribers running.
+`leave` runs steps 1 to 4, and `close` runs step 5. If `leave` was not called, `close` cancels the
+handlers and skips steps 3 and 4. `drain` runs steps 1 to 3, but keeps subscribers running.
 
 The steps run in separate tasks, so cancelling a caller does not interrupt them. Cancelling those
 tasks, as a second Ctrl-C does, closes the node immediately.
@@ -39,7 +39,7 @@ from plumtree_quic.store.factory import close_store
 logger = logging.getLogger("plumtree_quic")
 
 # Deadlines, as fractions of `shutdown_timeout` from the start of step 1.
-BACKLOG_DEADLINE = 0.6  # queued requests and messages are no longer started
+BACKLOG_DEADLINE = 0.6  # processing of queued requests and messages stops
 WORK_DEADLINE = 0.7  # step 2 ends
 FLUSH_DEADLINE = 0.85  # step 3 ends
 CLOSE_DEADLINE = 0.9  # links start to close
@@ -54,8 +54,8 @@ MAX_CALLER_WAIT = 0.1
 POLL_INTERVAL_S = 0.005
 # How long `shutdown` waits for the final write of the known peers.
 PEERS_WRITE_TIMEOUT_S = 1.0
-# How long a message in flight is assumed to queue at the publisher and relays. Step 2 waits for
-# this plus one round trip.
+# The assumed queuing delay of an in-flight message at the publisher and relays. Step 2 waits this
+# long, plus one round trip, for such messages to arrive.
 QUEUING_DELAY_S = 0.05
 
 
@@ -64,8 +64,8 @@ class Shutdown:
     """Shuts down a started node.
 
     Attributes:
-        main: the application's main task under `Node.run`. Step 1 cancels it, unless it requested
-            the shutdown itself, and step 2 waits for its cleanup.
+        main: the main task under `Node.run`, and its `UserCall`. Step 1 cancels the task, unless it
+            requested the shutdown itself, and step 2 waits for its cleanup.
     """
 
     _state: NodeState
@@ -88,8 +88,8 @@ class Shutdown:
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
-    # The user calls that are themselves waiting for the shutdown, each with the time after which
-    # the shutdown no longer waits for that call.
+    # Calls into application code that are themselves waiting for the shutdown. Each is paired with
+    # the time at which the shutdown stops waiting for that call.
     _callers: list[tuple[UserCall, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
@@ -97,8 +97,8 @@ class Shutdown:
     async def drain(self) -> bool:
         """See `Node.drain`."""
         with self._exempt_caller():
-            if (stopping := self._leave_task or self._close_task) is not None:
-                await asyncio.wait([stopping])
+            if (stop_task := self._leave_task or self._close_task) is not None:
+                await asyncio.wait([stop_task])
                 return self._is_flushed
             started_at = time.monotonic()
             self._stop_accepting_work()
@@ -129,7 +129,7 @@ class Shutdown:
                 self._stop_accepting_work()
                 self._started_at = min(self._started_at, time.monotonic())
                 if self._left_at is not None:
-                    # The time between `leave` and this call does not count.
+                    # The time between `leave` and this call does not count toward the timeout.
                     self._started_at += time.monotonic() - self._left_at
                 self._close_task = asyncio.create_task(self._close(), name="shutdown")
             try:
@@ -177,11 +177,11 @@ class Shutdown:
 
     async def _close(self) -> None:
         def has_calls_in_flight() -> bool:
-            self._rpc.goaway.announce()  # covers links that came up after step 1
+            self._rpc.goaway.announce()  # also notifies peers that connected after step 1
             return self._rpc.goaway.has_in_flight()
 
         try:
-            await asyncio.sleep(0)  # as in `_leave`
+            await asyncio.sleep(0)  # Yield, for the same reason as in `_leave`.
             if self._leave_task is None:
                 self._rpc.handlers.close([call for call, _ in self._callers])
                 await self._finish_subscribers()
@@ -213,7 +213,7 @@ class Shutdown:
             self.main[0].cancel()
 
     async def _finish_handlers(self) -> None:
-        """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
+        """Step 2, handlers. Subscribers stay active, since a handler may be awaiting a message."""
         deadline = self._deadline(BACKLOG_DEADLINE)
         await self._wait_while(lambda: self._has_busy_handlers() or self._is_main_busy(), deadline)
         if self._subscribers:
@@ -226,7 +226,7 @@ class Shutdown:
             await self._driver.drain.wait_until_stored(deadline - time.monotonic())
 
     async def _finish_subscribers(self) -> None:
-        """Step 2, second half."""
+        """Step 2, subscribers."""
         self._resume_offset = max(
             map(self._delivery.next_offset_of, self._subscribers.non_durable_subscriptions()),
             default=None,
@@ -277,7 +277,7 @@ class Shutdown:
                 self._fail_pending_calls()
                 state.links_closed.set()
                 try:
-                    # Wait for cancelled functions to clean up. Threads cannot be cancelled.
+                    # Let cancelled callbacks clean up, and let threads (not cancellable) finish.
                     if not self._is_interrupted:
                         await _poll(self._has_running_work, deadline)
                     self._log_unfinished()
@@ -300,14 +300,14 @@ class Shutdown:
 
     @contextlib.contextmanager
     def _exempt_caller(self) -> Iterator[None]:
-        """If user code requested the shutdown, do not wait for it, as that would deadlock."""
+        """Stop waiting for the callback that requested the shutdown, as that would deadlock."""
         call = current_call.get()
         if call is None:
             yield
             return
         is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
-        # If the user function is not blocked on this task, it spawned the task and may or may not
-        # await it later. In that case, wait for the function, but only briefly.
+        # A callback that is not blocked on the current task must have spawned it, and may or may
+        # not await it later. In that case, wait for the callback, but only briefly.
         caller = (call, -inf if is_blocked else self._from_now(MAX_CALLER_WAIT))
         self._callers.append(caller)
         try:
@@ -350,21 +350,21 @@ class Shutdown:
     def _unreplicated_count(self) -> int:
         """Return the number of broadcasts that no peer has because the node never joined."""
         is_alone = self._state.conflict is None and self._joiner.never_connected
-        accepted = self._driver.counters.messages_accepted if is_alone else 0
-        return self._join_buffer_count() + accepted
+        accepted_count = self._driver.counters.messages_accepted if is_alone else 0
+        return self._join_buffer_count() + accepted_count
 
     async def _wait_for_acks(self, deadline: float) -> bool:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
         if await driver.drain.wait(timeout_s):
             return True
-        lagging = driver.drain.unacknowledged_peers()
-        if lagging and not driver.closed:
+        unacked_peers = driver.drain.unacknowledged_peers()
+        if unacked_peers and not driver.closed:
             logger.warning(
                 "after %.3g s, sent data is still unacknowledged by %s",
                 timeout_s,
-                ", ".join(lagging[:5])
-                + (f" and {len(lagging) - 5} more" if len(lagging) > 5 else ""),
-                extra={"event": "node.unacknowledged", "peers": len(lagging)},
+                ", ".join(unacked_peers[:5])
+                + (f" and {len(unacked_peers) - 5} more" if len(unacked_peers) > 5 else ""),
+                extra={"event": "node.unacknowledged", "peers": len(unacked_peers)},
             )
         elif driver.core.tracker.unreplicated_range() is not None and not driver.closed:
             logger.warning(
@@ -377,11 +377,11 @@ class Shutdown:
     def _log_unsent(self) -> None:
         if unsent := self._driver.drain.unsent_bytes():
             logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
-        if unreplicated := self._unreplicated_count():
+        if unreplicated_count := self._unreplicated_count():
             logger.warning(
                 "%d messages reached no other member: the node shut down before it joined",
-                unreplicated,
-                extra={"event": "node.unsent", "messages": unreplicated},
+                unreplicated_count,
+                extra={"event": "node.unsent", "messages": unreplicated_count},
             )
 
     def _deadline(self, fraction: float) -> float:

@@ -21,19 +21,19 @@ if TYPE_CHECKING:
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
 class NodeState:
-    """The state of one run of a node. `Lifecycle` starts it, and `Shutdown` ends it.
+    """A node's state from startup (by `Lifecycle`) to shutdown (by `Shutdown`).
 
     Attributes:
-        node_id: with instance="auto", the instance name is only appended at startup.
+        node_id: with instance="auto", the ID has no instance name until startup.
         slot: the port and state directory reserved for this process.
         phase: "new", "starting", "running", "draining" or "closed".
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.
         peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
         tasks: background tasks that run until the node closes.
-        peers_writer: saves the known peers periodically, and once more after `links_closed`.
-        are_clients_busy: polled during shutdown; True while local clients are still sending acks.
-        accepts_broadcasts: cleared when shutdown starts to flush the accepted broadcasts.
+        peers_writer: saves the known peers periodically, and a last time after `links_closed`.
+        are_clients_busy: returns True while control socket clients are still acking messages.
+        accepts_broadcasts: set to False when shutdown starts to flush the accepted broadcasts.
         links_closed: set when shutdown has closed the links and the store.
         closed: set when shutdown is complete.
     """
@@ -84,7 +84,7 @@ class NodeState:
         return self.started_driver
 
     def driver_for_broadcast(self) -> "Driver":
-        """Like `driver`, but also raise if this caller cannot broadcast now."""
+        """Like `driver`, but also raise on the wrong event loop or once broadcasts are disabled."""
         # This runs for every message, so skip the call to `check_loop` in the common case.
         if self.loop is not None and asyncio.get_running_loop() is not self.loop:
             self.check_loop()

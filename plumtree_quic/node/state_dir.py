@@ -1,7 +1,7 @@
 """The state directory, which persists the start epoch and known peers across restarts.
 
-`epoch` holds the time of the last start, as Unix time in milliseconds. It ensures that each restart
-gets a higher epoch, even if the clock was set back.
+The file `epoch` holds the epoch of the last start, which is its Unix time in milliseconds. The file
+ensures that each restart gets a higher epoch, even if the clock was set back.
 
 `peers` holds other members' addresses, so that the node can rejoin when no seed responds. It has a
 header line with the format name and the SHA-256 of the body, followed by one JSON object. The file
@@ -38,12 +38,12 @@ MAX_PEERS = 1_000
 """The maximum number of members in the peers file."""
 MAX_ADDRESSES = 8
 MAX_ADDRESS_BYTES = 262
-# The read limit, which is large enough for MAX_PEERS members.
+# The size limit when reading the peers file. It is large enough for MAX_PEERS members.
 MAX_FILE_BYTES = 4 << 20
-# The minimum interval between writes of the peers file. The value is an estimate.
+# The minimum interval between writes of the peers file. Not tuned.
 PEERS_SAVE_INTERVAL_S = 30.0
 _FORMAT = b"plumtree-quic peers 1"
-# Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
+# Unix time in milliseconds has 13 digits. A limit of 15 covers 30,000 years and fits on the wire.
 _MAX_EPOCH_DIGITS = 15
 MAX_EPOCH_BYTES = 4 << 10
 
@@ -60,7 +60,7 @@ class StateDir:
 
     Args:
         path: the directory. `begin_epoch` creates it if it is missing.
-        trust_domain, cluster: this node's values. A peers file with different ones is ignored.
+        trust_domain, cluster: this node's own. A peers file that names others is ignored.
 
     Attributes:
         lock: the path of the lock file used by `acquire`.
@@ -77,12 +77,12 @@ class StateDir:
         self._saved_peers: list[KnownPeer] = []
 
     def acquire(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
-        """Claim this instance's part of a shared directory, and return it with its lock.
+        """Claim a directory for this process, and return it with its lock's file descriptor.
 
         The process bound to `configured_port` uses the top-level directory. A process on another
         port uses a subdirectory named after that port, so it finds its files again after a restart.
-        If `configured_port` is 0, the process claims the first one that is unlocked: the top-level
-        directory, then worker-2, worker-3 and so on. These names cannot collide with a port number.
+        If `configured_port` is 0, the process claims the first unlocked directory: the top level,
+        then worker-2, worker-3 and so on. These names cannot collide with a port number.
 
         Raises:
             ConfigError: the directory is unusable.
@@ -92,13 +92,13 @@ class StateDir:
         if configured_port:
             directory = self._subdirectory("" if port == configured_port else str(port))
             return directory, directory._try_lock()
-        number = 1
+        worker_number = 1
         while True:
-            directory = self._subdirectory("" if number == 1 else f"worker-{number}")
-            lock = directory._try_lock()
-            if lock is not None:
-                return directory, lock
-            number += 1
+            directory = self._subdirectory("" if worker_number == 1 else f"worker-{worker_number}")
+            lock_fd = directory._try_lock()
+            if lock_fd is not None:
+                return directory, lock_fd
+            worker_number += 1
 
     def _subdirectory(self, name: str) -> "StateDir":
         return StateDir(self.path / name, self._trust_domain, self._cluster)
@@ -114,18 +114,18 @@ class StateDir:
         self._create()
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         try:
-            lock = os.open(self.lock, flags, 0o600)
+            lock_fd = os.open(self.lock, flags, 0o600)
         except OSError as error:
             raise self._unusable_error(error)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(lock)
+            os.close(lock_fd)
             return None
         except OSError as error:
-            os.close(lock)
+            os.close(lock_fd)
             raise self._unusable_error(error)
-        return lock
+        return lock_fd
 
     def _unusable_error(self, error: OSError) -> ConfigError:
         return ConfigError(
@@ -142,9 +142,9 @@ class StateDir:
         """
         self._create()
         warn_if_writable(self.path)
-        last = read_epoch(self.path)
-        if last is not None and last <= epoch + MAX_EPOCH_SKEW_MS:
-            epoch = max(epoch, last + 1)
+        saved_epoch = read_epoch(self.path)
+        if saved_epoch is not None and saved_epoch <= epoch + MAX_EPOCH_SKEW_MS:
+            epoch = max(epoch, saved_epoch + 1)
         try:
             _write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
@@ -156,7 +156,7 @@ class StateDir:
         try:
             _write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
-            extra = {"event": "node.epoch_not_kept"}  # "kept" means saved
+            extra = {"event": "node.epoch_not_kept"}  # "not_kept" means not saved
             logger.warning("could not save the start epoch in state_dir: %s", error, extra=extra)
 
     async def save_peers_periodically(
@@ -175,7 +175,7 @@ class StateDir:
                 await in_thread(partial(self.write_peers, peers), "peers-write")
                 self._saved_peers = peers
             except OSError as error:
-                extra = {"event": "node.peers_not_kept"}  # "kept" means saved
+                extra = {"event": "node.peers_not_kept"}  # "not_kept" means not saved
                 logger.warning(
                     "could not save the known peers in state_dir: %s", error, extra=extra
                 )
@@ -225,18 +225,18 @@ class StateDir:
 
     def _parse_peer(self, value: object) -> KnownPeer | None:
         match value:
-            case [str(text), [*addresses]]:
+            case [str(node_id_text), [*addresses]]:
                 pass
             case _:
                 return None
         try:
-            node_id = NodeId.parse(text)
+            node_id = NodeId.parse(node_id_text)
         except ConfigError:
             return None
-        valid = _valid_addresses(addresses)
-        if node_id.trust_domain != self._trust_domain or not valid:
+        valid_addresses = _valid_addresses(addresses)
+        if node_id.trust_domain != self._trust_domain or not valid_addresses:
             return None
-        return KnownPeer(node_id, valid)
+        return KnownPeer(node_id, valid_addresses)
 
 
 class _InvalidPeersFile(Exception):
@@ -284,15 +284,15 @@ def _write_atomically(path: Path, content: bytes) -> None:
         system.sync(file.fileno())
     temp_path.replace(path)
     # The rename is only durable once the directory has been synced.
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        system.sync(directory)
+        system.sync(directory_fd)
     finally:
-        os.close(directory)
+        os.close(directory_fd)
 
 
 def _known_peers(members: Sequence[Member], local_id: NodeId) -> list[KnownPeer]:
-    """Return the other members that have an address: live ones, then dead ones that may return."""
+    """Return the other members that have an address, live ones first. Dead ones may return."""
     return [
         KnownPeer(member.node_id, member.addresses)
         for states in ((MemberState.ALIVE, MemberState.SUSPECT), (MemberState.DEAD,))

@@ -33,14 +33,14 @@ def writable_by_others(directory: Path) -> Iterator[str]:
             info = path.lstat()
         except OSError:
             continue
-        quoted = shlex.quote(str(path))
+        quoted_path = shlex.quote(str(path))
         if info.st_uid not in (uid, 0):
-            reason, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted}"
+            reason, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted_path}"
         elif _is_group_or_world_writable(info) and (
             path == real_path or not _is_safe_parent(path, info)
         ):
             writers = "all users" if info.st_mode & stat.S_IWOTH else f"group {info.st_gid}"
-            reason, fix = f"is writable by {writers}", f"chmod go-w {quoted}"
+            reason, fix = f"is writable by {writers}", f"chmod go-w {quoted_path}"
         else:
             continue
         yield (
@@ -70,9 +70,9 @@ def _is_group_or_world_writable(info: os.stat_result) -> bool:
 
 
 def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
-    """Return whether our entries are safe from other users although they can write to `path`."""
-    # The kubelet makes the root of a volume writable (emptyDir, fsGroup), and an unprivileged pod
-    # cannot undo that. Only containers that mount the volume can reach it.
+    """Return whether other users, who can write to `path`, still cannot replace entries in it."""
+    # The kubelet makes a volume's root writable (emptyDir, fsGroup), and an unprivileged pod cannot
+    # undo that. This is safe, because only containers that mount the volume can access it.
     is_pod_volume = "KUBERNETES_SERVICE_HOST" in os.environ and os.path.ismount(path)
     is_private = not info.st_mode & stat.S_IWOTH and _is_private_group(info.st_gid)
     return bool(info.st_mode & stat.S_ISVTX) or is_pod_volume or is_private

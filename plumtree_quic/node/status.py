@@ -61,7 +61,7 @@ class NodeStatus:
     has_join_finished: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
-    # Publishers that no longer wait for this node.
+    # Publishers that stopped waiting for this node, because it was too slow.
     _lagging_behind: RecentNodes = attrs.field(factory=lambda: RecentNodes(WINDOW_S))
     _window: CounterWindow = attrs.field(factory=lambda: CounterWindow(WINDOW_S, time.monotonic()))
     _isolation: IsolationTracker = attrs.field(factory=lambda: IsolationTracker(time.monotonic()))
@@ -74,19 +74,19 @@ class NodeStatus:
             case MemberJoined(record):
                 self._partitions.on_alive(record.node_id)
             case MemberFailed(node_id):
-                alive = self._driver.core.table.alive_count()
-                self._partitions.on_failed(node_id, alive, time.monotonic())
+                alive_count = self._driver.core.table.alive_count()
+                self._partitions.on_failed(node_id, alive_count, time.monotonic())
             case FellBehind(origin):
                 self._lagging_behind.add(origin, time.monotonic())
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew."""
-        timestamps = self._delivery.clock_skew
+        clock_skew = self._delivery.clock_skew
         if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
-            timestamps.on_future_timestamp(signer, time.monotonic())
+            clock_skew.on_future_timestamp(signer, time.monotonic())
         if kind == "clock.jump":
-            timestamps.on_clock_step(float(str(fields["by_s"])), time.monotonic())
+            clock_skew.on_clock_step(float(str(fields["by_s"])), time.monotonic())
 
     def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
@@ -102,10 +102,10 @@ class NodeStatus:
         return losses
 
     def log_partition_changes(self) -> None:
-        """Log when half of the cluster has failed (a likely partition), and when it recovers."""
+        """Log the start and end of a likely partition, in which half of the cluster has failed."""
         table, now = self._driver.core.table, time.monotonic()
-        gone = (MemberState.LEFT, None)
-        self._partitions.prune(lambda node_id: table.state_of(member_key(node_id)) in gone, now)
+        departed = (MemberState.LEFT, None)
+        self._partitions.prune(lambda node_id: table.state_of(member_key(node_id)) in departed, now)
         utc_now = datetime.datetime.now(datetime.UTC)
         change = self._partitions.poll_transition(self._current_partition(), utc_now)
         if change is not None:
@@ -179,8 +179,8 @@ class NodeStatus:
     def seeds(self) -> set[NodeId]:
         """See `Node.seeds`."""
         driver = self._driver
-        # Match by address, because a seed that is already a known member is never dialed. Include
-        # the unresolved names too, because a seed may advertise a hostname.
+        # Match by address, because a seed that is already a known member is never dialed. Match the
+        # seeds' hostnames as well as their resolved addresses, since a seed may advertise either.
         addresses = set(driver.dialer.seeds).union(*driver.dialer.seed_addresses.values())
         seed_ids = {
             record.node_id
@@ -200,10 +200,10 @@ class NodeStatus:
         suspected = self._members_in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
-        missing = driver.core.overlay.missing_neighbors()
-        if missing:
+        unlinked = driver.core.overlay.missing_neighbors()
+        if unlinked:
             suffix = _last_error_suffix(driver.dialer.dial_error())
-            reasons.append(f"{len(missing)} links are not up: {', '.join(missing[:5])}{suffix}")
+            reasons.append(f"{len(unlinked)} links are not up: {', '.join(unlinked[:5])}{suffix}")
         if not driver.core.is_synced:
             reasons.append("the member list is being synchronized with neighbors")
         if driver.core.broadcasts.is_catching_up(time.monotonic()):
@@ -241,17 +241,17 @@ class NodeStatus:
         return [record.node_id for record, state in members if state is target_state]
 
     def _current_partition(self) -> Partition | None:
-        alive = self._driver.core.table.alive_count()
-        return self._partitions.current(alive, time.monotonic())
+        alive_count = self._driver.core.table.alive_count()
+        return self._partitions.current(alive_count, time.monotonic())
 
     def _live_links(self) -> int:
         # The link to a dead member stays up until it times out.
         return sum(peer.state in _LIVE_STATES for peer in self._driver.core.peers())
 
     def _members_behind(self) -> tuple[NodeId, ...]:
-        """Return the live members that `broadcast` no longer waits for.
+        """Return the live members that are so slow that `broadcast` no longer waits for them.
 
-        Flow control only removes dead members at a later broadcast, so they are filtered out here.
+        Flow control drops a dead member only at a later broadcast, so filter those out here.
         """
         return tuple(filter(self._is_live, self._driver.core.tracker.lagging_members()))
 
@@ -272,18 +272,18 @@ class NodeStatus:
         driver, now = self._driver, time.monotonic()
         utc_now = datetime.datetime.now(datetime.UTC)
         broadcasts, table = driver.core.broadcasts, driver.core.table
-        partition, timestamps = self._current_partition(), self._delivery.clock_skew
+        partition, clock_skew = self._current_partition(), self._delivery.clock_skew
         deltas, window_s = self._window.growth(self._recent_counters(), now)
-        cached, new_messages = broadcasts.cached_message_count(), deltas["messages"]
-        cached_s = cached * window_s / new_messages if new_messages else float("inf")
+        cached_count, new_messages = broadcasts.cached_message_count(), deltas["messages"]
+        cached_s = cached_count * window_s / new_messages if new_messages else float("inf")
         if broadcasts.cache_usage() < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
         leaf = self._quic.credentials.leaf
-        links = self._live_links()
-        ahead, behind = timestamps.ahead(now), timestamps.behind(now)
+        link_count = self._live_links()
+        ahead, behind = clock_skew.ahead(now), clock_skew.behind(now)
         stall, flow = driver.publisher.stall, driver.publisher.flow
         return NodeSnapshot(
-            links=links,
+            links=link_count,
             dial_error=str(driver.dialer.dial_error() or ""),
             alive=self.peer_count(),
             dead=table.known_count() - table.alive_count(),
@@ -300,7 +300,7 @@ class NodeStatus:
             is_joining=self.has_join_started and not self.has_join_finished,
             has_joined=self.has_join_finished,
             is_syncing=driver.member_sync.is_pending,
-            isolated_s=self._isolation.update(links, now),
+            isolated_s=self._isolation.update(link_count, now),
             was_linked=self._isolation.was_linked,
             known_members=table.known_count() - 1 + len(driver.dialer.missing_members()),
             undialable_address=driver.signer.address if driver.reachability.is_undialable else "",
@@ -308,7 +308,7 @@ class NodeStatus:
             repaired=deltas["repaired"],
             grafts_failed=deltas["grafts_failed"],
             overdue_ranges=broadcasts.grafted_range_count(),
-            cached=cached,
+            cached=cached_count,
             cached_bytes_share=broadcasts.cache_usage(),
             max_cached=self._config.message_cache_max_size,
             cached_s=cached_s,
@@ -331,20 +331,20 @@ class NodeStatus:
             clocks_ahead=ahead,
             clocks_behind=behind,
             non_members=frozenset(node for node in (*ahead, *behind) if not self._is_live(node)),
-            clock_jump_s=timestamps.unconfirmed_step_s(now),
+            clock_jump_s=clock_skew.unconfirmed_step_s(now),
             revocation_reason=self._reloader.revocation_reason,
             ca_error=self._quic.ca_problem,
             is_draining=is_draining,
         )
 
     def _recent_counters(self) -> dict[str, int]:
-        """Return the counters whose increase over the last minute `health` evaluates."""
+        """Return the counters that `health` checks for growth over the last minute."""
         driver = self._driver
         tree_stats, store_stats = driver.core.broadcasts.stats(), driver.persistence.stats()
         return {
             "messages": driver.counters.messages_accepted + self._delivery.delivered,
             "bundles": driver.counters.bundles_delivered,
-            "repaired": tree_stats["tree_repaired"],  # bundles that arrived through repair
+            "repaired": tree_stats["tree_repaired"],  # retransmitted message batches
             "grafts_failed": tree_stats["grafts_failed"],
             "disbelieved": tree_stats["rows_disbelieved"],  # false claims in anti-entropy digests
             "store_write_errors": store_stats.get("store_commit_errors", 0),
@@ -357,8 +357,8 @@ class NodeStatus:
         """See `Node.stats`."""
         driver, leaf = self._driver, self._quic.credentials.leaf
         peers = driver.core.peers()
-        eager = sum(peer.eager for peer in peers)
-        swim = attrs.asdict(driver.core.swim.counters)
+        eager_count = sum(peer.eager for peer in peers)
+        swim_counters = attrs.asdict(driver.core.swim.counters)
         return {
             **driver.counters.as_dict(),
             "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),  # for large RPC payloads
@@ -366,8 +366,8 @@ class NodeStatus:
             **self._delivery.stats(),
             **self._events.stats(),
             "links": len(peers),
-            "links_eager": eager,
-            "links_lazy": len(peers) - eager,
+            "links_eager": eager_count,
+            "links_lazy": len(peers) - eager_count,
             "graft_retries": driver.measures.grafts.retries,
             "graft_successes": driver.measures.grafts.latency.count,
             "files_unusable": int(bool(self._reloader.disk_error)),
@@ -377,11 +377,11 @@ class NodeStatus:
             "members_missing": self._partitions.lost_count,  # lost in a suspected partition
             "members_behind": len(self._members_behind()),  # too slow for broadcast() to wait for
             "local_health": driver.core.swim.health.score,  # Lifeguard's score; 0 is healthy
-            "parked_expired": 0,  # always 0, like the next key; both are kept for compatibility
+            "parked_expired": 0,  # this key and the next are always 0, for compatibility
             "rows_unserved": 0,
-            # Bundles that were dropped because they arrived before their origin's record.
+            # Bundles dropped because they arrived before their publisher's membership record.
             "parked_refused": driver.core.bundles_unknown_origin,
-            **{f"swim_{name}": count for name, count in swim.items()},
+            **{f"swim_{name}": count for name, count in swim_counters.items()},
             **{f"net_{name}": count for name, count in driver.endpoint.stats().items()},
             **driver.admission.stats(),
             **driver.persistence.stats(),

@@ -12,7 +12,7 @@ from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 logger = logging.getLogger("plumtree_quic")
 
 RESTART_DELAY_S = 1.0
-"""The delay before a restart. It lets a closing event loop finish cancelling all its tasks."""
+"""The delay before a restart, which gives a closing event loop time to cancel all its tasks."""
 
 
 class SupervisedTask:
@@ -21,10 +21,10 @@ class SupervisedTask:
     Args:
         name: used in logs and health reports.
         work: called again after each crash, so it must keep its state elsewhere.
-        context: each run gets a copy of it. Defaults to the current context.
+        context: each attempt runs in a copy of this context. Defaults to the current context.
 
     Attributes:
-        task: the current or most recent run.
+        task: the asyncio task of the current or most recent attempt.
     """
 
     def __init__(

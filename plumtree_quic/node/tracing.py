@@ -1,9 +1,9 @@
-"""OpenTelemetry tracing: a span where a message is published, and one wherever it is delivered.
+"""OpenTelemetry tracing: one span on the publishing node, and one on each receiving node.
 
 Only nodes with a tracer import this module. The library never starts a trace itself: a message is
 traced if it is broadcast inside a span or with `trace=`, and that trace's sampled flag applies on
-every node. The origin signs the trace context, so relays cannot alter it. Each delivery span is a
-child of the publish span, and `plumtree.hops` and `plumtree.peer` record the message's route.
+every node. The origin (publisher) signs the trace context, so relays cannot alter it. A delivery
+span is a child of the publish span, and records the route in `plumtree.hops` and `plumtree.peer`.
 
 Attribute names follow the OpenTelemetry messaging conventions. Spans never contain payloads.
 """
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # Publishers control sampling, but every node bears the cost: one span is as expensive as ten
-# messages. Spans over this limit, which is an estimate, are skipped and counted in the next span's
-# `plumtree.spans_left_out`.
+# messages. Delivery spans over this limit are skipped, and counted in the next span's
+# `plumtree.spans_left_out` attribute. Not tuned.
 MAX_SPANS_PER_SECOND = 500
 # How long to wait for the collector at process exit.
 FLUSH_TIMEOUT_S = 2.0
@@ -57,9 +57,9 @@ class PublishSpan:
     context: bytes
     _span: Span
 
-    def set_message_id(self, message: MessageId) -> None:
+    def set_message_id(self, message_id: MessageId) -> None:
         """Record the message's ID on the span."""
-        self._span.set_attribute("messaging.message.id", str(message))
+        self._span.set_attribute("messaging.message.id", str(message_id))
 
 
 @attrs.define(eq=False)
@@ -80,7 +80,7 @@ class Spans:
         span = trace.get_current_span()
         if span is trace.INVALID_SPAN:
             return b""
-        # Cache it, because many messages may be broadcast within one span.
+        # Cache the packed context, because many messages may be broadcast within one span.
         if span is not self._cached_span:
             self._cached_span, self._cached_context = span, _pack(span.get_span_context())
         return self._cached_context
@@ -112,7 +112,7 @@ class Spans:
                 raise
 
     def should_trace(self, stored: StoredBundle) -> bool:
-        """Return whether the bundle has a sampled message, and is neither replayed nor local."""
+        """Return whether a bundle (message batch) is sampled, remote and not replayed."""
         bundle = stored.bundle
         if not bundle.traces or stored.history or stored.origin == self.node_id:
             return False
@@ -144,13 +144,13 @@ class Spans:
                 span.end()
 
     def _start_spans(self, stored: StoredBundle, spans: list[Span]) -> None:
-        sampled = {
+        sampled_contexts = {
             seq: context
             for seq, context in wire.traces_of(stored.bundle).items()
             if context[-1] & wire.TRACE_SAMPLED and self._within_rate_limit()
         }
-        topics = _topics(stored.bundle) if sampled else {}
-        for seq, context in sampled.items():
+        topics = _topics(stored.bundle) if sampled_contexts else {}
+        for seq, context in sampled_contexts.items():
             topic = topics.get(seq, "")
             attributes: dict[str, str | int] = {
                 **self._common_attributes("deliver", "process", topic),
@@ -169,11 +169,11 @@ class Spans:
             )
             spans.append(span)
 
-    def _common_attributes(self, name: str, kind: str, topic: str) -> dict[str, str | int]:
+    def _common_attributes(self, op_name: str, op_type: str, topic: str) -> dict[str, str | int]:
         attributes: dict[str, str | int] = {
             "messaging.system": "plumtree",
-            "messaging.operation.name": name,
-            "messaging.operation.type": kind,
+            "messaging.operation.name": op_name,
+            "messaging.operation.type": op_type,
             "messaging.client.id": self.node_id,
             "plumtree.node": self.node_id,
         }
@@ -214,9 +214,9 @@ def _child_of(parent: SpanContext) -> Context:
 
 def _set_error(span: Span, error: BaseException) -> None:
     """Record only the type of `error`, because its text may quote a payload."""
-    kind = type(error).__qualname__
-    span.set_attribute("error.type", kind)
-    span.set_status(Status(StatusCode.ERROR, kind))
+    error_type = type(error).__qualname__
+    span.set_attribute("error.type", error_type)
+    span.set_status(Status(StatusCode.ERROR, error_type))
 
 
 def _topics(bundle: Bundle) -> Mapping[int, str]:
@@ -274,4 +274,4 @@ def flush(provider: "TracerProvider") -> None:
     thread.join(FLUSH_TIMEOUT_S)
 
 
-Published = PublishSpan  # The name under which release 0.1.0 exported it.
+Published = PublishSpan  # The class's name in release 0.1.0.

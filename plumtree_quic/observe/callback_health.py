@@ -4,10 +4,10 @@ import attrs
 
 from plumtree_quic.observe.windows import WINDOW_S
 
-# Report a callback after this many consecutive errors. An estimate: a handler may legitimately
-# raise to reject a single bad request.
+# Report a callback after this many consecutive errors (not tuned). A single error is normal,
+# because a handler may raise to reject a bad request.
 MIN_CONSECUTIVE_ERRORS = 5
-# Report a callback that spends this long on one message while others wait. An estimate.
+# Report a callback that spends this long on one message while other messages wait. Not tuned.
 STUCK_S = 30.0
 # Report saturation only after requests have queued this long, so that bursts raise no alarm.
 SATURATED_S = 2.0
@@ -18,12 +18,12 @@ class CallbackIssue:
     """A callback's current problems.
 
     Attributes:
-        label: its kind and name, for messages.
-        error_type: the type of its last exception, or "" unless it keeps failing.
-        blocked_s: how long it blocked the event loop.
+        label: the callback's kind and name, as shown in health reports.
+        error_type: the type of the last exception if the callback keeps failing, otherwise "".
+        blocked_s: how long the callback blocked the event loop.
         is_stuck: whether a call has been running for too long.
-        concurrency: its concurrency limit.
-        queued_requests: the number of requests queued because that limit is reached.
+        concurrency: the maximum number of concurrent calls.
+        queued_requests: the number of requests queued because that maximum is reached.
     """
 
     label: str
@@ -38,7 +38,7 @@ class CallbackIssue:
 class CallbackMonitor:
     """Tracks a callback's recent behavior. Times are monotonic seconds.
 
-    `started_at` is when it started on the current message, or None while it is idle.
+    `started_at` is when the callback started on the current message, or None while it is idle.
     """
 
     label: str
@@ -68,8 +68,8 @@ class CallbackMonitor:
     ) -> CallbackIssue | None:
         """Return the callback's current problems, or None.
 
-        `has_backlog` means that more messages are waiting for it, and `is_overdue` that it is still
-        running calls whose callers have given up.
+        `has_backlog` means that more messages are waiting for the callback. `is_overdue` means that
+        the callback is still running calls whose callers have given up.
         """
         raised_recently = now - self._raised_at <= WINDOW_S
         is_failing = raised_recently and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS

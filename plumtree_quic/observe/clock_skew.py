@@ -13,10 +13,10 @@ from plumtree_quic.observe.windows import RecentNodes
 MAX_SKEW_S = 60.0
 """The tolerated clock skew. security/cert_cache.py rejects timestamps that are further ahead."""
 # Report a member whose messages are late by a constant amount (within AGE_TOLERANCE_S) for
-# REPORT_AFTER_S. Messages fetched after a restart vary in age, so they don't count. Both estimated.
+# REPORT_AFTER_S. This excludes messages fetched after a restart, whose ages vary. Not tuned.
 REPORT_AFTER_S = 5.0
 AGE_TOLERANCE_S = 2.0
-# Report a local clock step for this long (an estimate), unless a message confirms the new time.
+# Report a local clock step for this long, unless a message confirms the new time. Not tuned.
 STEP_REPORT_S = 600.0
 
 
@@ -24,7 +24,7 @@ STEP_REPORT_S = 600.0
 class _LateStreak:
     """A series of messages from one member that all arrived about `age_s` seconds late.
 
-    `first_at` and `last_at` are the arrival times of the first and the latest.
+    `first_at` and `last_at` are the arrival times of the first and the latest message.
     """
 
     first_at: float
@@ -47,7 +47,7 @@ class ClockSkewDetector:
         self._last_step = (step_s, now)
 
     def unconfirmed_step_s(self, now: float) -> float:
-        """Return the size of a recent clock step, or 0 once a message confirms the new time."""
+        """Return a recent clock step in seconds, or 0 once a message has arrived without skew."""
         step_s, stepped_at = self._last_step
         return step_s if now - stepped_at < STEP_REPORT_S else 0.0
 

@@ -1,4 +1,4 @@
-"""Health checks: one rule per concern, each yielding reasons that tell the operator what to do.
+"""Health checks. Each rule covers one concern, and yields problems with advice for the operator.
 
 Rules consider only the last minute, so a resolved fault soon stops being reported. Configurable
 thresholds come from `HealthConfig`. A bundle is a batch of broadcast messages, and a repair is a
@@ -22,7 +22,7 @@ from plumtree_quic.proto.membership.local_health import MAX_SCORE
 # Minimum sample sizes for a ratio to be meaningful.
 MIN_GRAFTS = 10
 MIN_BUNDLES = 50
-# At this Lifeguard local health score, failure detection is seven times slower. An estimate, high
+# At this Lifeguard local health score, failure detection is seven times slower. Not tuned, but high
 # enough that one refuted suspicion or one half-second callback does not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
 # Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived
@@ -31,7 +31,7 @@ LOCAL_HEALTH_DEGRADED = 6
 LIFETIME_DIVISOR_DEGRADED = 4
 LIFETIME_DIVISOR_UNHEALTHY = 20
 # Report a subscription when this fraction of its buffer is full and its oldest message is UNREAD_S
-# old. This warns well before an overflow but ignores short bursts. Both values are estimates.
+# old. This warns well before an overflow but ignores short bursts. Neither value is tuned.
 UNREAD_FRACTION_DEGRADED = 0.05
 UNREAD_S = 2.0
 # Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
@@ -40,7 +40,7 @@ STALLED_S = 3.0
 
 
 class HealthStatus(Enum):
-    """DEGRADED means that something may need attention, and UNHEALTHY a serious fault."""
+    """A node's health. DEGRADED may need attention, and UNHEALTHY indicates a serious fault."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -73,10 +73,10 @@ class NodeSnapshot:
         dial_error: why the last dial to an unconnected live member failed.
         alive, dead: the numbers of other members in these states.
         partition_summary: describes the failed members, if they make up half of the cluster.
-        lagging: the members that `broadcast` no longer waits for.
+        lagging: the members that are so slow that `broadcast` no longer waits for them.
         lagging_behind: the publishers that no longer wait for this node, because it is too slow.
-        incompatible: the 0.1.0 members that cannot parse this node's ID.
-        stalled_s, bottleneck: how long no broadcast has succeeded, and why.
+        incompatible: the members that run release 0.1.0 and cannot parse this node's ID.
+        stalled_s, bottleneck: how long all broadcasts have been blocked, and by what.
         slowest: the members that are slowest to confirm messages.
         seeds: the number of seeds, excluding this node.
         is_seed: this node is a seed itself, and so may be the cluster's first member.
@@ -86,18 +86,18 @@ class NodeSnapshot:
         is_syncing: the initial member list is still being fetched.
         isolated_s: how long the node has had no link.
         was_linked: the node has had a link since it started.
-        known_members: the members seen in this or a previous run that have not left.
+        known_members: the members that have not left, including those from before a restart.
         undialable_address: this node's advertised address, if no peer can dial it.
         bundles, repaired: bundles delivered in the last minute, and how many were repairs.
         grafts_failed: the ranges of missing messages that no peer supplied in the last minute.
         overdue_ranges: the ranges of messages that were announced but have not arrived in time.
         cached, max_cached: the current and maximum number of cached messages.
         cached_bytes_share: the fraction of the cache's byte limit in use.
-        cached_s, cache_ttl_s: how long messages stay cached at the current rate, and the target.
+        cached_s, cache_ttl_s: the cache's retention at the current message rate, and its TTL.
         store_error: why the store is not writable.
         store_write_errors, store_read_errors, store_corrupt: counts for the last minute.
         store_full: how often the store applied backpressure in the last minute.
-        false_claims: how often in the last minute a peer did not supply messages it advertised.
+        false_claims: how often in the last minute a peer advertised messages but did not send them.
         files_error: why the current version of a watched file cannot be loaded.
         unread: the description and buffer utilization (0 to 1) of each subscription whose oldest
             message is at least UNREAD_S old.
@@ -180,7 +180,7 @@ def _unhealthy(reason: str) -> _Finding:
 
 
 def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    """Report missing links. A new cluster's only node is healthy, unless a seed rejected it."""
+    """Report missing links. A cluster's first node is healthy alone, unless a seed rejected it."""
     alive, links = snapshot.alive - len(snapshot.incompatible), snapshot.links
     last_error = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
     if links == 0 and alive + snapshot.dead > 0:
@@ -212,7 +212,7 @@ def _reachability(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Fi
 
 
 def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
-    """Report 0.1.0 members that this node cannot connect to. Its other links are unaffected."""
+    """Report members whose release (0.1.0) cannot parse this node's ID."""
     if snapshot.incompatible:
         yield _degraded(
             f"{format_members(snapshot.incompatible)} cannot receive from this node, because "
@@ -315,14 +315,14 @@ def _flow(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
 
 
 def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    requested = snapshot.grafts_failed + snapshot.repaired
-    share = snapshot.grafts_failed / requested if requested >= MIN_GRAFTS else 0.0
-    if share > limits.graft_failure_rate_degraded:
+    request_count = snapshot.grafts_failed + snapshot.repaired
+    failure_rate = snapshot.grafts_failed / request_count if request_count >= MIN_GRAFTS else 0.0
+    if failure_rate > limits.graft_failure_rate_degraded:
         yield (
-            _UNHEALTHY if share > limits.graft_failure_rate_unhealthy else _DEGRADED,
-            f"{share:.0%} of repair requests failed in the last minute: peers evict messages too "
-            "early (raise message_cache_ttl or message_cache_max_size, or use a store), or links "
-            "are lossy",
+            _UNHEALTHY if failure_rate > limits.graft_failure_rate_unhealthy else _DEGRADED,
+            f"{failure_rate:.0%} of repair requests failed in the last minute: peers evict "
+            "messages too early (raise message_cache_ttl or message_cache_max_size, or use a "
+            "store), or links are lossy",
         )
     if snapshot.overdue_ranges > limits.pending_grafts_degraded:
         yield _degraded(
@@ -332,24 +332,24 @@ def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
 
 
 def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= MIN_BUNDLES else 0.0
-    if share > limits.repair_rate_degraded:
+    repair_rate = snapshot.repaired / snapshot.bundles if snapshot.bundles >= MIN_BUNDLES else 0.0
+    if repair_rate > limits.repair_rate_degraded:
         yield _degraded(
-            f"{share:.0%} of bundles in the last minute arrived as repairs: this node is catching "
-            "up, or the broadcast tree is unstable because of CPU load or lossy links"
+            f"{repair_rate:.0%} of bundles in the last minute arrived as repairs: this node is "
+            "catching up, or the broadcast tree is unstable because of CPU load or lossy links"
         )
 
 
 def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    """Report a nearly full message cache, unless there is a store to retain the messages."""
+    """Report a nearly full message cache, unless a store also retains the messages."""
     by_count, by_bytes = snapshot.cached / snapshot.max_cached, snapshot.cached_bytes_share
-    share = max(by_count, by_bytes)
+    utilization = max(by_count, by_bytes)
     hint = "raise message_cache_max_size, or use a store" if by_count >= by_bytes else "use a store"
-    if share > limits.cache_utilization_degraded and not snapshot.has_store:
+    if utilization > limits.cache_utilization_degraded and not snapshot.has_store:
         cached_s = snapshot.cached_s
         eviction = f", so messages are evicted after {cached_s:.0f} s" if cached_s < 1e6 else ""
         yield _degraded(
-            f"the message cache is {share:.0%} full{eviction}, while message_cache_ttl is "
+            f"the message cache is {utilization:.0%} full{eviction}, while message_cache_ttl is "
             f"{snapshot.cache_ttl_s:g} s: {hint}"
         )
 
@@ -364,13 +364,13 @@ def _sync(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
 
 def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """Report only the fullest buffer, since an application may have thousands of subscriptions."""
-    behind = [entry for entry in snapshot.unread if entry[1] >= UNREAD_FRACTION_DEGRADED]
-    if behind:
-        description, share = max(behind, key=itemgetter(1))
-        others = f" (and {len(behind) - 1} more)" if len(behind) > 1 else ""
+    backlogged = [entry for entry in snapshot.unread if entry[1] >= UNREAD_FRACTION_DEGRADED]
+    if backlogged:
+        description, utilization = max(backlogged, key=itemgetter(1))
+        others = f" (and {len(backlogged) - 1} more)" if len(backlogged) > 1 else ""
         yield _degraded(
             f"the application is not keeping up with its subscription to {description}"
-            f"{others}, which is {share:.0%} full: read it faster, or close it with close()"
+            f"{others}, which is {utilization:.0%} full: read it faster, or close it with close()"
         )
 
 

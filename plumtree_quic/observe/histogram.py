@@ -13,7 +13,7 @@ class Histogram:
 
     Attributes:
         bounds: the inclusive upper bound of each bucket, ascending.
-        counts: the count of each bucket, plus a final one for values above all bounds.
+        counts: the number of values in each bucket, followed by the number above all bounds.
         total: the sum of all values.
     """
 
@@ -39,10 +39,10 @@ class Histogram:
 
 
 def quantile_bound(quantile: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
-    """Return the upper bound of the bucket that contains `quantile`, from 0 to 1.
+    """Return the upper bound of the bucket that contains `quantile`, which is between 0 and 1.
 
-    `cumulative` is a result of `Histogram.cumulative`, or the difference between two, with None or
-    inf as its last bound. Returns None if there are no values or the quantile exceeds all bounds.
+    `cumulative` is a result of `Histogram.cumulative`, or the difference of two such results. Its
+    last bound is None or inf. Returns None if all counts are 0 or the quantile is in that bucket.
     """
     total = cumulative[-1][1] if cumulative else 0
     if not total:

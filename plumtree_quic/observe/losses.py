@@ -1,10 +1,11 @@
 """Lists every reason why messages can be lost or delayed, and reports when one occurs.
 
-Each reason is named after its counter in `Node.stats()`. docs/delivery.md explains what each means
-and what to do about it. A test keeps this list, that page and the counters in sync. A bundle is a
-signed batch of messages from one origin, and a chunk is a part of a large message. In counter
-names, `tree` is the Plumtree layer, `gate` is signature verification, `parked` means waiting for
-the origin's membership record, and `rows` are anti-entropy digest entries.
+Each reason is named after its counter in `Node.stats()`, and explained in docs/delivery.md. A test
+keeps this list, that page and the counters in sync.
+
+A bundle is a signed batch of messages from one origin (publisher), and a chunk is a part of a large
+message. In counter names, `tree` is the Plumtree layer, `gate` is signature verification, `parked`
+means waiting for the origin's membership record, and `rows` are anti-entropy digest entries.
 """
 
 from collections.abc import Mapping
@@ -98,10 +99,10 @@ class LossWatch:
         losses: list[Loss] = []
         for reasons, is_final in ((LOSSES, True), (DELAYS, False)):
             for reason, description in reasons.items():
-                count = stats.get(reason, 0) - self._reported.get(reason, 0)
+                increase = stats.get(reason, 0) - self._reported.get(reason, 0)
                 elapsed_s = now - self._reported_at.get(reason, float("-inf"))
-                if count and elapsed_s >= REPORT_INTERVAL_S:
+                if increase and elapsed_s >= REPORT_INTERVAL_S:
                     self._reported[reason] = stats[reason]
                     self._reported_at[reason] = now
-                    losses.append(Loss(reason, count, is_final, description))
+                    losses.append(Loss(reason, increase, is_final, description))
         return losses

@@ -11,11 +11,11 @@ from plumtree_quic.observe.windows import WINDOW_S, Peak
 
 __all__ = ["GraftTimes", "Measures"]
 
-# Bucket bounds in seconds, covering everything from loopback delivery to catch-up.
+# Bucket bounds in seconds, covering everything from loopback delivery to catch-up after an outage.
 LATENCY_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0)
 GRAFT_LATENCY_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0)
 LOOP_LAG_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
-# A bundle holds 65,536 bytes. The last bound is the largest allowed `max_message_size`.
+# A bundle (batch of messages) holds 65,536 bytes. The last bound is the highest `max_message_size`.
 SIZE_BYTES = (64, 256, 1_024, 4_096, 16_384, 65_536, 1 << 20, 8 << 20, 64 << 20)
 HOPS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
 ANNOUNCEMENTS = (1, 2, 4, 8, 16, 32, 64)
@@ -28,8 +28,8 @@ class GraftTimes:
     """How long peers take to respond to grafts, Plumtree's requests for missing messages.
 
     Attributes:
-        latency: seconds from the first graft for a range of messages until the first bundle (batch
-            of messages) in that range arrives. Ranges always start at a bundle boundary.
+        latency: seconds from the first graft for a range of messages until the first bundle in that
+            range arrives. Ranges always start at a bundle boundary.
         retries: the number of ranges that were requested again.
     """
 
@@ -41,8 +41,8 @@ class GraftTimes:
         """Record an outgoing graft."""
         sent_at = self._sent_at
         for entry in graft.entries:
-            for first, _last in entry.ranges:
-                key = (entry.origin, entry.epoch, first)
+            for first_seq, _last in entry.ranges:
+                key = (entry.origin, entry.epoch, first_seq)
                 if key in sent_at:
                     self.retries += 1
                     continue
@@ -50,9 +50,9 @@ class GraftTimes:
                     del sent_at[next(iter(sent_at))]
                 sent_at[key] = now
 
-    def on_repair(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
-        """Record a repair (the response to a graft) whose first sequence number is `first`."""
-        sent_at = self._sent_at.pop((origin, epoch, first), None)
+    def on_repair(self, origin: MemberKey, epoch: int, first_seq: int, now: float) -> None:
+        """Record a repair (the response to a graft) whose first sequence number is `first_seq`."""
+        sent_at = self._sent_at.pop((origin, epoch, first_seq), None)
         if sent_at is not None:
             self.latency.observe(now - sent_at)
 
@@ -63,8 +63,8 @@ class Measures:
 
     Attributes:
         delivery_latency: seconds from signing to local delivery, one sample per message. The two
-            times come from different nodes' clocks, so the difference can be negative, which counts
-            as 0. Messages signed before this node started are excluded.
+            times come from different nodes' clocks, so a negative difference is possible and is
+            recorded as 0. Messages signed before this node started are excluded.
         message_hops: the hop counts of delivered messages.
         message_size: the payload sizes of this node's broadcasts, in bytes.
         ihave_batch_size: announcements per outgoing IHAVE frame.

@@ -51,11 +51,11 @@ class Partition:
 class PartitionDetector:
     """Tracks failed members, and marks them as lost once they make up half of the cluster.
 
-    Members stay lost until they return or leave, or for LOST_TTL_S. Later failures are added as
-    long as the total is still at least half.
+    A member stays lost until it returns or leaves, for at most LOST_TTL_S. Members that fail later
+    become lost too, provided that the failed and lost members still make up half of the cluster.
     """
 
-    # When each member failed, oldest first. Members move to `_lost` once they add up to half.
+    # Failure times, oldest first. Members move to `_lost` once they make up half of the cluster.
     _failed: dict[NodeId, float] = attrs.field(factory=dict)
     _lost: dict[NodeId, float] = attrs.field(factory=dict)
     _is_reported: bool = False
@@ -89,19 +89,19 @@ class PartitionDetector:
         """Return the lost members, or None. `alive_count` includes this node."""
         if not self._lost:
             return None
-        first = next(iter(self._lost.values()))
-        return Partition(tuple(self._lost), alive_count + len(self._lost), now - first)
+        first_failed_at = next(iter(self._lost.values()))
+        return Partition(tuple(self._lost), alive_count + len(self._lost), now - first_failed_at)
 
     def poll_transition(
-        self, lost: Partition | None, utc_now: datetime.datetime
+        self, partition: Partition | None, utc_now: datetime.datetime
     ) -> tuple[str, str] | None:
         """Return (event, message) to log when a partition starts or ends, otherwise None."""
-        if self._is_reported == (lost is not None):
+        if self._is_reported == (partition is not None):
             return None
-        self._is_reported = lost is not None
-        if lost is not None:
+        self._is_reported = partition is not None
+        if partition is not None:
             self._expired.clear()
-            return "members.lost", lost.describe(utc_now)
+            return "members.lost", partition.describe(utc_now)
         if self._expired:
             message = f"lost members did not return within {LOST_TTL_S / 60:.0f} minutes"
             names = format_members(self._expired)

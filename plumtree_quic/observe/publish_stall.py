@@ -15,8 +15,8 @@ class PublishStall:
     """Tracks the waits since the last successful broadcast. Times are monotonic seconds.
 
     Attributes:
-        since: when the first of these waits started, or inf if there has been none.
-        cause: what the latest call waited for.
+        since: when the first such wait started, or inf if no call has had to wait.
+        cause: what the most recent blocked call waited for.
     """
 
     since: float = inf

@@ -1,9 +1,9 @@
 """Readiness checks: whether other services should rely on this node now, as /readyz reports.
 
-A node that cannot reach any other member is unready, but only for a limited time. It may be the
-cluster's first or last member, and a network failure isolates all nodes at once. If they stayed
-unready, an orchestrator that starts members one at a time would wait forever, and a service whose
-members are all working would have no endpoints left.
+A node that cannot reach any other member is unready, but only for a limited time: it may be the
+cluster's first or last member, or a network failure may have isolated all nodes at once. If
+isolated nodes stayed unready, an orchestrator that starts members one at a time would wait forever,
+and a service whose members are all working would have no endpoints left.
 """
 
 from collections.abc import Iterator
@@ -12,8 +12,8 @@ import attrs
 
 from plumtree_quic.observe.health import NodeSnapshot
 
-# How long a node with no links stays unready after startup, and after losing its last link. These
-# are estimates of the time for a group of nodes to start, and for a network switch to reboot.
+# How long a node with no links stays unready. At startup, allow time for a group of nodes to start.
+# After losing the last link, allow time for a network switch to reboot. Not measured.
 STARTUP_UNREADY_S = 30.0
 ISOLATED_UNREADY_S = 60.0
 # A node stays ready if its last link is replaced within this time.
@@ -71,15 +71,15 @@ class IsolationTracker:
     """Tracks how long a node has had no link to a live member.
 
     Attributes:
-        since: when it was last seen with a link, or its start time. In monotonic seconds.
-        was_linked: whether it has ever had a link.
+        since: the monotonic time when the node last had a link, or else when it started.
+        was_linked: whether the node has ever had a link.
     """
 
     since: float
     was_linked: bool = False
 
-    def update(self, links: int, now: float) -> float:
+    def update(self, link_count: int, now: float) -> float:
         """Return the seconds since the node last had a link, or 0 if it has one."""
-        if links:
+        if link_count:
             self.since, self.was_linked = now, True
         return now - self.since

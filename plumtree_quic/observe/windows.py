@@ -19,7 +19,7 @@ class CounterWindow:
     """Measures how much counters have grown in roughly the last `window_s` seconds.
 
     Incrementing a counter costs nothing extra: `sample` takes periodic snapshots, and `growth`
-    subtracts the one taken a window earlier. `started_at` is when all counters were 0.
+    subtracts the snapshot from a window ago. `started_at` is initially when all counters were 0.
     """
 
     window_s: float
@@ -28,9 +28,9 @@ class CounterWindow:
     _samples: deque[tuple[float, Mapping[str, int]]] = attrs.field(factory=deque)
 
     def sample(self, counters: Mapping[str, int], now: float) -> None:
-        """Take a snapshot if one is due. Call this at least STEPS times per window."""
-        last = self._samples[-1][0] if self._samples else self.started_at
-        if now - last >= self.window_s / STEPS:
+        """Take a snapshot if one is due. Call at least STEPS_PER_WINDOW times per window."""
+        last_sampled_at = self._samples[-1][0] if self._samples else self.started_at
+        if now - last_sampled_at >= self.window_s / STEPS:
             self._samples.append((now, counters))
         self._slide(now)
 

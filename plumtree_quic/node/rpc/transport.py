@@ -1,8 +1,8 @@
 """The RPC transport: connects to members and sends them direct (point-to-point) messages.
 
-It assigns sequence numbers, and makes senders wait while a link is full (backpressure). Large calls
-and replies are transferred in pieces by `PieceSender` and `PieceReceiver`. A node can also call its
-own handlers; those messages are looped back without a link.
+The transport assigns sequence numbers, and makes senders wait while a link's send buffer is full
+(backpressure). `PieceSender` and `PieceReceiver` transfer large calls and replies in fragments
+("pieces"). A node's calls to its own handlers are looped back without a link.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ class RpcTransport:
 
     Args:
         wait_while_joining: waits for a condition, but only while the node is joining.
-        receive: handles the messages that the node sends to itself.
+        receive: handles loopback messages, which the node sends to itself.
     """
 
     _state: NodeState
@@ -56,7 +56,7 @@ class RpcTransport:
         self._state.driver()
 
     def is_ready(self, target: NodeId) -> bool:
-        """Return whether `connect` would return immediately, so callers can skip its timeout."""
+        """Return whether `connect` would return immediately, so the caller needs no timeout."""
         if target == self._state.node_id:
             return True
         driver = self._state.driver()
@@ -79,12 +79,12 @@ class RpcTransport:
         await self.wait_writable(target)
 
     def _check_not_gone(self, target: NodeId) -> None:
-        state = self._state.driver().core.table.state_of(member_key(target))
-        if state in _GONE_STATES and target != self._state.node_id:
-            raise LinkError(f"{target} has {_GONE_STATES[state]}, so nothing was sent")
+        member_state = self._state.driver().core.table.state_of(member_key(target))
+        if member_state in _GONE_STATES and target != self._state.node_id:
+            raise LinkError(f"{target} has {_GONE_STATES[member_state]}, so nothing was sent")
 
     async def wait_writable(self, target: NodeId) -> None:
-        """Wait while the link to `target` is full. Returns immediately if there is no link."""
+        """Wait until the link to `target`, if there is one, has space in its send buffer."""
         await self._state.driver().direct.wait_writable(target)
         self._state.driver()  # raises if the node has stopped meanwhile
 
@@ -164,13 +164,13 @@ class RpcTransport:
         return direct.send(target, message)
 
     def offer_call(self, target: NodeId, call: wire.CallPayload) -> OutgoingTransfer:
-        """Offer a large call. `target` can then pull its payload, until `stop_sending` is called.
+        """Announce a large call, whose payload `target` can pull until `stop_sending` is called.
 
         Raises the same errors as `send`.
         """
-        head = wire.pack_call(attrs.evolve(call, payload=b""))
-        offer = wire.pack_large_announcement(len(call.payload), head)
-        seq = self.send(target, DirectKind.LARGE_CALL, offer)
+        call_header = wire.pack_call(attrs.evolve(call, payload=b""))
+        announcement = wire.pack_large_announcement(len(call.payload), call_header)
+        seq = self.send(target, DirectKind.LARGE_CALL, announcement)
         transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
         self._state.driver().piece_sender.offer(transfer)
         return transfer
@@ -181,21 +181,21 @@ class RpcTransport:
             self._state.driver().piece_sender.cancel(transfer)
 
     async def send_large_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
-        """Offer a large reply, and wait until `target` has pulled all of it."""
-        sent = asyncio.Event()
-        transfer = OutgoingTransfer(target, True, seq, payload, sent.set)
+        """Announce a large reply, and wait until `target` has pulled the whole payload."""
+        fully_sent = asyncio.Event()
+        transfer = OutgoingTransfer(target, True, seq, payload, fully_sent.set)
         self._state.driver().piece_sender.offer(transfer)
         try:
             offer = Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large_announcement(len(payload)))
             self.try_send(target, offer)
-            await sent.wait()
+            await fully_sent.wait()
         finally:
             self.stop_sending(transfer)
 
     def receive_large(
         self, peer: NodeId, is_reply: bool, seq: int, size: int
     ) -> IncomingTransfer | None:
-        """Pull a large call or reply offered by `peer`, as soon as memory is available.
+        """Pull a large call or reply announced by `peer`, as soon as memory is available.
 
         Returns None if the transfer is already in progress. Call `release` once the payload has
         been consumed or is no longer needed.

@@ -1,8 +1,8 @@
 """The in-memory retransmission cache, bounded by age, message count and size.
 
-It holds recent bundles (batches of messages) from all streams; a stream is one run of one
-publisher. Eviction is strictly FIFO, even for closed streams, so closing a stream requires no
-search.
+It holds recent bundles (batches of messages) from all streams. A stream is not a QUIC stream, but
+the messages that one publisher sends between restarts. Eviction is strictly FIFO, even for closed
+streams, so closing a stream requires no search.
 """
 
 from collections import deque
@@ -24,8 +24,8 @@ ENTRY_OVERHEAD_BYTES = 250
 class CachedBundle:
     """A bundle kept in encoded form, which saves about 10% of memory for small messages.
 
-    It is decoded only for retransmissions, which are rare. `peer` is the neighbor that pushed it,
-    or None if it was published locally or arrived as a retransmission.
+    It is decoded only for retransmissions, which are rare. `hop` is its hop count. `peer` is the
+    neighbor that pushed it, or None if it was published locally or arrived as a retransmission.
     """
 
     raw: bytes = attrs.field(repr=False)
@@ -48,7 +48,7 @@ class Cache:
         ttl_s: maximum age of a bundle.
         max_messages: soft limit. It does not apply to bundles younger than `repair_window_s`, and
             is suspended for that long after a graft, because a lagging peer may request more.
-        repair_window_s: how long grafts for a bundle may keep arriving.
+        repair_window_s: how long grafts (retransmission requests) for a bundle may keep arriving.
         max_bytes: hard limit, enforced regardless of age.
     """
 
@@ -71,7 +71,6 @@ class Cache:
         self.size_bytes = 0
 
     def __len__(self) -> int:
-        """Return the number of bundles."""
         return len(self._fifo)
 
     def put(self, index: BundleIndex[CachedBundle], entry: CachedBundle) -> None:
@@ -99,13 +98,13 @@ class Cache:
         self._enforce_limits(now)
 
     def _enforce_limits(self, now: float) -> None:
-        cutoff = now - self._repair_window_s
+        window_start = now - self._repair_window_s
         while self._fifo and (
             self.size_bytes > self._max_bytes
             or (
                 self.message_count > self._max_messages
-                and self._fifo[0].received_at <= cutoff
-                and self._last_graft_at <= cutoff
+                and self._fifo[0].received_at <= window_start
+                and self._last_graft_at <= window_start
             )
         ):
             self._evict_oldest()

@@ -7,8 +7,8 @@ import attrs
 class Counters:
     """Totals since startup, reported by `stats()` under these names.
 
-    The `tree_` counters count bundles (batches of messages), except that `tree_ids_` counts
-    messages.
+    The `tree_ids_*` counters count messages. Most other `tree_*` counters count bundles (batches of
+    messages).
     """
 
     tree_delivered: int = 0  # including locally published bundles
@@ -17,8 +17,8 @@ class Counters:
     tree_repairs_late: int = 0  # retransmissions of bundles that were already seen
     tree_pushed: int = 0  # eager pushes, counted once per peer
     tree_refused: int = 0  # rejected by the application
-    tree_stale: int = 0  # from a run of the publisher (an epoch) that is too old to track
-    tree_forgotten: int = 0  # dropped because they may duplicate messages whose state has expired
+    tree_stale: int = 0  # from an epoch (publisher process lifetime) that is too old to track
+    tree_forgotten: int = 0  # dropped as possible duplicates, after deduplication state expired
     tree_equivocations: int = 0  # conflicting bundles with the same sequence numbers
     tree_over_gaps: int = 0  # dropped because the publisher's sequence has too many gaps
     tree_ids_lost: int = 0  # in sequence gaps that were abandoned to stay within the gap limit
@@ -28,14 +28,14 @@ class Counters:
     digest_hashes_sent: int = 0  # anti-entropy requests
     digest_hashes_received: int = 0
     digest_rows_sent: int = 0  # digest entries
-    rows_disbelieved: int = 0  # times a peer's digest entries were dropped after failed requests
+    rows_disbelieved: int = 0  # times a peer's digest was distrusted after failed requests
     announcements_sent: int = 0  # ranges listed in IHAVE frames
     announcements_received: int = 0
     announcements_clipped: int = 0  # truncated because they listed too many missing messages
     grafts_sent: int = 0
     grafts_received: int = 0
-    grafts_failed: int = 0  # missing ranges that this node gave up grafting
-    grafts_refused: int = 0  # rejections received from peers
+    grafts_failed: int = 0  # missing ranges that this node gave up requesting
+    grafts_refused: int = 0  # outgoing grafts that peers rejected
     grafts_over_rate: int = 0  # incoming grafts rejected due to the rate limit or congestion
     repairs_sent: int = 0  # bundles retransmitted from the cache
     ranges_from_store: int = 0  # ranges to retransmit that had to be read from the store

@@ -1,18 +1,18 @@
 """Expires the state of departed origins without ever redelivering their messages.
 
 An origin (publisher) expires when it is no longer a member and its newest message is too old to be
-accepted. Before discarding the origin's state, the node raises the global floor: a timestamp that
-never decreases, and is at least the signing time of every expired message. Each new origin inherits
-the current floor, and its bundles (batches of messages) signed at or before that time count as
-seen.
+accepted. Before discarding the origin's state, the node raises the global floor. This watermark is
+a timestamp that never decreases, and is at least the signing time of every expired message. Each
+new origin inherits the current floor: its bundles (batches of messages) count as already seen if
+they were signed at or before that time.
 
 Deduplication therefore does not depend on clocks, which only affect how soon origins expire. If
 clocks agree within a minute, the floor rejects only messages that are too old anyway.
 
 One certificate identity can run any number of named instances, and each is a separate origin. If an
-identity has too many departed instances, the oldest expire early under a per-identity floor, which
-leaves other identities unaffected. The per-identity floor is dropped once the global floor reaches
-it, which happens when the identity's remaining instances expire.
+identity has too many departed instances, the oldest expire early. That raises a floor for this
+identity alone, so other identities are unaffected. The identity's floor is dropped once the global
+floor catches up with it, which happens when the identity's remaining instances expire.
 """
 
 from collections.abc import Callable
@@ -32,8 +32,8 @@ CLOCK_SKEW_S = 60.0
 # Nodes run the expiry check at different times, so anti-entropy stops comparing an origin's
 # messages this long before the origin expires.
 EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
-# When an identity reaches MAX_DEPARTED departed or dead instances, the oldest are expired down to
-# DEPARTED_TARGET. The margin avoids a full scan for each new instance. Not tuned.
+# When an identity has MAX_DEPARTED departed or dead instances, the oldest expire until only
+# DEPARTED_TARGET remain. The margin avoids a full scan for each new instance. Not tuned.
 MAX_DEPARTED = 1_000
 DEPARTED_TARGET = 900
 
@@ -57,7 +57,7 @@ class OriginExpiry:
     _max_age_s: float
     check_at: float = 0.0
     """When to call `check` next."""
-    # How many instances each identity may add before its departed instances are counted again.
+    # How many new instances each identity may register before its departed ones are recounted.
     _allowances: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
 
     def register(self, key: MemberKey, node_id: NodeId, effects: list[Effect]) -> None:
@@ -85,24 +85,24 @@ class OriginExpiry:
     def check(self, now: float) -> list[Effect]:
         """Expire the origins that departed long enough ago."""
         self.check_at = now + CHECK_INTERVAL_S
-        age_s = self._max_age_s + CLOCK_SKEW_S
-        min_accepted_ms = self._wall_ms() - int(age_s * 1000)
+        max_age_with_skew_s = self._max_age_s + CLOCK_SKEW_S
+        min_accepted_ms = self._wall_ms() - int(max_age_with_skew_s * 1000)
         departed, has_unknown_age = [], False
-        instances: dict[MemberKey, list[Origin]] = {}
+        departed_by_identity: dict[MemberKey, list[Origin]] = {}
         expiry_ms = min_accepted_ms - int(EXPIRY_GRACE_S * 1000)
         for origin in self._plumtree.streams.origins.values():
             if not origin.last_signed_ms and origin.baseline_at == -inf:
                 # Recovered from a 0.1.0 store, which does not record signing times.
                 origin.baseline_at = now
             if origin.last_signed_ms < min_accepted_ms:
-                if origin.baseline_at > now - age_s:
+                if origin.baseline_at > now - max_age_with_skew_s:
                     # Peers may still hold messages that predate this node's join.
                     has_unknown_age = True
                 elif origin.last_signed_ms < expiry_ms and self._has_departed(origin.key):
                     departed.append(origin)
                     continue
             if origin.identity is not None and self._is_departed_instance(origin):
-                instances.setdefault(origin.identity, []).append(origin)
+                departed_by_identity.setdefault(origin.identity, []).append(origin)
         self._plumtree.sync.oldest_ms = 0 if has_unknown_age else floor_to_minute(min_accepted_ms)
         effects: list[Effect] = []
         if departed:
@@ -110,7 +110,7 @@ class OriginExpiry:
             self._expire(departed, effects)
         self._allowances = {
             identity: self._trim_instances(identity, origins, effects)
-            for identity, origins in instances.items()
+            for identity, origins in departed_by_identity.items()
         }
         return effects
 
@@ -131,7 +131,7 @@ class OriginExpiry:
     def _trim_instances(
         self, identity: MemberKey, departed: list[Origin], effects: list[Effect]
     ) -> int:
-        """Expire the oldest instances if at the limit, and return the remaining allowance."""
+        """Expire the oldest instances if at the limit. Return how many more may register."""
         if len(departed) < MAX_DEPARTED:
             return MAX_DEPARTED - len(departed)
         departed.sort(key=lambda origin: (origin.last_signed_ms, origin.key))

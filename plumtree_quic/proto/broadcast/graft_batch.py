@@ -8,8 +8,8 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
-# Maximum ranges per frame, and also maximum streams per frame. A stream is identified by its origin
-# (publisher) and epoch (run of that publisher).
+# The maximum number of ranges in a frame, and also of streams. A stream (not a QUIC stream) is the
+# messages of one origin (publisher) in one epoch (process lifetime).
 MAX_GRAFT_RANGES = 64
 
 
@@ -21,32 +21,32 @@ class GraftBatch:
         self._by_peer: dict[NodeId, dict[StreamKey, list[Range]]] = {}
         self._push_requests: set[tuple[NodeId, StreamKey]] = set()
 
-    def add(self, peer: NodeId, key: StreamKey, span: Range | None, *, push: bool) -> None:
-        """Request `span` from `peer`. With `push`, also ask it to make this node an eager peer."""
-        ranges = self._by_peer.setdefault(peer, {}).setdefault(key, [])
+    def add(self, peer: NodeId, stream_key: StreamKey, span: Range | None, *, push: bool) -> None:
+        """Request `span` from `peer`. With `push`, also request eager push from now on."""
+        ranges = self._by_peer.setdefault(peer, {}).setdefault(stream_key, [])
         if span is not None:
             ranges.append(span)
         if push:
-            self._push_requests.add((peer, key))
+            self._push_requests.add((peer, stream_key))
 
     def send(self, effects: list[Effect]) -> None:
         """Emit the Graft frames for all requests."""
         for peer, streams in self._by_peer.items():
             entries: list[GraftEntry] = []
-            capacity = MAX_GRAFT_RANGES
+            ranges_left = MAX_GRAFT_RANGES
             for (origin, epoch), requested in streams.items():
                 ranges = Intervals.of(requested).ranges()
                 effects.append(GraftSent(peer, origin, tuple(ranges)))
                 offset = 0
                 while True:
-                    if capacity == 0 or len(entries) == MAX_GRAFT_RANGES:
+                    if ranges_left == 0 or len(entries) == MAX_GRAFT_RANGES:
                         self._send_frame(peer, entries, effects)
-                        entries, capacity = [], MAX_GRAFT_RANGES
-                    part = tuple(ranges[offset : offset + capacity])
+                        entries, ranges_left = [], MAX_GRAFT_RANGES
+                    frame_ranges = tuple(ranges[offset : offset + ranges_left])
                     push = offset == 0 and (peer, (origin, epoch)) in self._push_requests
-                    entries.append(GraftEntry(origin, epoch, part, push))
-                    capacity -= len(part)
-                    offset += len(part)
+                    entries.append(GraftEntry(origin, epoch, frame_ranges, push))
+                    ranges_left -= len(frame_ranges)
+                    offset += len(frame_ranges)
                     if offset >= len(ranges):
                         break
             if entries:

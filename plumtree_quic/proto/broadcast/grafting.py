@@ -1,10 +1,10 @@
 """Sends grafts for bundles that were announced but not received.
 
-An IHAVE often outruns the push of a bundle (a batch of messages), so a node first waits for its
-parent in the tree of the origin (publisher). It then grafts one announcer at a time. A graft
-requests a repair (retransmission), and the first one normally also asks the announcer to become the
-parent. Ranges found by anti-entropy are announced in digests rather than IHAVEs, and are grafted in
-the same way.
+An IHAVE often arrives before the push of a bundle (a batch of messages), so a node first waits for
+the push from its parent in the tree of the origin (publisher). It then grafts one announcer at a
+time. A graft requests a repair (retransmission). The first graft for a range normally also asks the
+announcer to become the parent ("promotes" it). Ranges found by anti-entropy are announced in
+digests rather than IHAVEs, and are grafted in the same way.
 """
 
 from collections.abc import Collection
@@ -31,11 +31,10 @@ from plumtree_quic.proto.effects import Effect, GraftFailed
 MAX_LAG_FACTOR = 5
 # Number of repaired bundles to remember, in case their push arrives late.
 MAX_RECENT_REPAIRS = 256
-# Backoff before asking a peer to push again after it refused for having too many children. Not
-# tuned.
+# Backoff before asking a peer to push again after it hit its limit on children. Not tuned.
 CHILD_LIMIT_BACKOFF_S = 10.0
-# Maximum origins to regraft immediately when their parent link goes down; this many fit in four
-# frames. The rest are grafted on their next IHAVE.
+# The maximum number of origins that get a new parent immediately when their parent's link goes
+# down. This many fit in four frames. The rest get one on their next IHAVE.
 MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
 # Number of IHAVEs sent without batching after a tree breaks, so that it converges again quickly
 # (see CONVERGENCE_BUNDLES in streams.py). Not tuned.
@@ -60,7 +59,7 @@ class Grafter:
     _counters: Counters
     # Typical delay between an IHAVE and the matching push.
     _typical_lag_s: float = attrs.field(default=0.0, init=False)
-    # Recently repaired bundles, with the time each was first announced.
+    # When each recently repaired bundle was first announced.
     _recent_repairs: dict[tuple[StreamKey, int], float] = attrs.field(factory=dict, init=False)
 
     # --- graft timing ---------------------------------------------------------------------------
@@ -71,9 +70,9 @@ class Grafter:
         """Return when to graft a range that was announced at `announced_at`; never before `now`.
 
         The normal wait is `graft_timeout`. It is shorter if the parent's link goes silent, and
-        longer if pushes typically trail IHAVEs by more than that. There is no wait if there is no
-        parent, or if the announcer is the parent, since a peer never pushes a bundle that it has
-        announced. Cross-zone grafts are staggered by `_cross_zone_graft_at`.
+        longer if pushes typically trail IHAVEs by more than that timeout. There is no wait if there
+        is no parent, or if the parent sent the IHAVE, since a peer never pushes a bundle that it
+        has announced. Cross-zone grafts are staggered by `_cross_zone_graft_at`.
         """
         origin, link = self._streams.origins.get(origin_key), self._links.by_peer.get(announcer)
         parent = origin.parent if origin is not None else None
@@ -92,12 +91,12 @@ class Grafter:
     ) -> float:
         """Return the earliest time at which this node may graft a peer in another zone.
 
-        If a bundle has not reached a zone, all its members may get an IHAVE, but only one should
-        graft. Each member first waits one `graft_timeout` for a repair from within the zone (two if
-        its parent is in the zone), plus a delay derived from its key and the origin's. On average,
-        one member grafts in the next timeout, and the number doubles with each further timeout
-        until the zone has the bundle. A node whose parent is in another zone does not wait, since
-        it is the zone's entry point.
+        If a bundle has not reached a zone, all the zone's members may get an IHAVE, but only one
+        should graft. Each member first waits one `graft_timeout` for a repair from within the zone,
+        or two if its parent is in the zone. It then waits a pseudorandom delay derived from its
+        member key and the origin's. On average, one member grafts in the next `graft_timeout`, and
+        the number doubles with each further one until the zone has the bundle. A node whose parent
+        is in another zone does not wait, since it is the zone's entry point.
 
         Exponentially distributed timers avoid feedback implosion at any group size (Nonnenmacher
         and Biersack, "Scalable Feedback for Large Groups", ToN 1999; also RFC 4654).
@@ -105,17 +104,17 @@ class Grafter:
         if (parent is not None and parent.cross_zone) or not self._links.same_zone:
             return announced_at
         rank = (int.from_bytes(self._local_key[:8]) ^ int.from_bytes(origin_key[:8])) + 1
-        slot = max(0.0, log2(self._links.zone_size * rank / (1 << 64)))
-        return announced_at + self._config.graft_timeout * (slot + (1 if parent is None else 2))
+        timeouts = max(0.0, log2(self._links.zone_size * rank / (1 << 64)))
+        return announced_at + self._config.graft_timeout * (timeouts + (1 if parent is None else 2))
 
     def record_lag(self, link: TreeLink, announced_at: float | None, now: float) -> None:
-        """Update the lag estimate after `link` pushed a bundle that was announced earlier.
+        """Update the push lag (the delay from IHAVE to push) after `link` pushed a bundle.
 
         On a loaded machine, pushes often trail IHAVEs by more than `graft_timeout`, and grafting
         would double the load that delayed them. Each link's lag is smoothed like the RTT in RFC
-        6298. The typical lag is the highest one after ignoring the slowest quarter of the parents
-        (at least one), so it reflects a slow local machine rather than one slow parent. Using the
-        median instead caused three times as many grafts with 8 busy publishers.
+        6298. The typical lag is the maximum after discarding the slowest quarter of the parents (at
+        least one parent), so it reflects a slow local machine rather than one slow parent. Using
+        the median instead caused three times as many grafts with 8 busy publishers.
         """
         if announced_at is None:
             return
@@ -126,11 +125,11 @@ class Grafter:
             link.lag_deviation_s += (abs(link.lag_s - lag_s) - link.lag_deviation_s) / 4
             link.lag_s += (lag_s - link.lag_s) / 8
         link.lag_at = now
-        cutoff = now - ACTIVITY_WINDOW_S
+        active_since = now - ACTIVITY_WINDOW_S
         lags = sorted(
-            other.lag_s + 4 * other.lag_deviation_s if other.lag_at > cutoff else 0.0
+            other.lag_s + 4 * other.lag_deviation_s if other.lag_at > active_since else 0.0
             for other in self._links.by_peer.values()
-            if other.lag_at > cutoff or other.pushed_at > cutoff
+            if other.lag_at > active_since or other.pushed_at > active_since
         )
         outliers = max(1, len(lags) // 4)
         self._typical_lag_s = lags[max(0, len(lags) - 1 - outliers)]
@@ -157,17 +156,17 @@ class Grafter:
         missing = self._missing
         for gap in missing.pop_due(now):
             if gap.awaiting_push and gap.announcers:
-                due = self._push_wait_deadline(gap, now)
-                if due > now:
-                    missing.schedule(gap, due)
+                graft_due_at = self._push_wait_deadline(gap, now)
+                if graft_due_at > now:
+                    missing.schedule(gap, graft_due_at)
                     continue
             if gap.grafted_peer is not None:
                 is_from_digest = gap.announcers.get(gap.grafted_peer) == DIGEST_HOP
                 if is_from_digest and self._extend_timeout(gap, now):
                     continue
-                unresponsive = self._links.by_peer.get(gap.grafted_peer)
-                if unresponsive is not None:
-                    unresponsive.failures += 1
+                unresponsive_link = self._links.by_peer.get(gap.grafted_peer)
+                if unresponsive_link is not None:
+                    unresponsive_link.failures += 1
                 gap.grafted_peer = None
                 gap.retries += 1
             link = self._best_announcer(gap)
@@ -187,12 +186,12 @@ class Grafter:
         batch.send(effects)
 
     def _push_wait_deadline(self, gap: MissingRange, now: float) -> float:
-        due = now
+        deadline = now
         for peer in gap.announcers:
-            due = self.graft_at(gap.key[0], peer, gap.announced_at, now)
-            if due <= now:
+            deadline = self.graft_at(gap.key[0], peer, gap.announced_at, now)
+            if deadline <= now:
                 break
-        return due
+        return deadline
 
     def _extend_timeout(self, gap: MissingRange, now: float) -> bool:
         """If the peer is still serving earlier requests, extend the timeout and return True."""
@@ -200,9 +199,9 @@ class Grafter:
         if peer is None or peer not in self._links.by_peer:
             return False
         timeout_s = max(self._missing.timeout_s(gap), 2 * self._links.by_peer[peer].rtt_s)
-        due = max(gap.grafted_at, self._puller.served_at(peer)) + timeout_s
-        if now < due and now < gap.grafted_at + MAX_TIMEOUT_FACTOR * timeout_s:
-            self._missing.schedule(gap, due)
+        deadline = max(gap.grafted_at, self._puller.served_at(peer)) + timeout_s
+        if now < deadline and now < gap.grafted_at + MAX_TIMEOUT_FACTOR * timeout_s:
+            self._missing.schedule(gap, deadline)
             return True
         self._puller.on_timeout(peer, gap.key, gap.grafted_at, now)
         return False
@@ -222,22 +221,22 @@ class Grafter:
         return best
 
     def _fall_back_to_sync(self, announcer: TreeLink | None, now: float) -> None:
-        """Fall back to a sync with the best announcer, or with a random peer if there is none."""
+        """Schedule anti-entropy with `announcer`, or with a random peer if that is None."""
         if announcer is None and self._links.by_peer and not self._sync.has_scheduled():
             announcer = self._rng.choice(list(self._links.by_peer.values()))
         if announcer is not None:
             self._sync.schedule(announcer.peer, now, self._config.graft_timeout)
 
     def pull(self, link: TreeLink, now: float, effects: list[Effect]) -> None:
-        """Graft the next page of messages from the peer's digests, if pacing allows."""
+        """Graft the next batch of ranges listed in the peer's digests, if pacing allows."""
         requests = self._puller.next_requests(link.peer, now)
         for key, span, announced_at in requests:
             stream = self._streams.by_key.get(key)
-            due = self.graft_at(key[0], link.peer, announced_at, now)
+            due_at = self.graft_at(key[0], link.peer, announced_at, now)
             if stream is not None and span[0] < stream.seen.highest:
                 # Later messages have already arrived, so no push is coming for these.
-                due = now
-            self._missing.add(key, span, link.peer, hop=DIGEST_HOP, due=due, now=now)
+                due_at = now
+            self._missing.add(key, span, link.peer, hop=DIGEST_HOP, due=due_at, now=now)
         if requests:
             self.send_due(now, effects)
 
@@ -256,12 +255,12 @@ class Grafter:
             from_digest = [
                 self._missing.on_busy(key, *span, link.peer, now) for span in frame.ranges
             ]
-            if any(from_digest):  # at least one range came from a digest
+            if any(from_digest):
                 self._puller.on_busy(link.peer, now)
         else:
             for span in frame.ranges:
-                for gone in self._missing.on_gone(key, *span, link.peer, now):
-                    self._puller.on_gone(link.peer, key, gone, now)
+                for gone_range in self._missing.on_gone(key, *span, link.peer, now):
+                    self._puller.on_gone(link.peer, key, gone_range, now)
         if (
             frame.reason is not GraftRefusedReason.GONE
             and origin is not None
@@ -283,8 +282,8 @@ class Grafter:
     ) -> bool:
         """Return whether this graft should also ask `link` to become the parent.
 
-        Promotion is allowed once per origin per `graft_timeout`. It is never triggered by a range
-        from a digest, because those are old. Cross-zone peers are subject to
+        Promotion is allowed once per origin per `graft_timeout`. A range from a digest never
+        triggers it, because such messages are old. A cross-zone peer is not promoted before
         `_cross_zone_graft_at`.
         """
         if gap.announcers[link.peer] == DIGEST_HOP or gap.key[0] == self._local_key or link.demoted:
@@ -295,8 +294,8 @@ class Grafter:
         ):
             return False
         if origin is None:
-            pending = self._streams.pending_parents.get(gap.key[0])
-            return pending is None or now - pending[0] >= self._config.graft_timeout
+            pending_parent = self._streams.pending_parents.get(gap.key[0])
+            return pending_parent is None or now - pending_parent[0] >= self._config.graft_timeout
         if now - origin.promoted_at < self._config.graft_timeout:
             return False
         if origin.child_limit_links & link.bit:
@@ -320,14 +319,14 @@ class Grafter:
             return
         # No bundle from this origin has arrived yet, and the origin may not even exist, so remember
         # the parent only briefly.
-        pending = self._streams.pending_parents
-        while pending:
-            oldest = next(iter(pending))
-            if now - pending[oldest][0] < max(self._config.graft_timeout, DIGEST_TIMEOUT_S):
+        pending_parents = self._streams.pending_parents
+        while pending_parents:
+            oldest = next(iter(pending_parents))
+            if now - pending_parents[oldest][0] < max(self._config.graft_timeout, DIGEST_TIMEOUT_S):
                 break
-            del pending[oldest]
-        pending.pop(origin_key, None)
-        pending[origin_key] = (now, link.peer)
+            del pending_parents[oldest]
+        pending_parents.pop(origin_key, None)
+        pending_parents[origin_key] = (now, link.peer)
 
     def reparent(
         self, orphans: Collection[Origin], old_parent: TreeLink, now: float, effects: list[Effect]
@@ -339,9 +338,9 @@ class Grafter:
         bundles.
         """
         batch = GraftBatch(self._counters)
-        active = [o for o in orphans if o.epochs and now - o.active_at <= ORIGIN_IDLE_S]
-        active.sort(key=lambda origin: -origin.active_at)
-        ranked = sorted(
+        active_origins = [o for o in orphans if o.epochs and now - o.active_at <= ORIGIN_IDLE_S]
+        active_origins.sort(key=lambda origin: -origin.active_at)
+        ranked_links = sorted(
             (link for link in self._links.by_peer.values() if not link.demoted),
             key=lambda link: (
                 link.zone != old_parent.zone,
@@ -350,8 +349,8 @@ class Grafter:
                 link.latency_s,
             ),
         )
-        for origin in active[:MAX_ORPHANS]:
-            for link in ranked:
+        for origin in active_origins[:MAX_ORPHANS]:
+            for link in ranked_links:
                 if not (origin.eager_links | origin.child_limit_links) & link.bit:
                     origin.promoted_at = now
                     origin.fast_ihaves_left = max(origin.fast_ihaves_left, RECONVERGENCE_BUNDLES)

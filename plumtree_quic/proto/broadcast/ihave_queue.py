@@ -1,8 +1,8 @@
 """The queue of pending IHAVE announcements (Plumtree's lazy queue).
 
-A delivered bundle (a batch of messages) is queued with one bit for each link that needs an IHAVE.
-The bit is cleared when the IHAVE is sent or the peer is known to have the bundle, but never by a
-change to the tree. A stream is the messages from one run of one publisher.
+A delivered bundle (a batch of messages) is queued with a bitmask of the links that need an IHAVE. A
+link's bit is cleared when the IHAVE is sent or the peer is known to have the bundle, but never by a
+tree change. A stream (not a QUIC stream) is the messages of one publisher between restarts.
 """
 
 from collections.abc import Sequence
@@ -16,13 +16,13 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
-# Limit on a stream's queue entries, beyond which they are no longer split.
+# Once a stream has this many queue entries, they are no longer split.
 MAX_ENTRIES_PER_STREAM = 64
 
 
 @attrs.define(eq=False)
 class PendingIHave:
-    """A range of messages, received after `hop` hops, to announce on the links in `mask`.
+    """A range of messages with hop count `hop`, to announce on the links in the bitmask `mask`.
 
     `queued_at` is the delivery time of the first bundle, plus any deferral. `siblings` is the
     stream's list of entries, including this one.
@@ -64,7 +64,7 @@ class IHaveQueue:
         *,
         is_deferred: bool = False,
     ) -> bool:
-        """Queue a range. Return True for a new entry, or False if merged into the last one."""
+        """Queue a range. Return True for a new entry, or False if the last entry was extended."""
         if pending:
             entry = pending[-1]
             if (
@@ -81,7 +81,7 @@ class IHaveQueue:
         return True
 
     def cancel(self, pending: list[PendingIHave], bit: int, first: int, last: int) -> None:
-        """Cancel the IHAVE for a range that the peer on link `bit` already has."""
+        """Cancel the IHAVE for a range on the link with this `bit`, whose peer has the messages."""
         for entry in tuple(pending):
             if not entry.mask & bit or entry.first > last or entry.last < first:
                 continue
@@ -132,7 +132,7 @@ class IHaveQueue:
             entry.is_deferred = True
 
     def remove_link(self, bit: int) -> None:
-        """Clear the bit of a closed link, so that it can be reused."""
+        """Clear the bit of a closed link, so that another link can reuse the bit."""
         for entry in self._entries:
             entry.mask &= ~bit
 
@@ -154,23 +154,23 @@ class IHaveQueue:
         return min((entry.queued_at for entry in self._entries if entry.mask), default=None)
 
     def pop(self, links: int) -> IHavesByLink:
-        """Remove and return all announcements for the links in a bitmask."""
+        """Remove and return all announcements for the links in the bitmask `links`."""
         selected = [entry for entry in self._entries if entry.mask & links]
         # Splitting can leave entries out of order.
         selected.sort(key=attrgetter("first"))
-        common, union = links, 0
+        common_links, remaining_links = links, 0
         for entry in selected:
-            common &= entry.mask
-            union |= entry.mask
-        union &= links
+            common_links &= entry.mask
+            remaining_links |= entry.mask
+        remaining_links &= links
         # Most links need the same announcements, so build those once.
-        shared = _announcements(selected) if common else ()
+        common_announcements = _announcements(selected) if common_links else ()
         result: IHavesByLink = {}
-        while union:
-            bit = union & -union
-            union ^= bit
-            if common & bit:
-                result[bit] = shared
+        while remaining_links:
+            bit = remaining_links & -remaining_links
+            remaining_links ^= bit
+            if common_links & bit:
+                result[bit] = common_announcements
             else:
                 result[bit] = _announcements([item for item in selected if item.mask & bit])
         for entry in selected:
@@ -200,10 +200,10 @@ def _announcements(entries: Sequence[PendingIHave]) -> tuple[Announcement, ...]:
     for entry in entries:
         index = indexes.get(entry.key)
         if index is not None:
-            key, first, last, hop = ranges[index]
-            if last + 1 == entry.first and hop == entry.hop:
-                ranges[index] = (key, first, entry.last, hop)
+            key, first, last, hops = ranges[index]
+            if last + 1 == entry.first and hops == entry.hop:
+                ranges[index] = (key, first, entry.last, hops)
                 continue
         indexes[entry.key] = len(ranges)
         ranges.append((entry.key, entry.first, entry.last, entry.hop))
-    return tuple(Announcement(*key, first, last, hop) for key, first, last, hop in ranges)
+    return tuple(Announcement(*key, first, last, hops) for key, first, last, hops in ranges)

@@ -1,10 +1,10 @@
 """The join baseline: messages that predate a node's join and are not delivered as new.
 
-A node that joins without a store asks its first neighbor which messages that peer has seen, and
-marks them as seen too. The neighbor replies with an anti-entropy digest. The FloorMoved effect
-persists the baseline of each stream (one run of one publisher). Because the baseline rests on a
-single peer's word, a message is removed from it if any link later announces or pushes the message.
-An application can also request the baseline's messages as history.
+A node that joins without a store asks its first neighbor which messages that neighbor has seen, and
+marks them as seen too. The reply is an anti-entropy digest. The FloorMoved effect persists the
+baseline of each stream (the messages of one publisher between restarts, not a QUIC stream). Because
+only one peer vouches for the baseline, a message is removed from it if any link later announces or
+pushes the message. An application can also request the baseline's messages as history.
 
 If the node is restarting and its first neighbor started while it was down, that neighbor cannot
 know what the node missed. The node's former neighbors report those messages instead.
@@ -54,24 +54,24 @@ class JoinBaseline:
     _counters: Counters
     established_at: float = attrs.field(default=-inf, init=False)
     _first_sync: FirstSync = attrs.field(factory=FirstSync, init=False)
-    # Whether the application requested history, and until when subscriptions wait for it.
+    # Whether the application requested history, and the time until which subscriptions wait for it.
     _history_requested: bool = attrs.field(default=False, init=False)
     _history_deadline: float = attrs.field(default=-inf, init=False)
 
     @property
     def is_set(self) -> bool:
-        """Whether the baseline is known, so that all other messages should be fetched."""
+        """Whether the baseline is known. From then on, all messages outside it are fetched."""
         return self._first_sync.is_done
 
     @property
     def deadline(self) -> float:
-        """When `finish` is due, or inf."""
+        """When `finish` is due, or inf if it is not scheduled."""
         return self._first_sync.deadline
 
     def link_up(
         self, peer: NodeId, now: float, effects: list[Effect], *, supports_cutoff: bool
     ) -> None:
-        """Start the first sync on a link. Until its baseline is set, a node syncs on one link."""
+        """Start the first sync on a link. Until the baseline is set, only one link is synced."""
         self._sync.link_up(peer, now, supports_cutoff=supports_cutoff)
         self._puller.link_up(peer)
         if self._first_sync.is_done:
@@ -102,15 +102,14 @@ class JoinBaseline:
         """
         link = self._links.by_peer.get(peer)
         if link is not None and not has_unacked:
-            # Other nodes push to the peer too. Assume that it was up to date when it sent its last
-            # frame.
+            # Other nodes push to the peer too. Assume it was up to date as of its last frame.
             synced_until = max(synced_until, link.last_frame_at - link.rtt_s)
         if has_left:
             synced_until = min(synced_until, self.recovery.synced_until(peer))
         self.recovery.on_stopped(peer, synced_until, now)
 
     def mark_rejoined(self) -> None:
-        """Skip the baseline, because a previous run already joined. Call before any link is up."""
+        """Skip the baseline, as the node joined before a restart. Call before any link is up."""
         self._first_sync.is_done = self._sync.has_baseline = True
         self._lost.is_joining = False
 
@@ -120,11 +119,10 @@ class JoinBaseline:
         """Handle a sync request, which may come from a joining peer."""
         peer = link.peer
         if frame.is_joining and not self._first_sync.is_done:
-            # From now on this node counts as joined, even if it restarts before its baseline is
-            # set.
+            # From now on this node counts as joined, even if it restarts with no baseline.
             effects.append(BaselineSet())
-            for other in self._first_sync.on_joiner(peer, self._links.by_peer, now):
-                self._sync.start_first_sync(other, now, effects, is_joining=True)
+            for other_peer in self._first_sync.on_joiner(peer, self._links.by_peer, now):
+                self._sync.start_first_sync(other_peer, now, effects, is_joining=True)
         if frame.is_joining:
             self._sync.on_peer_restarted(peer, self.recovery.on_returned(peer, now))
         elif (synced_until := self.recovery.on_returned_elsewhere(peer, now)) is not None:
@@ -146,8 +144,8 @@ class JoinBaseline:
     def _extend_baseline(self, frame: Digest, now: float, effects: list[Effect]) -> None:
         """Add what the first neighbor had seen at link-up to the baseline.
 
-        Messages announced since link-up are new, and are left out. So are the messages that the
-        neighbor itself is missing, because it will receive them after link-up.
+        Messages announced since link-up are new, and are left out. Messages that the neighbor
+        itself is missing are left out too, because the neighbor will receive them after link-up.
         """
         joiners = self._first_sync.joiners()
         for entry in frame.entries:
@@ -168,8 +166,8 @@ class JoinBaseline:
             for span in ranges:
                 if len(stream.seen) >= MAX_GAPS:
                     break
-                for part in self._missing.untracked(stream.key, *span):
-                    for first, last in stream.seen.missing(*part):
+                for untracked_range in self._missing.untracked(stream.key, *span):
+                    for first, last in stream.seen.missing(*untracked_range):
                         stream.seen.add(first, last)
                         stream.baseline.add(first, last)
             effects.append(FloorMoved(*stream.key, tuple(stream.baseline.ranges())))
@@ -181,7 +179,7 @@ class JoinBaseline:
         """
         self.established_at = now
         self._sync.has_baseline = True
-        baseline_pages, buffered = self._first_sync.finish(from_member=from_member)
+        baseline_pages, buffered_digests = self._first_sync.finish(from_member=from_member)
         for page in baseline_pages:
             self._extend_baseline(page, now, effects)
         effects.append(BaselineSet())
@@ -190,7 +188,7 @@ class JoinBaseline:
             self._lost.schedule(now)
         if self._history_requested:
             self._fetch_history(now, effects)
-        for peer, digest in buffered:
+        for peer, digest in buffered_digests:
             link = self._links.by_peer.get(peer)
             if link is not None:
                 self._pull_unseen(link, digest, now, effects)
@@ -202,22 +200,25 @@ class JoinBaseline:
         """Pull the messages in a digest that this node has not seen."""
         if frame.seen_only:
             return
-        # Round 0 marks an unsolicited digest of the messages that this node missed while down.
+        # Sync round 0 marks an outage digest: an unsolicited list of what this node missed while
+        # down.
         if frame.round == 0 and self._sync.supports_outage_digest(link.peer):
             self._on_outage_digest(link, frame, now, effects)
             return
-        is_source = link.peer == self._first_sync.source
+        is_baseline_source = link.peer == self._first_sync.source
         for entry in frame.entries:
             key = (entry.origin, entry.epoch)
             if key == self._streams.local.key or self._streams.is_stale(key):
                 continue
             stream = self._streams.by_key.get(key)
-            if stream is not None and stream.baseline and entry.held and not is_source:
-                # No peer lags by more than MAX_AHEAD_IDS. If the baseline extends further than that
-                # past this peer's newest message, it includes messages not yet sent.
-                end = entry.held[-1][1] + MAX_AHEAD_IDS
-                if stream.baseline.highest > end:
-                    self._remove_from_baseline(stream, end + 1, stream.baseline.highest, effects)
+            if stream is not None and stream.baseline and entry.held and not is_baseline_source:
+                # No peer lags by more than MAX_AHEAD_IDS messages. If the baseline extends further
+                # past this peer's newest message, it must include messages that were never sent.
+                max_seq = entry.held[-1][1] + MAX_AHEAD_IDS
+                if stream.baseline.highest > max_seq:
+                    self._remove_from_baseline(
+                        stream, max_seq + 1, stream.baseline.highest, effects
+                    )
             self._puller.add(link.peer, entry, now)
         self._pull(link, now, effects)
 
@@ -241,8 +242,8 @@ class JoinBaseline:
     ) -> None:
         """Remove an announced range from the baseline, because only new messages are announced.
 
-        Otherwise the first neighbor could suppress future messages. Even an honest digest can
-        include messages that reached the neighbor after link-up.
+        Otherwise the first neighbor could suppress future messages by listing them in its digest.
+        Even an honest digest can include messages that reached the neighbor after link-up.
         """
         budget = MAX_ANNOUNCED_IDS - self._missing.announced_id_count(link.peer)
         start = first
