@@ -93,15 +93,15 @@ def _option(sock: socket.socket, level: int, option: int, layout: struct.Struct)
 
 @cache
 def overflow_id(kind: str) -> int:
-    """Return the "uid" or "gid" shown for IDs that are not mapped into this user namespace.
+    """Return the ID that the kernel reports for users or groups not mapped into our namespace.
 
-    Returns NO_ID if all IDs are mapped.
+    `kind` is "uid" or "gid". Returns NO_ID if all IDs are mapped.
     """
     if not _IS_LINUX:
         return NO_ID
     try:
-        counts = Path(f"/proc/self/{kind}_map").read_text().split()[2::3]
-        if sum(map(int, counts)) == NO_ID:
+        range_lengths = Path(f"/proc/self/{kind}_map").read_text().split()[2::3]
+        if sum(map(int, range_lengths)) == NO_ID:
             return NO_ID
         return int(Path(f"/proc/sys/kernel/overflow{kind}").read_text())
     except OSError:
@@ -145,7 +145,7 @@ def set_dont_fragment(sock: socket.socket) -> None:
 
 
 def enable_segmentation(sock: socket.socket) -> bool:
-    """Enable UDP_GRO, and return whether the kernel supports UDP_SEGMENT (Linux 4.18 or later)."""
+    """Enable UDP receive offload (GRO). Return whether send offload (GSO, Linux 4.18+) works."""
     if not _IS_LINUX:
         return False
     try:
@@ -169,14 +169,14 @@ def source_address_ancillary(received: Ancillary) -> tuple[Ancillary, ...]:
 
     The interface is left to the routing table, because the return route may use a different one.
     """
-    level, kind, data = received
-    if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):
+    level, cmsg_type, data = received
+    if (level, cmsg_type) == (socket.IPPROTO_IP, _IP_PKTINFO):
         address = data[8:12]  # in_pktinfo: interface, local address, destination
-    elif (level, kind) == (socket.IPPROTO_IPV6, _IPV6_PKTINFO):
+    elif (level, cmsg_type) == (socket.IPPROTO_IPV6, _IPV6_PKTINFO):
         address = data[:16]  # in6_pktinfo: address, interface
         if not address.startswith(_IPV4_MAPPED):
             is_link_local = address[0] == 0xFE and address[1] & 0xC0 == 0x80
-            return ((level, kind, data if is_link_local else address + bytes(4)),)
+            return ((level, cmsg_type, data if is_link_local else address + bytes(4)),)
         # macOS ignores IPV6_PKTINFO for packets sent as IPv4.
         address = address[12:]
     else:
@@ -201,8 +201,8 @@ def max_loopback_payload(address: tuple[str, int], header_bytes: int) -> int | N
 
 def buffer_bytes(sock: socket.socket, option: int) -> int:
     """Return the size that the kernel has granted for SO_RCVBUF or SO_SNDBUF."""
-    reported = sock.getsockopt(socket.SOL_SOCKET, option)
-    return reported // 2 if _IS_LINUX else reported  # Linux doubles it: socket(7)
+    reported_bytes = sock.getsockopt(socket.SOL_SOCKET, option)
+    return reported_bytes // 2 if _IS_LINUX else reported_bytes  # Linux reports double: socket(7)
 
 
 # --- files, clocks and processes ------------------------------------------------------------------
@@ -255,7 +255,7 @@ def memory_map() -> str:
 
 
 def process_state(pid: int) -> str:
-    """Return a process's state as shown by ps on Linux, such as "T" or "D", or "" if unknown."""
+    """Return a process's Linux-style state, such as "T" (stopped), or "" if it is unknown."""
     import subprocess
 
     try:

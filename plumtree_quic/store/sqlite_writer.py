@@ -1,8 +1,9 @@
 """The SqliteStore write path: one transaction per batch of operations, plus eviction.
 
-The file holds bundles (batches of messages), the seen sequence numbers of each stream (one run of
-one publisher), and the positions of readers (durable subscriptions); see contract.py. Messages get
-consecutive offsets in arrival order, and operations get increasing tickets.
+The database holds (see contract.py):
+- bundles: batches of messages. Each message gets the next offset, in arrival order.
+- streams: the sequence numbers seen from each origin (publisher) and epoch (its start time).
+- readers: the positions of durable subscriptions.
 
 This code runs on the writer thread. Sizes, streams and readers are cached in memory, and are
 reloaded after a failed transaction so that the cache never diverges from the file.
@@ -26,7 +27,7 @@ from plumtree_quic.store.contract import (
     StreamKey,
 )
 
-# Shared, so that `bytes_max` means the same in every store.
+# Shared with MemoryStore, so that both stores measure their size in the same way.
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
 from plumtree_quic.store.sqlite_schema import (
     BundleRow,
@@ -40,7 +41,7 @@ from plumtree_quic.store.sqlite_schema import (
     unpack_ranges,
 )
 
-# Number of oldest rows to prefetch for eviction.
+# How many of the oldest rows to fetch at a time, as candidates for eviction.
 PREFETCH_ROWS = 256
 
 
@@ -55,7 +56,7 @@ class Limits:
 
 @attrs.frozen
 class Sizes:
-    """Totals over the readable bundles."""
+    """Totals over the bundles currently in the store."""
 
     bundles: int = 0
     messages: int = 0
@@ -67,12 +68,12 @@ class BatchResult:
     """The result of a committed batch.
 
     Attributes:
-        evicted: ranges that are no longer readable.
+        evicted: the sequence number ranges that were removed, each with its stream.
         messages_evicted: the number of messages evicted by the retention limits.
         unacked_evicted: evicted messages that were unacknowledged, counted once per reader.
         corrupt: the number of corrupt bundles deleted.
-        auto_acked: (reader, offset) pairs; everything up to the offset now counts as acknowledged
-            (see ACKED_RUNS_MAX).
+        auto_acked: (reader, offset) pairs. The reader had too many acknowledged ranges
+            (ACKED_RUNS_MAX), so everything up to the offset now counts as acknowledged.
     """
 
     evicted: tuple[tuple[StreamKey, Range], ...]
@@ -86,7 +87,7 @@ class BatchResult:
 @attrs.define
 class _Stream:
     seen: Intervals = attrs.field(factory=Intervals)
-    floor: Intervals = attrs.field(factory=Intervals)
+    floor: Intervals = attrs.field(factory=Intervals)  # messages that predate our join
 
 
 @attrs.frozen
@@ -143,7 +144,7 @@ class SqliteWriter:
     """Applies operations to the database, and enforces the retention limits.
 
     Attributes:
-        head: the offset after the last message in the file.
+        head: the offset that the next message will get.
         readers: each reader's start offset and acknowledged ranges.
     """
 
@@ -152,9 +153,8 @@ class SqliteWriter:
         self._path = path
         self._limits = limits
         self._clear()
-        # Whether the in-memory state must be reloaded from the file.
         self._is_stale = True
-        # Ticket and result of a batch whose COMMIT may or may not have succeeded.
+        # The ticket (see `apply`) and result of a batch whose COMMIT has an unknown outcome.
         self._in_doubt: tuple[int, BatchResult] | None = None
 
     def _clear(self) -> None:
@@ -166,7 +166,6 @@ class SqliteWriter:
         self._origins: set[bytes] = set()
         self._stored_chains: set[bytes] = set()
         self._chain_refs: Counter[bytes] = Counter()
-        # The oldest rows, prefetched in order and refilled on demand.
         self._oldest_rows: deque[_RowHeader] = deque()
         # All rows below this offset are deleted, or will be by the current transaction.
         self._cutoff = 0
@@ -182,12 +181,12 @@ class SqliteWriter:
             sqlite3.Error: the file cannot be read or written.
         """
         self._clear()
-        damaged = self._damaged_rows()
+        damaged_offsets = self._damaged_rows()
         with transaction(self._db):
             # Always write, so that a read-only file is detected at startup.
             head, _, joined = self._read_meta()
             self._db.execute("UPDATE meta SET applied = 0, crc = ?", (checksum(head, 0, joined),))
-            self._db.executemany("DELETE FROM bundles WHERE at = ?", damaged)
+            self._db.executemany("DELETE FROM bundles WHERE at = ?", damaged_offsets)
             self._db.execute(
                 "DELETE FROM origins WHERE key NOT IN (SELECT DISTINCT origin FROM bundles)"
             )
@@ -196,8 +195,8 @@ class SqliteWriter:
             )
         self._is_stale = True
         result = self.apply([lambda writer: writer.expire(now_ms)], 0)
-        held = self._held_ranges()
-        for key, intervals in held.items():
+        stored_ranges = self._held_ranges()
+        for key, intervals in stored_ranges.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
             if not all(seen.covers(first, last) for first, last in intervals.ranges()):
                 raise damaged_error(self._path, "stored bundles are not marked as seen")
@@ -206,17 +205,17 @@ class SqliteWriter:
                 key,
                 tuple(stream.seen.ranges()),
                 tuple(stream.floor.ranges()),
-                tuple(held[key].ranges()) if key in held else (),
+                tuple(stored_ranges[key].ranges()) if key in stored_ranges else (),
             )
             for key, stream in self._streams.items()
         )
         recovered = Recovered(streams, bool(self._joined), self._read_chains())
-        return recovered, attrs.evolve(result, corrupt=len(damaged))
+        return recovered, attrs.evolve(result, corrupt=len(damaged_offsets))
 
     def unowned_readers(self) -> set[str]:
-        """Return the readers stored by an older release that no user has claimed yet."""
-        marked = {name for (name,) in self._db.execute("SELECT name FROM unowned_readers")}
-        return {name for name in self.readers if name.encode() in marked}
+        """Return the readers that an older release stored with no owner and no user has claimed."""
+        unowned_names = {name for (name,) in self._db.execute("SELECT name FROM unowned_readers")}
+        return {name for name in self.readers if name.encode() in unowned_names}
 
     def _read_meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
@@ -229,33 +228,33 @@ class SqliteWriter:
         """Return the offsets of rows that fail their checksum or have no valid origin."""
         head, _, _ = self._read_meta()
         rows = self._db.execute("SELECT key, node_id FROM origins")
-        origins = {key for key, node_id in rows if decode_origin(key, node_id) is not None}
-        damaged: list[tuple[int]] = []
+        valid_origins = {key for key, node_id in rows if decode_origin(key, node_id) is not None}
+        damaged_offsets: list[tuple[int]] = []
         next_offset = 1
         for columns in self._db.execute(f"SELECT {BundleRow.COLUMNS} FROM bundles ORDER BY at"):  # noqa: S608
             row = BundleRow.from_columns(columns)
-            if row is None or row.origin not in origins:
-                damaged.append((columns[0],))
+            if row is None or row.origin not in valid_origins:
+                damaged_offsets.append((columns[0],))
                 continue
             if row.offset < next_offset or row.offset + row.count > head:
                 raise damaged_error(self._path, "overlapping offsets")
             next_offset = row.offset + row.count
-        return damaged
+        return damaged_offsets
 
     def _held_ranges(self) -> dict[StreamKey, Intervals]:
-        held: dict[StreamKey, Intervals] = {}
+        stored_ranges: dict[StreamKey, Intervals] = {}
         rows = self._db.execute("SELECT origin, epoch, first, last FROM bundles ORDER BY at")
         for origin, epoch, first, last in rows:
-            held.setdefault((MemberKey(origin), epoch), Intervals()).add(first, last)
-        return held
+            stored_ranges.setdefault((MemberKey(origin), epoch), Intervals()).add(first, last)
+        return stored_ranges
 
     def _read_chains(self) -> dict[bytes, tuple[bytes, ...]]:
-        chains = {}
+        cert_chains = {}
         for key_id, chain, crc in self._db.execute("SELECT key_id, chain, crc FROM chains"):
-            # Skip corrupt chains; the node requests them again when needed.
+            # Skip a corrupt certificate chain; the node requests it again when needed.
             if crc == _safe_checksum(key_id, chain):
-                chains[key_id] = unpack_chain(chain)
-        return chains
+                cert_chains[key_id] = unpack_chain(chain)
+        return cert_chains
 
     def _load(self) -> None:
         """Reload the in-memory state from the file."""
@@ -278,7 +277,6 @@ class SqliteWriter:
         self._is_stale = False
 
     def _recount(self) -> None:
-        """Count the rows and bytes in the file."""
         self._bundles, self._messages, self._bytes = self._db.execute(
             "SELECT count(*), coalesce(sum(last - first + 1), 0), "
             "coalesce(sum(length(raw) + ?), 0) FROM bundles",
@@ -288,9 +286,9 @@ class SqliteWriter:
     # --- transactions ---------------------------------------------------------------------------
 
     def apply(self, operations: Sequence["Operation"], ticket: int) -> BatchResult:
-        """Apply `operations` in one transaction. `ticket` identifies the last of them.
+        """Apply `operations` in one transaction. It is safe to retry with the same arguments.
 
-        After a failure, it is safe to retry with the same arguments.
+        Operations are numbered with increasing tickets; `ticket` is that of the last operation.
 
         Raises:
             sqlite3.Error: nothing was written, unless the final COMMIT failed after taking effect.
@@ -332,7 +330,6 @@ class SqliteWriter:
         return result
 
     def _write_buffered_state(self) -> None:
-        """Write the state that is buffered until the end of the batch."""
         changes, db = self._changes, self._db
         self._insert_buffered_rows()
         if self._cutoff > changes.initial_cutoff:
@@ -386,7 +383,7 @@ class SqliteWriter:
     # --- operations (only valid inside `apply`) -------------------------------------------------
 
     def put(self, stored: StoredBundle, chain: tuple[bytes, ...], now_ms: int) -> None:
-        """Store a bundle at its offset, `stored.at`, mark it as seen, and enforce the limits."""
+        """Store a bundle at its offset (`stored.at`), mark it as seen, and enforce the limits."""
         bundle = stored.bundle
         if bundle.origin not in self._origins:
             columns = (bundle.origin, stored.origin.encode("ascii"))
@@ -447,7 +444,7 @@ class SqliteWriter:
         self._stored_chains.add(key_id)
 
     def delete_stream(self, key: StreamKey) -> None:
-        """Delete all data of a stream."""
+        """Delete a stream and its bundles."""
         if key not in self._streams:
             return
         self._insert_buffered_rows()
@@ -477,11 +474,12 @@ class SqliteWriter:
         if len(acked) > ACKED_RUNS_MAX:
             oldest = self._find_oldest()
             oldest_offset = oldest.offset if oldest is not None else self.head
-            # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
-            end = min(oldest_offset - 1, acked.highest)
-            if end >= start:
-                acked.add(start, end)
-                self._changes.auto_acked[name] = end
+            # Acknowledge only offsets below the oldest stored bundle. The rest must stay
+            # unacknowledged, so that the reader is notified if they are evicted.
+            auto_ack_through = min(oldest_offset - 1, acked.highest)
+            if auto_ack_through >= start:
+                acked.add(start, auto_ack_through)
+                self._changes.auto_acked[name] = auto_ack_through
         self._changes.readers.add(name)
 
     def delete_reader(self, name: str) -> None:
@@ -491,12 +489,12 @@ class SqliteWriter:
             self._changes.readers.add(name)
             self._changes.auto_acked.pop(name, None)
 
-    def claim_reader(self, name: str, key: str) -> None:
-        """Move an unowned reader to its new owner's `key` (names.py), which may equal `name`."""
+    def claim_reader(self, name: str, owned_name: str) -> None:
+        """Give an unowned reader to a user, under `owned_name` (names.py; it may equal `name`)."""
         position = self.readers[name]
         self.delete_reader(name)
-        self.readers[key] = position
-        self._changes.readers.add(key)
+        self.readers[owned_name] = position
+        self._changes.readers.add(owned_name)
 
     def drop_corrupt(self, offset: int) -> None:
         """Delete the corrupt bundle at `offset`."""
@@ -512,12 +510,12 @@ class SqliteWriter:
     def expire(self, now_ms: int) -> None:
         """Evict bundles in arrival order until all limits are met."""
         limits, changes = self._limits, self._changes
-        oldest_ms = now_ms - int(limits.retention_s * 1000)
+        min_signed_at_ms = now_ms - int(limits.retention_s * 1000)
         while (oldest := self._find_oldest()) is not None:
             if (
                 self._messages <= limits.max_messages
                 and self._bytes <= limits.max_bytes
-                and oldest.signed_at >= oldest_ms
+                and oldest.signed_at >= min_signed_at_ms
             ):
                 return
             self._oldest_rows.popleft()
@@ -557,12 +555,12 @@ Operation = Callable[[SqliteWriter], None]
 """An operation for `SqliteWriter.apply`."""
 
 
-def decode_origin(key: bytes, node_id: object) -> NodeId | None:
-    """Decode a stored node ID, or return None if it is corrupt or does not match `key`."""
+def decode_origin(origin_key: bytes, node_id: object) -> NodeId | None:
+    """Decode a stored node ID. Return None if it is corrupt or does not match `origin_key`."""
     if not isinstance(node_id, bytes) or not node_id.isascii():
         return None
     origin = NodeId(node_id.decode("ascii"))
-    return origin if member_key(origin) == key else None
+    return origin if member_key(origin) == origin_key else None
 
 
 def _safe_checksum(*fields: int | bytes) -> int:

@@ -138,11 +138,11 @@ class _Harness:
         return self.relay.add(name), seeds
 
     def names(self, members: Sequence[_MemberRef]) -> frozenset[str]:
-        """Return the names of these members."""
-        known, names = self.relay.addresses, frozenset(map(_name_of, members))
-        for unknown in names.difference(known):
-            choices = ", ".join(known)
-            raise ConfigError(f"{unknown!r} is not in this cluster, whose members are {choices}")
+        """Return the names of these members. Raises ConfigError if any is not in the cluster."""
+        known_names, names = self.relay.addresses, frozenset(map(_name_of, members))
+        for name in names.difference(known_names):
+            choices = ", ".join(known_names)
+            raise ConfigError(f"{name!r} is not in this cluster, whose members are {choices}")
         return names
 
     def crash(self, name: str) -> None:
@@ -226,9 +226,9 @@ class _Net(Sequence[_N], Generic[_N]):
     def crash(self, member: _MemberRef) -> None:
         """Stop a node abruptly. To the other members, this looks like kill -9.
 
-        Use `node(name)` to create a replacement. If it uses the same store file, call `wait_closed`
-        on `member` first. For a service configured with `env`, this only disconnects its network;
-        stop the service yourself.
+        Use `node(name)` to create a replacement. If the replacement uses the same store file, call
+        `wait_closed` on `member` first. A service configured with `env` is only disconnected from
+        the network, so you must stop it yourself.
         """
         (name,) = self._harness.names([member])
         self._harness.call(lambda: self._harness.crash(name))
@@ -248,8 +248,8 @@ class _Net(Sequence[_N], Generic[_N]):
     def env(self, name: str) -> dict[str, str]:
         """Return the PLUMTREE_* variables for a service that creates its own node.
 
-        The service can run in this process or another. Use `name` to apply faults to it. The
-        variables do not include the cluster's `config`. Typical use:
+        The service can run in this process or another. To inject faults into its traffic, pass
+        `name` as the member. The variables do not include the cluster's `config`. Typical use:
         ``Node.from_env(net.env("shop"), join=True)``.
         """
         return self._harness.call(lambda: self._harness.make_env(name))
@@ -264,7 +264,7 @@ class Net(_Net[Node]):
         The cluster has converged when its nodes:
 
         - agree on which members are alive, and know each other's handlers;
-        - have every message that was sent after they became ready and that some node still retains;
+        - have every message sent since they became ready, unless no node retains it anymore;
         - have no subscriber (`Node.subscriber`) with work left to do.
 
         This does not wait for history that a subscriber reads from a store, or for messages held
@@ -291,8 +291,8 @@ class cluster:  # noqa: N801 - it is used like a function
     """A context manager that runs a converged cluster of `count` nodes (at most 26).
 
     ``async with cluster(3) as net`` provides `Node`s, and ``with cluster(3) as net`` provides
-    `BlockingNode`s. The nodes listen on 127.0.0.1, need no certificates, and are shut down when the
-    block exits.
+    `BlockingNode`s. The nodes listen on 127.0.0.1, use generated certificates, and are shut down
+    when the block exits.
 
     Args:
         count: the number of nodes.

@@ -13,10 +13,10 @@ from plumtree_quic.node.node import (
 
 
 def skip_baseline(node: Node) -> None:
-    """Make a freshly started node skip asking its peers which messages predate it.
+    """Make a new node skip its baseline: asking its peers which messages predate its join.
 
-    Their answer is the node's baseline. Nodes that start together would wait half a second for it,
-    which is pointless because a new test cluster has no earlier messages.
+    Nodes that start together would wait half a second for the answer, which is pointless because a
+    new test cluster has no earlier messages.
     """
     driver = driver_of(node)
     assert driver is not None
@@ -44,18 +44,20 @@ def membership_differences(nodes: Collection[Node], crashed: Collection[str]) ->
 
 def metadata_differences(nodes: Collection[Node]) -> list[str]:
     """List the nodes that have not yet received another node's metadata and handlers."""
-    announced = {node.id: driver.signer.app_data for node in nodes if (driver := driver_of(node))}
+    app_data_by_id = {
+        node.id: driver.signer.app_data for node in nodes if (driver := driver_of(node))
+    }
     return [
         f"{node.id.name} does not know the handlers of {member.node_id.name}"
         for node in nodes
         for member in node.members()
-        if (data := announced.get(member.node_id)) is not None
-        and (member.meta, member.handlers) != (data.meta, data.handlers)
+        if (app_data := app_data_by_id.get(member.node_id)) is not None
+        and (member.meta, member.handlers) != (app_data.meta, app_data.handlers)
     ]
 
 
 def message_differences(nodes: Collection[Node]) -> list[str]:
-    """List the nodes that are still sending, storing or processing messages, or missing some."""
+    """List the nodes that are missing messages, or are still sending, storing or handling any."""
     differences, hashes = [], set()
     for node in nodes:
         driver = driver_of(node)
@@ -76,12 +78,13 @@ def message_differences(nodes: Collection[Node]) -> list[str]:
 
 
 def _is_repair_pending(nodes: Collection[Node]) -> bool:
-    """Return whether a node is missing a message that another still retains and could repair."""
-    streams = [driver.core.broadcasts.streams for node in nodes if (driver := driver_of(node))]
+    """Return whether a node is missing a message that another node could still retransmit."""
+    tables = [driver.core.broadcasts.streams for node in nodes if (driver := driver_of(node))]
     return any(
-        key not in other.by_key or not other.by_key[key].seen.covers(*seqs)
-        for holder in streams
-        for key, stream in holder.by_key.items()
-        for seqs in stream.available_ranges()
-        for other in streams
+        stream_key not in other_table.by_key
+        or not other_table.by_key[stream_key].seen.covers(*seq_range)
+        for source_table in tables
+        for stream_key, stream in source_table.by_key.items()
+        for seq_range in stream.available_ranges()
+        for other_table in tables
     )

@@ -24,7 +24,7 @@ class Job:
     Attributes:
         label: the function's name.
         blocked_on: the event loop tasks that the function is waiting for.
-        is_slow: if true, the loop waits for the function only when it has nothing else to do.
+        is_slow: if true, the loop waits for this job only when the loop is otherwise idle.
     """
 
     label: str
@@ -43,7 +43,7 @@ class _ThreadCallback:
 
 
 class ThreadState(threading.local):
-    """The job that this thread is running, and the loop that it belongs to."""
+    """The job that this thread is running, and the loop that submitted the job."""
 
     loop: asyncio.AbstractEventLoop | None = None
     job: Job | None = None
@@ -64,7 +64,7 @@ class JobTracker:
     _start_lock: threading.RLock = attrs.field(factory=threading.RLock)
 
     def track(self, job: Job, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
-        """Track a job, and call `submit` to hand it to a thread, which must call `run`."""
+        """Register `job` and call `submit`, which must make a thread call this tracker's `run`."""
         with self._start_lock:
             future = submit()
             self._jobs[job] = None
@@ -98,7 +98,7 @@ class JobTracker:
 
         If `is_idle`, the loop has nothing else to do, so wait for slow jobs too.
         """
-        order = {job: number for number, job in enumerate(self._jobs)}
+        position_by_job = {job: position for position, job in enumerate(self._jobs)}
         pending_jobs: set[Job | None] = {job for job in self.busy_jobs() if not job.is_slow}
         callbacks: list[_ThreadCallback] = []
         self.is_collecting = True
@@ -122,7 +122,7 @@ class JobTracker:
         for callback in callbacks:
             if callback.is_result:
                 self._jobs.pop(callback.job, None)  # type: ignore[arg-type]
-        callbacks.sort(key=lambda callback: order.get(callback.job, len(order)))  # type: ignore[arg-type]
+        callbacks.sort(key=lambda callback: position_by_job.get(callback.job, len(position_by_job)))  # type: ignore[arg-type]
         return [callback.handle for callback in callbacks]
 
     def _next(self, timeout_s: float) -> "_ThreadCallback | None":

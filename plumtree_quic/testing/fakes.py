@@ -26,7 +26,7 @@ from plumtree_quic.testing.sim_transport import World
 MAX_NODES = 26  # one per letter
 DELIVERY_TIMEOUT_S = 10.0
 """How long a broadcast waits for subscribers."""
-# Poll this many times without sleeping, then at POLL_INTERVAL_S.
+# A wait polls this many times without sleeping, then once every POLL_INTERVAL_S.
 IMMEDIATE_POLLS = 100
 POLL_INTERVAL_S = 0.001
 IDEAL_NETWORK = NetworkConditions(latency_s=(0.0, 0.0), jitter_s=0.0)
@@ -35,10 +35,10 @@ IDEAL_NETWORK = NetworkConditions(latency_s=(0.0, 0.0), jitter_s=0.0)
 def fake_nodes(count: int = 2) -> list[Node]:
     """Return `count` started, connected nodes for unit tests.
 
-    The nodes are named "a", "b", "c" and so on. They use no sockets, and need no certificates and
-    no `shutdown`. `broadcast` returns only after the subscribers (`Node.subscriber`) on all nodes
-    have processed the message, or raises TimedOut after 10 s. A broadcast from inside a subscriber
-    or handler does not wait.
+    The nodes are named "a", "b", "c" and so on. They use no sockets, and you do not have to provide
+    certificates or call `shutdown`. `broadcast` returns only after the subscribers
+    (`Node.subscriber`) on all nodes have processed the message, or raises TimedOut after 10 s. A
+    broadcast from inside a subscriber or handler does not wait.
 
     Raises:
         LocalProtocolError: no event loop is running in this thread.
@@ -111,11 +111,11 @@ def _running_nodes(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if loop_of(node) is not None]
 
 
-async def _wait_converged(check: Callable[[], Sequence[str]], error_prefix: str) -> None:
+async def _wait_converged(find_differences: Callable[[], Sequence[str]], error_prefix: str) -> None:
     """Wait until `check` reports no differences, or raise TimedOut."""
-    deadline, polls = time.monotonic() + DELIVERY_TIMEOUT_S, 0
-    while differences := check():
+    deadline, poll_count = time.monotonic() + DELIVERY_TIMEOUT_S, 0
+    while differences := find_differences():
         if time.monotonic() >= deadline:
             raise TimedOut(f"{error_prefix} {'; '.join(differences)}")
-        polls += 1
-        await asyncio.sleep(0 if polls < IMMEDIATE_POLLS else POLL_INTERVAL_S)
+        poll_count += 1
+        await asyncio.sleep(0 if poll_count < IMMEDIATE_POLLS else POLL_INTERVAL_S)

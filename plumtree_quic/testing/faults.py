@@ -49,7 +49,7 @@ class Fault:
 
 
 class Faults:
-    """The active faults of one network. `on_change` runs in the thread that changes them."""
+    """The active faults of one network. The thread that adds or removes one calls `on_change`."""
 
     def __init__(self) -> None:
         self._active: tuple[Fault, ...] = ()
@@ -66,8 +66,8 @@ class Faults:
     ) -> Fault:
         """Add a fault that affects `members`, or all present and future members if None.
 
-        `is_partition` isolates the members from the rest. `loss` (a fraction) and `delay_s` apply
-        to packets to and from them.
+        `is_partition` isolates those members from the rest. Packets to and from them are dropped
+        with probability `loss`, and delayed by `delay_s`.
         """
         fault = Fault(self, members, is_partition, loss, delay_s)
         self._active = (*self._active, fault)
@@ -83,9 +83,9 @@ class Faults:
         """Return the combined (loss rate, delay in seconds) of all faults on a path."""
         delivery_rate, delay_s = 1.0, 0.0
         for fault in self._active:
-            loss, extra_s = fault.path(source, target)
+            loss, extra_delay_s = fault.path(source, target)
             delivery_rate *= 1.0 - loss
-            delay_s += extra_s
+            delay_s += extra_delay_s
         return 1.0 - delivery_rate, delay_s
 
     def sample_delay(self, source: str, target: str) -> float | None:

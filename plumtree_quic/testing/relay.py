@@ -19,7 +19,7 @@ HOST = "127.0.0.1"
 DATAGRAMS_PER_WAKEUP = 64
 MAX_DATAGRAM_BYTES = 65_535
 SOCKET_BUFFER_BYTES = 1 << 20
-# Ephemeral ports start at 32,768, so a port below that stays free until its node starts.
+# Below the ephemeral range, so the OS will not give a port away before its node binds it.
 PORTS = range(20_000, 32_768)
 
 
@@ -63,7 +63,7 @@ class Relay:
         else:
             self.disconnect(name)
             proxy = previous.proxy
-        # Exclude the other nodes' ports: one that has not started, or has crashed, is not bound to
+        # Exclude the other nodes' ports. A node that has crashed or not yet started is not bound to
         # its port, so the port would appear to be free.
         port = _free_port(reserved={other.real[1] for other in self._nodes.values()})
         node = self._nodes[name] = RelayAddresses((HOST, port), proxy)
@@ -110,7 +110,7 @@ class Relay:
     def _send(self, source: str, target: str, data: bytes) -> None:
         node = self._nodes[target]
         if node.real in self._names:
-            # A full or closed port drops the packet, as on a real network.
+            # If the socket buffer is full or closed, drop the packet as a real network would.
             with contextlib.suppress(OSError):
                 self._nodes[source].proxy.sendto(data, node.real)
 

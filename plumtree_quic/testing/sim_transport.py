@@ -1,7 +1,7 @@
 """A simulated transport for test nodes, with no sockets and no encryption.
 
-The nodes and their drivers are real. Their links come from the simulator (sim/endpoint.py) and run
-on the test's event loop.
+The nodes and their drivers (the I/O layer) are real. Their links (peer connections) come from the
+simulator (sim/endpoint.py) and run on the test's event loop.
 """
 
 import asyncio
@@ -70,9 +70,9 @@ class Clock:
         """Schedule `callback` for the next `run_ready`, which the event loop will call soon."""
         if not self._ready:
             self._loop.call_soon(self.run_ready)
-        call = _Handle(callback, args)
-        self._ready.append(call)
-        return call
+        handle = _Handle(callback, args)
+        self._ready.append(handle)
+        return handle
 
     def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         """Call `action(*args)` at `when`, or soon if that is in the past."""
@@ -88,13 +88,13 @@ class Clock:
     def run_ready(self) -> None:
         """Run all ready callbacks, including any that they schedule to run immediately."""
         while self._ready:
-            call = self._ready.popleft()
-            if not call.is_canceled:
-                call.callback(*call.args)
+            handle = self._ready.popleft()
+            if not handle.is_canceled:
+                handle.callback(*handle.args)
 
 
 class _LocalhostResolver(Resolver):
-    """Resolves only "localhost". The system resolver's thread would not follow virtual time."""
+    """Resolves only "localhost": real lookups use a thread, which would ignore virtual time."""
 
     def lookup(
         self,
@@ -128,7 +128,6 @@ class _Socket:
         raise AssertionError("a simulated endpoint has no datagrams")
 
     def close(self) -> None:
-        """Free the address."""
         if self.process is not None:
             self.process.alive = False
         if self._world.sockets.get(self.address) is self:
@@ -187,11 +186,11 @@ class _Path(Network):
 
     link: SimLink | None = None
 
-    def __init__(self, world: "World", one: _Process, other: _Process) -> None:
+    def __init__(self, world: "World", process_a: _Process, process_b: _Process) -> None:
         super().__init__(world.clock, f"{world.seed} {world.next_id()}", world.conditions)
         self._world = world
-        self._processes = one, other
-        self._latency_s = self.latencies(one.id, other.id)[0]
+        self._processes = process_a, process_b
+        self._latency_s = self.latencies(process_a.id, process_b.id)[0]
         self.apply_faults()
 
     @property
@@ -200,12 +199,11 @@ class _Path(Network):
         return self.link is not None and (self.link.end.up or self.link.end.other.up)
 
     def apply_faults(self) -> None:
-        """Apply the currently active faults."""
-        one, other = self._processes
-        loss, delay_s = self._world.path(one, other)
+        process_a, process_b = self._processes
+        loss, delay_s = self._world.path(process_a, process_b)
         base_conditions = self._world.conditions
         self.conditions = attrs.evolve(base_conditions, loss=0.0 if loss >= 1.0 else loss)
-        self.partition(*(((one.id,), (other.id,)) if loss >= 1.0 else ()))
+        self.partition(*(((process_a.id,), (process_b.id,)) if loss >= 1.0 else ()))
         latency_s = self._latency_s + delay_s
         self._latencies = dict.fromkeys(self._latencies, (latency_s, latency_s))
         if self.link is not None:
@@ -216,7 +214,7 @@ class _Path(Network):
 class World:
     """A simulated network and its processes, on the running event loop.
 
-    `seed` seeds all random number generators, and `conditions` apply in the absence of faults.
+    `seed` seeds all random number generators. `conditions` describe the network without faults.
     """
 
     def __init__(self, seed: object, conditions: NetworkConditions) -> None:
@@ -228,7 +226,7 @@ class World:
         self._paths: list[_Path] = []
         self._counter = 0
         self._port = FIRST_PORT
-        # Maps each address to its node's name and its cluster's faults.
+        # For each address: the name of the node there, and the faults of that node's cluster.
         self._nodes: dict[Address, tuple[str, Faults]] = {}
         self._disconnected: set[Address] = set()
 
@@ -264,11 +262,13 @@ class World:
         for path in self._paths:
             path.apply_faults()
 
-    def path(self, one: _Process, other: _Process) -> tuple[float, float]:
+    def path(self, process_a: _Process, process_b: _Process) -> tuple[float, float]:
         """Return the (loss rate, delay in seconds) between two processes."""
-        if one.is_disconnected or other.is_disconnected:
+        if process_a.is_disconnected or process_b.is_disconnected:
             return 1.0, 0.0
-        source, target = (self._nodes.get(process.socket.address) for process in (one, other))
+        source, target = (
+            self._nodes.get(process.socket.address) for process in (process_a, process_b)
+        )
         if source is None or target is None:
             return 0.0, 0.0
         (source_name, faults), (target_name, target_faults) = source, target
@@ -289,9 +289,9 @@ class World:
             raise ConfigError(
                 "a SqliteStore writes in real time: use a MemoryStore for simulated nodes"
             )
-        key = self._authority.issue(keys.node_id)
+        sim_key = self._authority.issue(keys.node_id)
         cert_cache = SimCertificateCache(
-            self._authority, key, wall_ms, max_message_age_s(config, store)
+            self._authority, sim_key, wall_ms, max_message_age_s(config, store)
         )
         sockets: list[_Socket] = []
 
@@ -302,7 +302,7 @@ class World:
         def make_endpoint(*args: Any, local_id: NodeId, **kwargs: Any) -> SimEndpoint:
             socket = sockets[0]
             is_disconnected = socket.address in self._disconnected
-            process = _Process(self, local_id, key, socket, config.lane_window, is_disconnected)
+            process = _Process(self, local_id, sim_key, socket, config.lane_window, is_disconnected)
             socket.process = process
             address, now = socket.address, self.clock.time
             process.endpoint = SimEndpoint(process, address, now, *args, **kwargs)
@@ -316,9 +316,9 @@ class World:
             rng=Random(f"{self.seed} {keys.node_id} {self.next_id()}"),
             make_resolver=_LocalhostResolver,
         )
-        # Packets are not simulated, so name any QUIC engine to skip auto-detection.
+        # No QUIC engine is used here, but naming one skips auto-detection.
         config = attrs.evolve(config, engine="aioquic")
-        return Driver(Keys(keys.node_id, key, cert_cache), config, **settings)
+        return Driver(Keys(keys.node_id, sim_key, cert_cache), config, **settings)
 
     def _bind(self, address: Address, on_datagrams: DatagramCallback) -> _Socket:
         host, port = address
@@ -329,33 +329,32 @@ class World:
         return socket
 
     def _process_at(self, address: Address) -> _Process | None:
-        """Return the process that is listening on `address`, if any."""
         port = address[1]
         for candidate in (address, ("0.0.0.0", port), ("::", port)):  # noqa: S104
             if candidate in self.sockets:
                 return self.sockets[candidate].process
         return None
 
-    def dial(self, process: _Process, link: SimLink) -> None:
+    def dial(self, dialer: _Process, link: SimLink) -> None:
         """Attempt one handshake."""
-        other = self._process_at(link.address)
-        path = None if other is None else _Path(self, process, other)
-        if path is None or other is None or not path.is_intact:
-            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
+        listener = self._process_at(link.address)
+        path = None if listener is None else _Path(self, dialer, listener)
+        if path is None or listener is None or not path.is_intact:
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, dialer, link)
             return
-        handshake_s = path.handshake_s(process.id, other.id)
-        self.clock.after(handshake_s, self._complete_handshake, process, other, link, path)
+        handshake_s = path.handshake_s(dialer.id, listener.id)
+        self.clock.after(handshake_s, self._complete_handshake, dialer, listener, link, path)
 
     def _complete_handshake(
-        self, process: _Process, other: _Process, link: SimLink, path: _Path
+        self, dialer: _Process, listener: _Process, link: SimLink, path: _Path
     ) -> None:
         path.apply_faults()
-        if not process.alive:
+        if not dialer.alive:
             return
-        if not (path.is_intact and other.alive):
-            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
+        if not (path.is_intact and listener.alive):
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, dialer, link)
             return
-        process.endpoint.complete_handshake(link, other.endpoint, path, process.window)
+        dialer.endpoint.complete_handshake(link, listener.endpoint, path, dialer.window)
         if hasattr(link, "end"):  # otherwise the two nodes already had a link
             path.link = link
             self._paths.append(path)
@@ -375,7 +374,7 @@ class SimulatedRelay:
         self._disconnected: set[str] = set()
 
     def add(self, name: str) -> "SimulatedAddresses":
-        """Allocate an address for a node. A replacement node keeps its predecessor's."""
+        """Allocate an address for a node. A replacement node reuses the previous address."""
         node = self._nodes.get(name)
         if node is None:
             node = self._nodes[name] = SimulatedAddresses(join_address(*self._world.new_address()))

@@ -58,17 +58,17 @@ class _Selector(selectors.DefaultSelector):
     loop: "VirtualLoop"
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        loop, ready = self.loop, super().select(0)
-        is_idle = timeout != 0 and not ready
-        if loop.collect_thread_callbacks(is_idle=is_idle) or ready:
-            return ready
-        if is_idle and (busy := loop.jobs.busy_jobs()):
-            labels = ", ".join(job.label for job in busy)
+        loop, ready_events = self.loop, super().select(0)
+        is_idle = timeout != 0 and not ready_events
+        if loop.collect_thread_callbacks(is_idle=is_idle) or ready_events:
+            return ready_events
+        if is_idle and (busy_jobs := loop.jobs.busy_jobs()):
+            labels = ", ".join(job.label for job in busy_jobs)
             reason = f"{labels} has been running in a thread for {STUCK_AFTER_S:g} s of real time"
             loop.abort_test(reason)
         else:
             loop.advance(timeout)
-        return ready
+        return ready_events
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -155,7 +155,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule `callback`. If it creates a task, the calling job counts as blocked on it."""
+        """Schedule `callback`. If it creates a task, the calling job is blocked on that task."""
         if threading.get_ident() == self._thread and not self.jobs.is_collecting:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():
@@ -203,17 +203,17 @@ def run_in_virtual_time(
 ) -> _T:
     """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
-    Runs with the same seed are identical, except for the wall-clock time, the epochs in IDs, and
-    the interleaving of concurrent threads.
+    Two runs with the same seed are identical, except for the wall-clock time, the epochs (start
+    times) in node IDs, and the interleaving of concurrent threads.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
     a `BlockingNode` cannot join. A node with `instance` set still binds a real port, so it needs
-    its own `listen` address. Certificates and cluster names are not simulated.
+    its own `listen` address. The simulation ignores certificates and cluster names.
 
     `time.monotonic()`, `time.time()` and `time.sleep()` use virtual time. `datetime.now()`, names
     already imported from `time`, and your own `threading.Thread`s do not. The loop does not wait
-    for such threads, so use `asyncio.to_thread` instead. `def` subscribers and handlers run in
-    threads as usual, and their computation takes no virtual time.
+    for such threads, so use `asyncio.to_thread` instead. Synchronous subscribers and handlers run
+    in threads as usual, and their computation takes no virtual time.
 
     Args:
         main: the test coroutine.
@@ -275,31 +275,31 @@ def _patch_time(loop: VirtualLoop) -> Iterator[None]:
     """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
     # A whole number of seconds, so that rounding is the same in every run.
     wall_offset_s = int(time.time()) - loop.now
-    sleep = time.sleep
+    real_sleep = time.sleep
 
-    def clock(real: Callable[[], _T], virtual: Callable[[], _T]) -> Callable[[], _T]:
+    def patched_clock(real: Callable[[], _T], virtual: Callable[[], _T]) -> Callable[[], _T]:
         return lambda: real() if thread_state.loop is None else virtual()
 
     def sleep_virtually(seconds: float) -> None:
         if thread_state.loop is None:
-            sleep(seconds)
+            real_sleep(seconds)
         elif thread_state.job is None:
-            sleep(min(seconds, 0))  # raises for an invalid duration
+            real_sleep(min(seconds, 0))  # raises for an invalid duration
             loop.now += seconds
         else:
             asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), loop).result()
 
-    clocks: dict[str, Any] = {
-        "monotonic": clock(time.monotonic, loop.time),
-        "monotonic_ns": clock(time.monotonic_ns, lambda: int(loop.now * 1e9)),
-        "perf_counter": clock(time.perf_counter, loop.time),
-        "time": clock(time.time, lambda: loop.now + wall_offset_s),
-        "time_ns": clock(time.time_ns, lambda: int((loop.now + wall_offset_s) * 1e9)),
+    replacements: dict[str, Any] = {
+        "monotonic": patched_clock(time.monotonic, loop.time),
+        "monotonic_ns": patched_clock(time.monotonic_ns, lambda: int(loop.now * 1e9)),
+        "perf_counter": patched_clock(time.perf_counter, loop.time),
+        "time": patched_clock(time.time, lambda: loop.now + wall_offset_s),
+        "time_ns": patched_clock(time.time_ns, lambda: int((loop.now + wall_offset_s) * 1e9)),
         "sleep": sleep_virtually,
     }
-    originals = {name: getattr(time, name) for name in clocks}
+    originals = {name: getattr(time, name) for name in replacements}
     thread_state.loop = loop
-    vars(time).update(clocks)
+    vars(time).update(replacements)
     try:
         yield
     finally:

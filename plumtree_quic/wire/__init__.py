@@ -1,9 +1,9 @@
 """The wire codec: encodes and strictly validates the frames defined in `messages`.
 
-A frame body is a type byte followed by that type's fields. Infrequent frames are msgpack arrays,
-while bundles and announcements have custom layouts. Decoders check the type, range and count of
-every field and raise `WireError` on a violation. Fields appended by a newer minor version are
-ignored, but signed objects keep them in `raw` so that relays forward them.
+A frame body is a type byte followed by that type's fields. Infrequent frames are msgpack arrays;
+frequent ones have custom layouts. Decoders check the type, range and count of every field and raise
+`WireError` on a violation. Fields appended by a newer minor version are ignored, but a signed
+object keeps its original bytes in `raw`, so relays still forward those fields.
 
 Message batches (bundles), member records and state updates are signed. Lengths are big-endian::
 

@@ -1,6 +1,6 @@
 """Encodes and decodes bundles: batches of messages from one origin (publisher), signed once.
 
-A message too large for one bundle is split across several, called chunks.
+A message too large for one bundle is split across several bundles, called chunks.
 """
 
 from collections.abc import Sequence
@@ -61,9 +61,9 @@ _MAX_INTERNED = 512
 
 
 @lru_cache(maxsize=4_096)
-def _payload_prefix(index: int, size: int) -> bytes:
+def _payload_prefix(topic_index: int, size: int) -> bytes:
     """Return the prefix of a payload in the body. Cached, since sizes often repeat."""
-    return varint(index) + varint(size)
+    return varint(topic_index) + varint(size)
 
 
 def build_bundle(
@@ -86,16 +86,16 @@ def build_bundle(
 ) -> Bundle:
     """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
-    The caller validates sizes and topics, and passes 1 to MAX_BUNDLE_MESSAGES messages. The body is
-    compressed before signing if `zstd_level` is set, it has at least `min_zstd_bytes` bytes, and
-    compression makes it smaller.
+    The caller validates sizes and topics, and passes 1 to MAX_BUNDLE_MESSAGES messages. If
+    `zstd_level` is set, a body of at least `min_zstd_bytes` bytes is compressed before signing,
+    unless that would not make it smaller.
 
     Args:
-        previous: the origin's previous epoch and its last sequence number.
+        previous: the origin's previous epoch (start time), and the last sequence number in it.
         chunk: (index, count, total bytes) if the only payload is a chunk of a large message.
         traces: (index in `messages`, packed trace context) for each traced message.
         instance: the origin's instance name.
-        headers: the packed message headers.
+        headers: the application's message headers, as opposed to the bundle's own header.
     """
     topics: dict[str, int] = {}
     parts: list[bytes] = []
@@ -138,13 +138,12 @@ def build_bundle(
 
 
 def _compress(body: bytes, level: int) -> tuple[bytes, Compression]:
-    """Compress the body, or return it unchanged if that would not make it smaller."""
     compressor = _compressors.get(level)
     if compressor is None:
         compressor = _compressors[level] = zstandard.ZstdCompressor(level=level)
-    packed = compressor.compress(body)
-    if len(packed) < len(body):
-        return packed, Compression.ZSTD
+    compressed = compressor.compress(body)
+    if len(compressed) < len(body):
+        return compressed, Compression.ZSTD
     return body, Compression.NONE
 
 
@@ -161,9 +160,9 @@ def parse_bundle(raw: bytes) -> Bundle:
     if len(signature) > MAX_SIGNATURE_BYTES:
         raise WireError("bundle signature is too long")
     fields = unpack_array(header, 13)
-    first = read_integer(fields[2], 1, MAX_SEQ)
-    count = read_integer(fields[3], 1, MAX_BUNDLE_MESSAGES)
-    if first + count - 1 > MAX_SEQ:
+    first_seq = read_integer(fields[2], 1, MAX_SEQ)
+    message_count = read_integer(fields[3], 1, MAX_BUNDLE_MESSAGES)
+    if first_seq + message_count - 1 > MAX_SEQ:
         raise WireError("sequence number overflow")
     topics = tuple(read_text(item, MAX_TOPIC_BYTES) for item in read_array(fields[4], MAX_TOPICS))
     if not topics or len(set(topics)) != len(topics):
@@ -172,29 +171,29 @@ def parse_bundle(raw: bytes) -> Bundle:
     chunk_count = read_integer(fields[6], 1, MAX_CHUNKS)
     if chunk_index >= chunk_count:
         raise WireError("chunk index out of range")
-    chunk_bytes = read_integer(fields[7], 0, MAX_MESSAGE_BYTES)
+    message_bytes = read_integer(fields[7], 0, MAX_MESSAGE_BYTES)
     body_bytes = read_integer(fields[9], 1, MAX_BUNDLE_BYTES)
     if chunk_count > 1:
-        if count != 1 or len(topics) != 1:
+        if message_count != 1 or len(topics) != 1:
             raise WireError("chunk has more than one message or topic")
-        if first <= chunk_index or first - chunk_index + chunk_count - 1 > MAX_SEQ:
+        if first_seq <= chunk_index or first_seq - chunk_index + chunk_count - 1 > MAX_SEQ:
             raise WireError("chunk sequence numbers are out of range")
-        if body_bytes != _chunk_body_bytes(chunk_index, chunk_count, chunk_bytes):
+        if body_bytes != _chunk_body_bytes(chunk_index, chunk_count, message_bytes):
             raise WireError("chunk has the wrong size")
-    elif chunk_bytes:
+    elif message_bytes:
         raise WireError("chunk size set on an unchunked bundle")
     compression = Compression(read_integer(fields[8], 0, max(Compression)))
     if len(_interned) >= _MAX_INTERNED:
         _interned.clear()
-    common = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
-    origin, epoch, topics, key_id = _interned.setdefault(common, common)
+    common_fields = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
+    origin, epoch, topics, key_id = _interned.setdefault(common_fields, common_fields)
     if compression is Compression.NONE and len(raw) - signature_end != body_bytes:
         raise WireError("bundle body does not match its declared size")
     return Bundle(
         origin=origin,
         epoch=epoch,
-        first=first,
-        count=count,
+        first=first_seq,
+        count=message_count,
         topics=topics,
         compression=compression,
         uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
@@ -203,9 +202,9 @@ def parse_bundle(raw: bytes) -> Bundle:
         signed_at=read_integer(fields[12], 0, MAX_MILLISECONDS),
         raw=raw,
         extras=_make_extras(
-            (chunk_index, chunk_count, chunk_bytes),
+            (chunk_index, chunk_count, message_bytes),
             _read_previous(fields[1], fields[13:15]) if len(fields) >= 15 else None,
-            *(_read_extension(fields, count) if len(fields) > 13 else (b"", "", False)),
+            *(_read_extension(fields, message_count) if len(fields) > 13 else (b"", "", False)),
         ),
     )
 
@@ -226,19 +225,19 @@ def _make_extras(
 def _find_extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the header's extension array: trace contexts, instance name, message headers.
 
-    The array follows the two previous-epoch fields if they are present, otherwise the fixed fields.
+    It follows the two previous-epoch fields, or takes their place if they are absent.
     """
     extension = fields[15] if len(fields) > 15 else fields[13]
     return extension if type(extension) is tuple else ()
 
 
-def _read_extension(fields: tuple[Any, ...], count: int) -> tuple[bytes, str, bool]:
+def _read_extension(fields: tuple[Any, ...], message_count: int) -> tuple[bytes, str, bool]:
     """Return the trace contexts, the instance name, and whether there are message headers."""
     extension = _find_extension(fields)
     if not extension:
         return b"", "", False
     return (
-        read_traces(extension[0], count),
+        read_traces(extension[0], message_count),
         read_instance(extension[1]) if len(extension) > 1 else "",
         len(extension) > 2 and type(extension[2]) is bytes and len(extension[2]) > 0,
     )
@@ -248,13 +247,13 @@ def headers_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the packed headers of a bundle's messages, by sequence number."""
     if not bundle.has_headers:
         return {}
-    runs = _find_extension(unpack_array(bundle.signed_parts[0], 13))[2]
-    return {bundle.first + index: packed for index, packed in read_runs(runs, bundle.count).items()}
+    ranges = _find_extension(unpack_array(bundle.signed_parts[0], 13))[2]
+    return {bundle.first + i: packed for i, packed in read_runs(ranges, bundle.count).items()}
 
 
-def _chunk_body_bytes(index: int, count: int, total: int) -> int:
+def _chunk_body_bytes(index: int, count: int, total_bytes: int) -> int:
     """Return the expected body size of this chunk, or 0 if no such chunk can exist."""
-    span = chunk_span(index, count, total)
+    span = chunk_span(index, count, total_bytes)
     if span is None:
         return 0
     size = span[1] - span[0]
@@ -262,10 +261,10 @@ def _chunk_body_bytes(index: int, count: int, total: int) -> int:
 
 
 def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
-    """Return the origin's previous epoch and its last sequence number.
+    """Return the origin's previous epoch, and the last sequence number in that epoch.
 
-    Both fields are nil if there is no previous epoch and they only serve as padding before fields
-    added by a newer minor version.
+    If there is no previous epoch, a newer minor version may send both fields as nil, so that it can
+    append fields after them.
     """
     if fields[0] is None and fields[1] is None:
         return None
@@ -287,20 +286,20 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     offset = 0
     try:
         for _ in range(bundle.count):
-            index, size = body[offset], body[offset + 1]
-            if index < MIN_VARINT_2_BYTE and size < 2 * MIN_VARINT_2_BYTE:
+            topic_index, size = body[offset], body[offset + 1]
+            if topic_index < MIN_VARINT_2_BYTE and size < 2 * MIN_VARINT_2_BYTE:
                 # Fast path: decode short varints inline.
                 offset += 2
                 if size >= MIN_VARINT_2_BYTE:
                     size = (size - MIN_VARINT_2_BYTE) << 8 | body[offset]
                     offset += 1
             else:
-                index, offset = pull_varint(body, offset)
+                topic_index, offset = pull_varint(body, offset)
                 size, offset = pull_varint(body, offset)
                 if size > MAX_PAYLOAD_BYTES:
                     raise WireError("a message in the bundle is too large")
             end = offset + size
-            messages.append((topics[index], body[offset:end]))
+            messages.append((topics[topic_index], body[offset:end]))
             offset = end
     except IndexError:
         raise WireError("a message in the bundle is truncated or has an invalid topic index")
@@ -324,14 +323,14 @@ def open_chunk(bundle: Bundle) -> bytes | memoryview:
     return body[-size:]
 
 
-def _decompress(packed: bytes, size: int) -> bytes:
-    # Check the frame header first: python-zstandard allocates the declared size and ignores
+def _decompress(compressed: bytes, size: int) -> bytes:
+    # Check the zstd header first: python-zstandard allocates the declared size and ignores
     # max_output_size.
     try:
-        declared = zstandard.get_frame_parameters(packed)
-        if declared.content_size != size or declared.window_size > MAX_ZSTD_WINDOW_BYTES:
+        frame_params = zstandard.get_frame_parameters(compressed)
+        if frame_params.content_size != size or frame_params.window_size > MAX_ZSTD_WINDOW_BYTES:
             raise WireError("zstd frame has a wrong content size or too large a window")
-        body = _decompressor.decompress(packed, max_output_size=size, allow_extra_data=False)
+        body = _decompressor.decompress(compressed, max_output_size=size, allow_extra_data=False)
     except zstandard.ZstdError:
         raise WireError("a bundle's body does not decompress to its declared size")
     if len(body) != size:

@@ -21,11 +21,9 @@ from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
 from plumtree_quic.wire.values import MAX_MESSAGE_BYTES, MAX_PAYLOAD_BYTES, pull_varint, varint
 
 MAX_HANDLER_NAME_BYTES = 63
-"""The maximum length of a handler name."""
 MAX_HANDLER_LIST_BYTES = 512
 """The maximum length of all of a member's handler names, joined by spaces."""
 MAX_CALL_SECONDS = 3_600
-"""The maximum timeout of a call."""
 PIECE_BYTES = 32_768
 """The size of each piece of a large call or reply. The last piece may be shorter."""
 
@@ -118,7 +116,7 @@ def pack_refusal(reason: RejectReason) -> bytes:
 def read_refusal(payload: bytes) -> RejectReason:
     """Read the payload of a REFUSAL. Never raises.
 
-    An unknown reason from a newer version maps to LEAVING: either way, the handler did not run.
+    An unknown reason from a newer version maps to LEAVING, which also means the handler never ran.
     """
     try:
         return RejectReason(payload[0])

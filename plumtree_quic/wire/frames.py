@@ -83,10 +83,10 @@ MAX_RECORDS_FRAME_BYTES = 61_440
 MAX_FAILURE_BYTES = 1_024
 MAX_CERTIFICATES_PER_REQUEST = 64
 MAX_CERTIFICATES_FRAME_BYTES = 30_720
-MAX_HOP = 255
+MAX_HOP = 255  # a hop count is one byte
 
-# Limits on a coverage query, which asks which members have a message, and on its reply.
-MAX_COVERAGE_ROUND = (1 << 32) - 1
+# Limits on coverage queries ("which members have received these messages?") and their replies.
+MAX_COVERAGE_ROUND = (1 << 32) - 1  # a round is a counter of repeated queries
 MAX_COVERAGE_MS = 60_000
 MAX_COVERAGE_KEYS = 4_096
 
@@ -111,8 +111,8 @@ def pack_failure(kind: str, text: str) -> bytes:
 
 def read_failure(payload: bytes) -> tuple[str, str]:
     """Return the class name and message of a peer's error, escaped for display. Never raises."""
-    kind, _, text = payload[:MAX_FAILURE_BYTES].decode("utf-8", "replace").partition("\n")
-    return _escaped(kind), _escaped(text)
+    class_name, _, text = payload[:MAX_FAILURE_BYTES].decode("utf-8", "replace").partition("\n")
+    return _escaped(class_name), _escaped(text)
 
 
 def _escaped(text: str) -> str:
@@ -122,15 +122,15 @@ def _escaped(text: str) -> str:
 def encode(frame: Frame) -> bytes:
     """Return the body of a frame, without its length prefix.
 
-    IHave and Digest refer to origins by a per-link index, so they require a `LinkEncoder`.
+    IHave and Digest refer to origins (publishers) by a per-link index, so they need `LinkEncoder`.
     """
     match frame:
-        case Gossip(hop, bundle):
-            return bytes((GOSSIP_TYPE, min(hop, MAX_HOP))) + bundle.raw
-        case Chunk(hop, bundle):
-            return bytes((CHUNK_TYPE, min(hop, MAX_HOP))) + bundle.raw
-        case Repair(hop, bundle):
-            return bytes((REPAIR_TYPE, min(hop, MAX_HOP))) + bundle.raw
+        case Gossip(hop_count, bundle):
+            return bytes((GOSSIP_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
+        case Chunk(hop_count, bundle):
+            return bytes((CHUNK_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
+        case Repair(hop_count, bundle):
+            return bytes((REPAIR_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
         case Credit(consumed):
             items = b"".join(bytes((lane,)) + varint(count) for lane, count in consumed)
             return bytes((_CREDIT,)) + items
@@ -151,12 +151,12 @@ def encode(frame: Frame) -> bytes:
             return bytes((_BUCKET_HASHES,)) + hashes
         case DigestHashes(hashes, round_, wants_reply, is_joining, oldest_ms):
             flags = wants_reply | is_joining << 1 | round_ << 3
-            oldest = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
-            return bytes((_DIGEST_HASHES, flags)) + hashes + oldest
+            packed_oldest_ms = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
+            return bytes((_DIGEST_HASHES, flags)) + hashes + packed_oldest_ms
         case CoverageQuery(origin, epoch, seq, round_, all_links, timeout_s, last, start_seq):
             timeout_ms = min(max(round(1000 * timeout_s), 1), MAX_COVERAGE_MS)
             fields = (origin, epoch, seq, round_, all_links, timeout_ms, last - seq)
-            # Version 1.1 ignores the extra field.
+            # Version 1.1 ignores the trailing `start_seq` field.
             return bytes((_COVERAGE_QUERY,)) + pack((*fields, start_seq) if start_seq else fields)
         case CoverageReply(origin, epoch, seq, round_, keys, last):
             return bytes((_COVERAGE_REPLY,)) + pack((origin, epoch, seq, round_, keys, last))
@@ -168,8 +168,8 @@ def encode(frame: Frame) -> bytes:
         case RecordsRequest(keys):
             return bytes((_RECORDS_REQUEST,)) + b"".join(keys)
         case Records(records, updates, addresses):
-            raws = tuple(record.raw for record in records)
-            return bytes((_RECORDS,)) + pack((raws, tuple(u.raw for u in updates), addresses))
+            blobs = tuple(record.raw for record in records)
+            return bytes((_RECORDS,)) + pack((blobs, tuple(u.raw for u in updates), addresses))
         case Direct(kind, seq, payload):
             return bytes((_DIRECT, kind)) + varint(seq) + payload
         case Piece(is_reply, seq, index, payload):
@@ -188,7 +188,7 @@ def encode(frame: Frame) -> bytes:
             hello = [frame.major, frame.minor, frame.features, frame.cluster, frame.record.raw]
             hello += (frame.max_datagram_bytes, frame.link_id, frame.wanted, frame.replaces)
             hello.append(frame.receiver_record.raw if frame.receiver_record else b"")
-            # `minors` was added in version 1.1, and is omitted if there is only one major version.
+            # `minors` (added in version 1.1) is omitted if only one major version is supported.
             return bytes((_HELLO,)) + pack([*hello, frame.minors] if frame.minors else hello)
         case _:
             raise AssertionError(f"{type(frame).__name__} needs a LinkEncoder")
@@ -363,10 +363,10 @@ def _decode_behind(body: bytes) -> Behind:
 
 def _read_key_prefixes(value: object, min_count: int) -> bytes:
     """Read at least `min_count` concatenated 8-byte member key prefixes."""
-    keys = read_bytes(value, 8 * min_count, 8 * MAX_COVERAGE_KEYS)
-    if len(keys) % 8:
+    prefixes = read_bytes(value, 8 * min_count, 8 * MAX_COVERAGE_KEYS)
+    if len(prefixes) % 8:
         raise WireError("truncated member key prefix")
-    return keys
+    return prefixes
 
 
 def _decode_member_entries(body: bytes) -> MemberEntries:

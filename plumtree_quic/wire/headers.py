@@ -1,7 +1,7 @@
 """Encodes and decodes message headers: short application-defined string pairs.
 
 Each header is packed as a UTF-8 ``name:value`` line. Messages are sent in batches (bundles). Within
-a bundle, consecutive messages with identical headers form a "run" and share one copy.
+a bundle, a range of consecutive messages with identical headers shares one copy of them.
 """
 
 import re
@@ -17,7 +17,7 @@ MAX_HEADERS_BYTES = 1_024
 HeaderRun = tuple[int, int, bytes]
 """(first index, last index, packed headers) of consecutive messages with identical headers."""
 
-# The prefix of a run: first index, last index, and the length of the headers that follow.
+# The prefix of a range: first index, last index, and the length of the headers that follow.
 _RUN_PREFIX = struct.Struct(">HHH")
 RUN_PREFIX_BYTES = _RUN_PREFIX.size
 
@@ -69,8 +69,8 @@ def _pack_header(name: object, value: object) -> bytes:
 def read_headers(packed: bytes) -> dict[str, str]:
     """Unpack the output of `pack_headers`. Never raises.
 
-    Malformed headers yield {}: the payload is still useful, and the relay that forwarded the
-    message may be too old to validate headers.
+    Malformed headers yield {} rather than an error: the payload is still useful, and the relay is
+    not necessarily at fault, because older versions do not validate headers.
     """
     headers: dict[str, str] = {}
     if len(packed) > MAX_HEADERS_BYTES or packed[-1:] != b"\n":
@@ -86,24 +86,21 @@ def read_headers(packed: bytes) -> dict[str, str]:
     return headers
 
 
-def pack_runs(runs: Sequence[HeaderRun]) -> bytes:
-    """Pack the header runs of a bundle, which must be in index order."""
+def pack_runs(ranges: Sequence[HeaderRun]) -> bytes:
+    """Pack the header ranges of a bundle, which must be in index order."""
     return b"".join(
-        _RUN_PREFIX.pack(first, last, len(packed)) + packed for first, last, packed in runs
+        _RUN_PREFIX.pack(first, last, len(packed)) + packed for first, last, packed in ranges
     )
 
 
-def read_runs(data: bytes, count: int) -> dict[int, bytes]:
-    """Return the packed headers of a bundle's `count` messages, by index. Never raises.
-
-    Parsing stops at the first malformed run.
-    """
+def read_runs(data: bytes, message_count: int) -> dict[int, bytes]:
+    """Return a bundle's packed headers by message index, up to the first malformed range."""
     headers: dict[int, bytes] = {}
     offset, next_index = 0, 0
     while offset + RUN_PREFIX_BYTES <= len(data):
         first, last, size = _RUN_PREFIX.unpack_from(data, offset)
         offset += RUN_PREFIX_BYTES
-        if not next_index <= first <= last < count or offset + size > len(data):
+        if not next_index <= first <= last < message_count or offset + size > len(data):
             break
         headers.update(dict.fromkeys(range(first, last + 1), data[offset : offset + size]))
         offset += size

@@ -1,9 +1,12 @@
 """The stateful per-link codec, which replaces repeated origin keys with small indexes.
 
-An origin is a publishing node, identified by its key and epoch (start time). IHave and Digest
-encode an origin as a varint. The value 0 is followed by a key and epoch, and assigns them the next
-index; 1 clears the index table; and n + 2 refers to index n. The two frame types use different
-lanes (QUIC streams), which are not ordered relative to each other, so each type has its own table.
+An origin is a publishing node, identified by its member key and epoch (start time). IHave and
+Digest frames use different lanes (QUIC streams), which are not ordered relative to each other, so
+each has its own index table. Both encode an origin as a varint:
+
+- 0: a member key and epoch follow, and are assigned the next index.
+- 1: clear the table. Another varint follows.
+- n + 2: the origin at index n.
 """
 
 from plumtree_quic.errors import WireError
@@ -61,12 +64,12 @@ class LinkEncoder:
                     out += varint(entry.last - entry.first)
                     out.append(min(entry.hop, MAX_HOP))
                 return (bytes(out),)
-            case Gossip(hop, bundle):
-                return (bytes((GOSSIP_TYPE, min(hop, MAX_HOP))), bundle.raw)
-            case Chunk(hop, bundle):
-                return (bytes((CHUNK_TYPE, min(hop, MAX_HOP))), bundle.raw)
-            case Repair(hop, bundle):
-                return (bytes((REPAIR_TYPE, min(hop, MAX_HOP))), bundle.raw)
+            case Gossip(hop_count, bundle):
+                return (bytes((GOSSIP_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
+            case Chunk(hop_count, bundle):
+                return (bytes((CHUNK_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
+            case Repair(hop_count, bundle):
+                return (bytes((REPAIR_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
             case Digest(entries):
                 flags = frame.is_last | frame.seen_only << 2
                 out = bytearray((DIGEST_TYPE, flags | frame.round << 3))
@@ -142,12 +145,12 @@ class LinkDecoder:
         offset = 2
         while offset < len(body):
             origin, epoch, offset = _pull_origin(body, offset, self._digest_origins)
-            count, offset = pull_varint(body, offset)
-            if count > MAX_ITEMS or len(entries) >= MAX_ITEMS:
+            range_count, offset = pull_varint(body, offset)
+            if range_count > MAX_ITEMS or len(entries) >= MAX_ITEMS:
                 raise WireError("too many entries or ranges in a digest")
             ranges: list[Range] = []
             last = 0
-            for _ in range(count):
+            for _ in range(range_count):
                 gap, offset = pull_varint(body, offset)
                 span, offset = pull_varint(body, offset)
                 first = last + gap

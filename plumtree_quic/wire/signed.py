@@ -33,10 +33,10 @@ from plumtree_quic.wire.values import (
     unpack_array,
 )
 
-# Two records must fit in a Hello: the sender's own, and its copy of the receiver's.
+# Two records must fit in a Hello (handshake) frame: the sender's and the receiver's.
 MAX_RECORD_BYTES = 8_000
-# Version 1.1 accepts only 640 bytes. The rest is room for the signer's instance name; updates that
-# have one are never sent to version 1.1 nodes.
+# Version 1.1 accepts only 640 bytes. The extra bytes hold the signer's instance name, and an update
+# with an instance name is never sent to a version 1.1 node.
 MAX_UPDATE_BYTES = 640 + 1 + MAX_INSTANCE_BYTES
 MAX_META_BYTES = 512
 POLICY_DIGEST_BYTES = 8
@@ -82,7 +82,7 @@ def no_signature(_header: bytes, _body: bytes) -> bytes:
 
 
 def read_instance(value: object) -> str:
-    """Read a signer's instance name, which may be empty."""
+    """Read a signer's instance name (it distinguishes nodes that share a certificate), or ""."""
     name = read_text(value, MAX_INSTANCE_BYTES)
     if name:
         try:
@@ -95,14 +95,14 @@ def read_instance(value: object) -> str:
 def _unpack_signed(
     blob: object, max_bytes: int, min_fields: int
 ) -> tuple[tuple[Any, ...], bytes, tuple[int, int]]:
-    """Return the fields, the signature, and the span of the signed part within `blob`."""
+    """Return the fields, the signature, and the (start, end) offsets of the signed content."""
     raw = read_bytes(blob, 1, max_bytes)
     fields = unpack_array(raw, 2)
-    signed = read_bytes(fields[0], 1, max_bytes)
-    # If these bytes occur twice in `raw`, either span is valid.
-    start = raw.index(signed)
-    span = (start, start + len(signed))
-    return unpack_array(signed, min_fields), read_bytes(fields[1], 0, MAX_SIGNATURE_BYTES), span
+    content = read_bytes(fields[0], 1, max_bytes)
+    # The content may occur twice in `raw`; either occurrence will do.
+    start = raw.index(content)
+    span = (start, start + len(content))
+    return unpack_array(content, min_fields), read_bytes(fields[1], 0, MAX_SIGNATURE_BYTES), span
 
 
 def read_chain(value: object, min_count: int) -> tuple[bytes, ...]:
@@ -136,8 +136,8 @@ def build_record(
 ) -> Record:
     """Build and sign this node's record.
 
-    `minor` is the node's highest minor version. Passing 0 omits the field, as version 1.1 does.
-    `handlers` and `policy_digest` require a nonzero `minor`.
+    `minor` is the highest minor wire version that the node supports. 0 omits the field, as version
+    1.1 does. `handlers` and `policy_digest` require a nonzero `minor`.
 
     Raises:
         ConfigError: other nodes would reject the record.
@@ -150,15 +150,15 @@ def build_record(
         fields.append(" ".join(handlers))
     if policy_digest:
         fields.append(policy_digest)
-    signed = pack(fields)
-    for number, der in enumerate(chain):
+    content = pack(fields)
+    for position, der in enumerate(chain):
         if len(der) > MAX_CERTIFICATE_BYTES:
-            label = f"intermediate {number}" if number else "the certificate"
+            label = f"intermediate {position}" if position else "the certificate"
             raise ConfigError(
                 f"{label} is {len(der)} bytes long, the limit is {MAX_CERTIFICATE_BYTES}: "
                 "use a smaller key (P-256), or fewer names and extensions"
             )
-    raw = pack((signed, sign(signed, b"")))
+    raw = pack((content, sign(content, b"")))
     if len(raw) > MAX_RECORD_BYTES:
         raise ConfigError(
             f"this node's record is {len(raw)} bytes long, the limit is {MAX_RECORD_BYTES}; its "
@@ -177,19 +177,19 @@ def build_record(
 def parse_record(raw: bytes) -> Record:
     """Decode and validate a record, except for its signature. Raises WireError."""
     fields, signature, span = _unpack_signed(raw, MAX_RECORD_BYTES, 11)
-    text = read_text(fields[0], MAX_NODE_ID_BYTES)
+    node_id_text = read_text(fields[0], MAX_NODE_ID_BYTES)
     try:
-        node_id = NodeId.parse(text)
+        node_id = NodeId.parse(node_id_text)
     except ConfigError:
         raise WireError("malformed node ID in record")
     addresses = tuple(
         read_text(item, MAX_ADDRESS_BYTES) for item in read_array(fields[3], MAX_ADDRESSES)
     )
     handlers = read_text(fields[12], MAX_HANDLER_LIST_BYTES) if len(fields) > 12 else ""
-    digest = fields[13] if len(fields) > 13 else b""
-    if type(digest) is not bytes or len(digest) != POLICY_DIGEST_BYTES:
-        # Older nodes relay any value in this field, so a malformed one must not close the link.
-        digest = b""
+    policy_digest = fields[13] if len(fields) > 13 else b""
+    if type(policy_digest) is not bytes or len(policy_digest) != POLICY_DIGEST_BYTES:
+        # Older nodes relay this field unchecked. Raising would close the link to such a relay.
+        policy_digest = b""
     return Record(
         node_id=node_id,
         epoch=read_epoch(fields[1]),
@@ -207,7 +207,7 @@ def parse_record(raw: bytes) -> Record:
         signed_span=span,
         minor=read_integer(fields[11], 0, 255) if len(fields) > 11 else 1,
         handlers=tuple(handlers.split()),
-        policy_digest=digest,
+        policy_digest=policy_digest,
     )
 
 
@@ -226,8 +226,8 @@ def build_update(
 ) -> StateUpdate:
     """Build and sign a state update. `instance` is the signer's instance name."""
     fields = (target, epoch, incarnation, int(state), signer, int(algorithm), key_id, signed_at)
-    signed = pack((*fields, instance) if instance else fields)
-    return _parse_update(pack((signed, sign(signed, b""))))
+    content = pack((*fields, instance) if instance else fields)
+    return _parse_update(pack((content, sign(content, b""))))
 
 
 def _parse_update(raw: object) -> StateUpdate:

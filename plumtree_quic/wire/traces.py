@@ -17,14 +17,14 @@ _TRACE_FLAGS = 0x03
 _NO_TRACE_ID, _NO_SPAN_ID = bytes(16), bytes(8)
 
 
-def read_traces(packed: object, count: int) -> bytes:
-    """Validate the trace field of a bundle's header.
+def read_traces(packed: object, message_count: int) -> bytes:
+    """Return the trace field of a bundle of `message_count` messages, or b"" if it is malformed.
 
-    A malformed field is dropped instead of rejected, since traces are only a debugging aid.
+    A malformed field is not an error, since traces are only a debugging aid.
     """
     if type(packed) is not bytes or len(packed) % _TRACE_ENTRY_BYTES:
         return b""
-    return packed if len(packed) <= count * _TRACE_ENTRY_BYTES else b""
+    return packed if len(packed) <= message_count * _TRACE_ENTRY_BYTES else b""
 
 
 def traces_of(bundle: Bundle) -> dict[int, bytes]:

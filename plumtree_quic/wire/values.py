@@ -16,7 +16,7 @@ MAJOR, MINOR = 1, 2
 VERSIONS = Versions(MAJOR, (MINOR,))
 
 # Limits of the wire format. Settings can lower them but never raise them.
-MAX_PAYLOAD_BYTES = 65_536  # one payload that is not split into chunks or pieces
+MAX_PAYLOAD_BYTES = 65_536  # the largest payload that is sent without being split
 MAX_MESSAGE_BYTES = 64 << 20  # a large message, after reassembly
 MAX_BUNDLE_BYTES = 65_536 + 1_024
 MAX_BUNDLE_MESSAGES = 1_024
@@ -25,7 +25,7 @@ MAX_SIGNATURE_BYTES = 512
 MAX_ITEMS = 4_096  # per array
 MAX_NESTING = 8
 MAX_RANGES = 64
-MAX_CHUNKS = 4_096
+MAX_CHUNKS = 4_096  # per large message
 MAX_SEQ = (1 << 62) - 1
 MAX_EPOCH = (1 << 48) - 1
 MAX_INCARNATION = (1 << 48) - 1
@@ -51,12 +51,12 @@ def varint(value: int) -> bytes:
 def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
     """Return the varint at `offset` and the offset just past it."""
     try:
-        first = data[offset]
+        first_byte = data[offset]
     except IndexError:
         raise WireError("truncated varint")
-    if first < MIN_VARINT_2_BYTE:
-        return first, offset + 1
-    size = 1 << (first >> 6)
+    if first_byte < MIN_VARINT_2_BYTE:
+        return first_byte, offset + 1
+    size = 1 << (first_byte >> 6)
     end = offset + size
     if end > len(data):
         raise WireError("truncated varint")
@@ -106,12 +106,12 @@ def unpack_array(data: bytes, min_fields: int) -> tuple[Any, ...]:
     return value
 
 
-def _check_nesting(value: tuple[Any, ...], levels: int) -> None:
-    if levels == 0:
+def _check_nesting(value: tuple[Any, ...], levels_left: int) -> None:
+    if levels_left == 0:
         raise WireError(f"nested deeper than {MAX_NESTING}")
     for item in value:
         if type(item) is tuple:
-            _check_nesting(item, levels - 1)
+            _check_nesting(item, levels_left - 1)
 
 
 def read_integer(value: object, low: int, high: int) -> int:
@@ -160,7 +160,7 @@ def read_text(value: object, max_bytes: int) -> str:
 
 
 def read_key(value: object) -> MemberKey:
-    """Read a 16-byte member key."""
+    """Read a member key: the 16-byte identifier of a member, not a cryptographic key."""
     return MemberKey(read_bytes(value, 16, 16))
 
 
