@@ -3,8 +3,8 @@
 Every input to the core returns a list of effects. The driver performs them, and derives its
 counters, logs and traces from them.
 
-A link is the QUIC connection to a peer, and a lane is one of its prioritized streams. A bundle is a
-batch of messages from one origin (publishing node). An epoch is one run of a node.
+A link is the QUIC connection to a peer, and a lane is a prioritized QUIC stream on it. A bundle is
+a batch of messages from one origin (publishing node). An epoch identifies one process lifetime.
 """
 
 import attrs
@@ -46,7 +46,7 @@ class RepairFromStore:
 
 @attrs.frozen
 class SendDatagram:
-    """Send a ping or ack immediately or not at all, since a delayed probe is useless."""
+    """Send a ping or ack now, or drop it if that is impossible: a delayed probe is useless."""
 
     peer: NodeId
     message: Ping | Ack
@@ -79,9 +79,9 @@ class Reconnect:
 
 @attrs.frozen
 class Shed:
-    """Close the link to `peer` with OVERLOADED, because one side has no capacity for it.
+    """Close the link to `peer` with OVERLOADED, because this node or the peer is at capacity.
 
-    `too_many_instances` is set if the peer's identity has exceeded its instance limit.
+    `too_many_instances` is set if too many processes share the peer's certificate identity.
     """
 
     peer: NodeId
@@ -100,9 +100,9 @@ class DialSeed:
 
 @attrs.frozen
 class Deliver:
-    """Deliver `bundle`, received from `peer` after `hop` hops, to the application.
+    """Deliver `bundle`, received from `peer`, to the application. `hop` is its hop count.
 
-    `history` marks a bundle that predates the join and was fetched at the application's request.
+    `history` is true if the bundle predates this node's join and the application asked for it.
     """
 
     bundle: Bundle
@@ -113,7 +113,7 @@ class Deliver:
 
 @attrs.frozen
 class Skipped:
-    """These messages were rejected or declared lost. They count as seen but not delivered."""
+    """Messages `first` to `last` were rejected or lost. They count as seen but not delivered."""
 
     origin: MemberKey
     epoch: int
@@ -123,10 +123,10 @@ class Skipped:
 
 @attrs.frozen
 class FloorMoved:
-    """The set of messages from (origin, epoch) that predate this node's join has changed.
+    """The floor of (origin, epoch) has changed: the messages sent before this node joined.
 
-    `floor` holds their sequence number ranges. They count as seen and are never fetched. Under
-    reserved keys, it instead holds a signing time; see broadcast/streams.py.
+    `floor` holds their sequence ranges. They count as seen and are never fetched. For a reserved
+    (non-member) origin key, `floor` holds a signing time instead; see broadcast/streams.py.
     """
 
     origin: MemberKey
@@ -141,7 +141,7 @@ class BaselineSet:
 
 @attrs.frozen
 class EpochExpired:
-    """This run of the origin has expired, and no more of its messages are accepted."""
+    """This epoch of the origin has expired, and no more of its messages are accepted."""
 
     origin: MemberKey
     epoch: int
@@ -156,9 +156,9 @@ class OriginExpired:
 
 @attrs.frozen
 class Covered:
-    """The result of coverage query `number`: the members that have this node's message `seq`.
+    """The members that have this node's message `seq`, as found by a coverage (delivery) query.
 
-    `keys` holds member key prefixes. The replies are unauthenticated; see flow/coverage.py.
+    `number` identifies the query. `keys` holds unauthenticated key prefixes; see flow/coverage.py.
     """
 
     epoch: int
@@ -169,7 +169,7 @@ class Covered:
 
 @attrs.frozen
 class MemberLagging:
-    """This node stopped waiting for `node_id`, which has lagged behind for too long."""
+    """This node's publishers stopped waiting for `node_id`, which has lagged for too long."""
 
     node_id: NodeId
 
@@ -284,7 +284,7 @@ class Superseded:
 
 @attrs.frozen
 class Strike:
-    """`peer` violated the protocol. The driver counts strikes and may disconnect the peer."""
+    """`peer` violated the protocol. The driver may disconnect it after repeated violations."""
 
     peer: NodeId
     reason: str
@@ -292,7 +292,7 @@ class Strike:
 
 @attrs.frozen
 class Equivocated:
-    """The origin signed two conflicting bundles: `bundle` and the earlier `original`, which wins.
+    """The origin signed two conflicting bundles. The earlier one, `original`, is kept.
 
     `original` is None if it is no longer in memory. It is also None if `bundle` is signed with this
     node's key but was not sent by this node, which means that another process has the key.

@@ -1,9 +1,9 @@
 """End-to-end flow control: limits `broadcast()` to the rate that live members can receive.
 
-The publisher sends messages in bundles (batches), and sends a query down its broadcast tree to
-learn which members have the oldest ones (a coverage query, see coverage.py). Once all members have
-confirmed a bundle, it leaves the send window (window.py). There is one window per lane (QUIC
-stream). A query is incomplete if it ends before all members have confirmed.
+The publisher sends messages in bundles (batches). A coverage query (coverage.py) travels down its
+broadcast tree and asks which members have the oldest bundles. A bundle leaves the send window
+(window.py) once all members have confirmed it. There is one window per lane (QUIC stream). A query
+is incomplete if it ends before all members have confirmed.
 
 A member that stays behind for too long is marked as lagging (receivers.py): the publisher stops
 waiting for it, and probes it periodically until it catches up.
@@ -25,16 +25,16 @@ from plumtree_quic.proto.flow.receivers import MIN_PROBES, LiveMember, Receivers
 from plumtree_quic.proto.flow.window import MAX_FLOW_QUERY_IDS, SendWindow, SentRange
 
 QUERY_TIMEOUT_S = 2.0
-# Combined query rate of all publishers on a link, keyed by whether all neighbors speak wire version
-# 1.2. Version 1.1 answers 10 queries a second and 1.2 answers 50. Both throttle a peer that sends
-# more than 50 (driver/auth/quota.py).
+# Combined query rate of all publishers on a link: 20 a second if all neighbors speak wire version
+# 1.2, otherwise 8. A version 1.1 node answers at most 10 a second, and a 1.2 node 50. Both versions
+# throttle a peer that sends more than 50 (driver/auth/quota.py).
 QUERIES_PER_S = {False: 8.0, True: 20.0}
 # Minimum interval after an incomplete query. If a member is unreachable, the others reply at once,
 # and the query would otherwise be repeated in a tight loop.
 RETRY_INTERVAL_S = 0.5
 # How long to flood queries on all links ("wide" queries) after the tree failed to reach a member.
 WIDE_DURATION_S = 10.0
-# If throughput stays below this rate for `max_lag_s`, the slowest member is marked as lagging.
+# If throughput stays below this for `Receivers.max_lag_s`, the slowest member is marked as lagging.
 MIN_BYTES_PER_S = 16_000
 # Chunks (the parts of a large message) have their own sequence ranges, lane and window.
 _LANES = (Lane.GOSSIP, Lane.BULK)
@@ -42,7 +42,7 @@ _LANES = (Lane.GOSSIP, Lane.BULK)
 
 @attrs.define(eq=False)
 class FlowQuery:
-    """A coverage query for the bundles in `span`, which collects its own replies.
+    """A coverage query for the sequence range `span`, together with the replies received so far.
 
     Attributes:
         lane: the window being confirmed, or None for a probe of lagging members.
@@ -80,7 +80,7 @@ class FlowQuery:
 class _LaneState:
     """Query state for one lane's window.
 
-    `max_ids` limits the number of messages in the next query, and halves after an incomplete query.
+    `max_messages` limits the size of the next query, and is halved after an incomplete query.
     `stalled_since` is when throughput fell below MIN_BYTES_PER_S.
     """
 
@@ -102,10 +102,9 @@ class FlowController:
 
     Attributes:
         peers_speak_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
-        lagging_seq: last sequence number of the query that most recently marked a member as
-            lagging; that member may be missing messages up to it.
+        lagging_seq: the last sequence number covered by the latest query that found a lagging
+            member. That member may be missing messages up to this number.
         slowest: the members that did not confirm the last query or, if all did, the slowest one.
-        queries_sent, lagging_total: totals since startup.
     """
 
     def __init__(
@@ -210,27 +209,25 @@ class FlowController:
         state = self._lanes[query.lane]
         state.query = None
         window = state.window
-        missing = query.required - query.elapsed_s.keys()
+        unconfirmed = query.required - query.elapsed_s.keys()
         elapsed_s = query.elapsed_s
-        self.slowest = set(missing or sorted(elapsed_s, key=elapsed_s.__getitem__)[-1:])
+        self.slowest = set(unconfirmed or sorted(elapsed_s, key=elapsed_s.__getitem__)[-1:])
         was_blocked = window.was_full
-        lagging = self._persistent_outliers(query, missing, now) if was_blocked else set()
-        oldest_at = window.oldest_sent_at
+        lagging = self._persistent_outliers(query, unconfirmed, now) if was_blocked else set()
+        sent_at = window.oldest_sent_at
         max_lag_s = self.receivers.max_lag_s
-        if missing and query.wide and oldest_at is not None and now - oldest_at > max_lag_s:
-            lagging |= missing
+        if unconfirmed and query.wide and sent_at is not None and now - sent_at > max_lag_s:
+            lagging |= unconfirmed
         if now - state.stalled_since > max_lag_s and query.elapsed_s:
             state.stalled_since = inf
-            lagging |= missing or {max(query.elapsed_s, key=query.elapsed_s.__getitem__)}
+            lagging |= unconfirmed or {max(query.elapsed_s, key=query.elapsed_s.__getitem__)}
         effects = self._mark_lagging(lagging, query.span, now)
-        missing -= lagging
+        unconfirmed -= lagging
         if lagging:
-            # The query size was reduced only because of the members that are now marked as lagging,
-            # so restore it.
+            # Restore the query size, which was reduced only because of the lagging members.
             state.max_ids = MAX_FLOW_QUERY_IDS
-        if missing:
-            # Retry with half the range, and on all links in case these members are outside the
-            # tree.
+        if unconfirmed:
+            # Retry with half the range, on all links in case the tree misses these members.
             state.wide_until = now + WIDE_DURATION_S
             self._next_query_at = max(self._next_query_at, query.sent_at + RETRY_INTERVAL_S)
             state.max_ids = max(1, (query.span.last - query.span.first + 1) // 2)
@@ -245,15 +242,17 @@ class FlowController:
             state.stalled_since = min(state.stalled_since, now)
         return effects
 
-    def _persistent_outliers(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
+    def _persistent_outliers(
+        self, query: FlowQuery, unconfirmed: set[bytes], now: float
+    ) -> set[bytes]:
         """Return the members that have been much slower than their zone's median for too long."""
-        slow = self.receivers.find_outliers(query.elapsed_s, query.required)
+        outliers = self.receivers.find_outliers(query.elapsed_s, query.required)
         if not self.peers_speak_v1_2:
-            # A version 1.1 relay replies only after its whole subtree has, so its response time
-            # says nothing about the relay itself.
-            slow &= missing
+            # A version 1.1 relay replies only after its whole subtree has, so a slow reply may not
+            # be the relay's fault. Count only the members that did not reply at all.
+            outliers &= unconfirmed
         return self.receivers.record_outliers(
-            slow, query.sent_at, now, reset_others=query.is_full_size
+            outliers, query.sent_at, now, reset_others=query.is_full_size
         )
 
     def _mark_lagging(self, prefixes: set[bytes], span: SentRange, now: float) -> list[Effect]:

@@ -1,4 +1,4 @@
-"""Coverage queries: find the nodes that have a message by aggregating replies up the tree.
+"""Coverage queries: ask which nodes have received a message, aggregating replies up the tree.
 
 The origin (publisher) queries its children in its broadcast tree, and they query theirs. A node
 replies once all its children have replied, or on timeout. Its reply lists every node known to have
@@ -6,7 +6,7 @@ the message, including itself, so the origin gets one reply per child rather tha
 propagation of information with feedback (Segall, "Distributed Network Protocols", 1983).
 
 A node that got the message by retransmission may be outside the tree. A "wide" query therefore
-floods all links. A node that receives the same query again sends an empty reply to the duplicate.
+floods all links. A node may then get the same query twice. The duplicate gets an empty reply.
 
 Replies are not authenticated end to end: a relay can list any node.
 """
@@ -39,9 +39,9 @@ QUERIES_BURST = 100.0
 MAX_KEYS_PER_QUERY = 16_384
 MAX_TOTAL_KEYS = 131_072
 # Number of finished queries to remember. A slow link can deliver a duplicate seconds later, and
-# forwarding that duplicate would make the query circulate forever.
+# forwarding it as a new query would make it circulate forever.
 MAX_FINISHED_QUERIES = 4_096
-# Fraction of the timeout passed on to children, so that their replies arrive in time.
+# Fraction of its own timeout that a node gives its children, so that their replies arrive in time.
 CHILD_TIMEOUT_FRACTION = 0.75
 # Polling interval while this node is still waiting for the message itself.
 POLL_INTERVAL_S = 0.02
@@ -50,7 +50,7 @@ POLL_INTERVAL_S = 0.02
 FLUSH_FRACTION = 1 / 8
 
 _QueryId = tuple[MemberKey, int, int, int]
-"""(origin, epoch, seq, round). An epoch is one run of the origin; `round` counts its queries."""
+"""(origin, epoch, seq, query number). The epoch identifies one process lifetime of the origin."""
 
 
 def split_prefixes(packed: bytes) -> list[bytes]:
@@ -107,7 +107,7 @@ class _Query:
         flush_at: when to start forwarding replies as they arrive.
         pending: the children that have not finished replying.
         keys: key prefixes of the members known to have the messages.
-        forwarded: the number of `keys` already sent to the requester.
+        forwarded_count: how many of `keys` have been sent to the requester.
     """
 
     id: _QueryId
@@ -126,9 +126,8 @@ class CoverageQueries:
     """Starts, relays and replies to coverage queries.
 
     Args:
-        local_key: this node's member key.
-        has_range: returns whether this node has messages `first` to `last` of (origin, epoch). If
-            its last argument is true, messages sent before this node joined count as received.
+        has_range: given (origin, epoch, first, last, include_baseline), returns whether this node
+            has those messages. With `include_baseline`, those sent before it joined count too.
         next_hops: given (origin, wide), returns the peers to forward a query to.
     """
 
@@ -152,10 +151,10 @@ class CoverageQueries:
     def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
-        """Query which members have the local message that occupies numbers `seq` to `last`.
+        """Query which members have a local message, whose chunks are numbered `seq` to `last`.
 
-        Returns the query's round number and the effects. The result arrives later, as a `Covered`
-        effect with the same round number.
+        Returns the query number (`round` on the wire) and the effects. The result arrives later, as
+        a `Covered` effect with the same number.
         """
         self._round += 1
         frame = CoverageQuery(self._local_key, epoch, seq, self._round, wide, timeout_s, last)
@@ -174,7 +173,7 @@ class CoverageQueries:
         """Query which members have all of `span`, and stream the replies to `collector`."""
         self._round += 1
         first, last = span
-        # Members on wire version 1.1 ignore `start_seq`, and check only `seq` through `last`.
+        # Wire version 1.1 ignores `start_seq`, so those members check only `seq` through `last`.
         seq = max(first, last - MAX_QUERY_IDS + 1)
         frame = CoverageQuery(
             self._local_key, epoch, seq, self._round, wide, timeout_s, last, start_seq=first
@@ -209,9 +208,9 @@ class CoverageQueries:
         for prefix in prefixes:
             if len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_TOTAL_KEYS:
                 break
-            before = len(query.keys)
+            previous_count = len(query.keys)
             query.keys[prefix] = None
-            self._key_count += len(query.keys) - before
+            self._key_count += len(query.keys) - previous_count
         effects: list[Effect] = []
         if frame.is_last:
             del query.pending[peer]
@@ -295,11 +294,11 @@ class CoverageQueries:
         if is_relay and now >= query.flush_at:
             self._reply(query, has_message, effects, is_last=False)
         # Replies trigger `_check` themselves, so poll only for the arrival of the message.
-        wait_s = POLL_INTERVAL_S if not has_message else inf
+        poll_interval_s = POLL_INTERVAL_S if not has_message else inf
         if query.pending and (now < query.flush_at or not is_relay):
-            wait_s = inf
+            poll_interval_s = inf
         flush_at = query.flush_at if is_relay and now < query.flush_at else inf
-        query.check_at = min(query.deadline, now + wait_s, flush_at)
+        query.check_at = min(query.deadline, now + poll_interval_s, flush_at)
 
     def _reply(
         self, query: _Query, has_message: bool, effects: list[Effect], *, is_last: bool

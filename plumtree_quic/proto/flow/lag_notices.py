@@ -20,8 +20,7 @@ class LagNotices:
     """Sends and relays lag notices (Behind frames).
 
     Args:
-        local_key: this node's member key.
-        next_hops: given (publisher, wide), returns all peers if `wide`, else its eager peers.
+        next_hops: given (publisher, all_links), returns all peers or the publisher's eager peers.
     """
 
     def __init__(
@@ -40,22 +39,21 @@ class LagNotices:
 
     def on_notice(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
         """Relay a notice. Return (whether it lists this node, the frames to send)."""
-        version = (frame.epoch, frame.round)
-        if frame.origin == self._local_key or version <= self._latest_versions.get(
-            frame.origin, (0, 0)
-        ):
+        notice_id = (frame.epoch, frame.round)
+        latest_id = self._latest_versions.get(frame.origin, (0, 0))
+        if frame.origin == self._local_key or notice_id <= latest_id:
             return False, []
         self._latest_versions.pop(frame.origin, None)
         if len(self._latest_versions) >= MAX_ORIGINS:
             del self._latest_versions[next(iter(self._latest_versions))]
-        self._latest_versions[frame.origin] = version
+        self._latest_versions[frame.origin] = notice_id
         is_listed = self._local_key[:KEY_PREFIX_BYTES] in split_prefixes(frame.keys)
         return is_listed, self._forward(frame, peer)
 
     def _forward(self, frame: Behind, source: NodeId | None) -> list[Effect]:
         lagging = set(split_prefixes(frame.keys)) - {self._local_key[:KEY_PREFIX_BYTES]}
-        others = [peer for peer in self._next_hops(frame.origin, True) if peer != source]
-        targets = [peer for peer in others if member_key(peer)[:KEY_PREFIX_BYTES] in lagging]
+        neighbors = [peer for peer in self._next_hops(frame.origin, True) if peer != source]
+        targets = [peer for peer in neighbors if member_key(peer)[:KEY_PREFIX_BYTES] in lagging]
         if len(targets) < len(lagging):
             children = self._next_hops(frame.origin, False)
             targets += [peer for peer in children if peer != source and peer not in targets]

@@ -1,16 +1,15 @@
 """Flow control: decides which members a publisher waits for, and detects lagging members.
 
-A publisher periodically sends a coverage query (coverage.py), and members confirm that they have
-its messages. Replies identify each member by a prefix of its key. The publisher waits for every
-live member that joined before the message was sent, unless that member is marked as lagging. A
-member is marked in two cases:
+A publisher periodically asks the members to confirm that they have its messages (a coverage query,
+see coverage.py). Replies identify each member by a prefix of its key. The publisher waits for every
+live member that joined before the message was sent, except for lagging members. A member is marked
+as lagging in two cases:
 
 - It has left a message unconfirmed for `max_lag_s`, so caches will soon evict that message.
 - For MAX_SLOW_S, the member's confirmations have been far slower than the median of its zone (a
   configured group of nearby members, such as a data center).
 
-Lagging members are probed with separate queries, and are reinstated after confirming several probes
-in a row.
+Lagging members are probed separately, and are reinstated after confirming several probes in a row.
 """
 
 from collections.abc import Callable, Iterable
@@ -79,7 +78,7 @@ class Receivers:
         self._live_members = members
         self.max_lag_s = MAX_LAG_FRACTION * cache_ttl_s
         self._receivers: dict[bytes, _Receiver] = {}
-        # Each member's epoch, and the join times of members added since the last refresh.
+        # Each member's epoch, and the join times of members added since `refresh_required` ran.
         self._epochs: dict[bytes, int] = {}
         self._joined_at: dict[bytes, float] = {}
 
@@ -103,7 +102,7 @@ class Receivers:
         self._receivers.pop(prefix, None)
 
     def refresh_required(self, sent_at: float) -> set[bytes]:
-        """Refresh the member list, and return the key prefixes that must confirm a message."""
+        """Refresh the member list. Return who must confirm a message sent at `sent_at`."""
         receivers: dict[bytes, _Receiver] = {}
         for member in self._live_members():
             prefix = member.key[:KEY_PREFIX_BYTES]
@@ -173,23 +172,23 @@ class Receivers:
         `elapsed_s` holds response times by key prefix. Members that did not reply count as
         infinitely slow.
         """
-        zones: dict[str, list[bytes]] = {}
+        prefixes_by_zone: dict[str, list[bytes]] = {}
         for prefix in required:
             receiver = self._receivers.get(prefix)
             if receiver is not None and receiver.member.zone:
-                zones.setdefault(receiver.member.zone, []).append(prefix)
-        slow: set[bytes] = set()
-        for prefixes in zones.values():
-            times = sorted(elapsed_s.get(prefix, inf) for prefix in prefixes)
-            limit_s = MAX_SLOWDOWN * max(times[(len(times) - 1) // 2], MIN_ELAPSED_S)
+                prefixes_by_zone.setdefault(receiver.member.zone, []).append(prefix)
+        outliers: set[bytes] = set()
+        for prefixes in prefixes_by_zone.values():
+            times_s = sorted(elapsed_s.get(prefix, inf) for prefix in prefixes)
+            limit_s = MAX_SLOWDOWN * max(times_s[(len(times_s) - 1) // 2], MIN_ELAPSED_S)
             if len(prefixes) >= MIN_ZONE_MEMBERS:
-                slow.update(prefix for prefix in prefixes if elapsed_s.get(prefix, inf) > limit_s)
-        return slow
+                outliers |= {prefix for prefix in prefixes if elapsed_s.get(prefix, inf) > limit_s}
+        return outliers
 
     def record_outliers(
         self, slow: set[bytes], sent_at: float, now: float, *, reset_others: bool
     ) -> set[bytes]:
-        """Record the outliers of a coverage query, and return those slow for MAX_SLOW_S or longer.
+        """Record a query's outliers. Return those that have been outliers for at least MAX_SLOW_S.
 
         If `reset_others` is true, all other members stop being outliers. Pass False if the query
         covered too few messages to show that a member has recovered.

@@ -28,11 +28,8 @@ class PublishTracker:
         members: returns the other live members.
         peer_count: returns the number of other live members.
         lookup_node_id: returns the node ID for a member key, if known.
-        is_durable: returns whether (origin, epoch, first, last) is committed to the store; always
-            true without a store.
-
-    Attributes:
-        flow: decides when `broadcast()` must wait.
+        is_durable: given (origin, epoch, first, last), returns whether those messages are committed
+            to the store. Always true without a store.
     """
 
     def __init__(
@@ -60,8 +57,7 @@ class PublishTracker:
             config.message_cache_ttl,
             plumtree.links.max_rtt_s,
         )
-        # The last time a local message was not pushed to any peer, or may have been lost in
-        # transit.
+        # When a local message last went to no peer at all, or may have been lost in transit.
         self._at_risk_since: float | None = None
         # Every local message up to this sequence number is known to be on some other member.
         self._replicated_through = 0
@@ -124,20 +120,20 @@ class PublishTracker:
         return self._coverage.query_message(epoch, seq, last, timeout_s, now, wide=wide)
 
     def query_all(self, timeout_s: float, now: float) -> tuple[CoveragePoll, list[Effect]]:
-        """Query whether every required member has all published messages.
+        """Query whether every member that flow control waits for has all published messages.
 
         A member that just restarted also needs the messages that the others confirmed while it was
         down, because this node's cache may hold the only copy.
         """
         span = self.flow.in_flight()
         required = self.flow.receivers.refresh_required(now)
-        recovering = self._plumtree.baseline.recovery.recovering_peers(now)
+        recovering_peers = self._plumtree.baseline.recovery.recovering_peers(now)
         if not self.flow.peers_speak_v1_2:
-            # Nodes on wire version 1.1 never confirm messages that predate their join.
-            recovering = []
-        restarted = self.flow.receivers.filter_required(map(member_key, recovering))
-        if restarted and (cached := self._plumtree.streams.local_cached_range(1)):
-            span = (cached[0], self._plumtree.streams.local.seen.highest)
+            # Wire version 1.1 never confirms messages sent before a node joined, so do not wait.
+            recovering_peers = []
+        restarted = self.flow.receivers.filter_required(map(member_key, recovering_peers))
+        if restarted and (cached_range := self._plumtree.streams.local_cached_range(1)):
+            span = (cached_range[0], self._plumtree.streams.local.seen.highest)
         if span is None:
             return CoveragePoll(set(), is_done=True), []
         poll = CoveragePoll(required | restarted)

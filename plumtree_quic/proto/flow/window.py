@@ -1,7 +1,7 @@
 """The publisher's send window: bytes in flight that not every member has confirmed.
 
-Messages are sent in bundles (batches). controller.py periodically queries the members for the
-oldest bundles, and reports their confirmations here. The window limit is one second of the slowest
+Messages are sent in bundles (batches). controller.py periodically asks the members to confirm the
+oldest bundles, and reports the result here. The window limit is one second of the slowest
 member's throughput, measured from those confirmations. As in TCP slow start, the limit starts small
 and at most doubles per confirmation, because the capacity of a new path is unknown.
 """
@@ -19,13 +19,13 @@ from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
 INITIAL_BYTES = 256 << 10
 MAX_INITIAL_BYTES = 4 << 20
 INITIAL_BYTES_PER_RTT = 26_000
-# A window that is less than half full is queried only if it has MIN_QUERY_BYTES in flight and the
-# age of its oldest bundle has reached QUERY_TTL_FRACTION of the cache TTL.
+# While a window is less than half full, members are queried only if MIN_QUERY_BYTES are in flight
+# and the oldest bundle is at least QUERY_TTL_FRACTION of the cache TTL old.
 MIN_QUERY_BYTES = 128 << 10
 QUERY_TTL_FRACTION = 1 / 4
 # Large enough for one full bundle.
 MIN_WINDOW_BYTES = 64 << 10
-# Divided among all publishers. The total is half the size of a member's retransmission cache.
+# The combined limit of all publishers: half the size of a member's retransmission cache.
 MAX_WINDOW_BYTES = 48 << 20
 # The window limit, in seconds of throughput. Not tuned: longer than a query takes on a loaded
 # machine, but short enough to be an acceptable wait behind a slow member.
@@ -55,7 +55,6 @@ class SendWindow:
     """The in-flight bundles of one lane (QUIC stream). Times are monotonic seconds.
 
     Attributes:
-        unconfirmed_bytes: bytes in flight.
         limit: maximum bytes in flight.
         rate: recent confirmed throughput in bytes per second; 0 until the first confirmation.
         needs_start: true until `start` is called, which must precede the first bundle.
@@ -83,7 +82,7 @@ class SendWindow:
     def on_sent(self, first: int, last: int, size: int, now: float) -> None:
         """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
         while self._sent and self._sent[0].sent_at < now - self._cache_ttl_s:
-            # It outlived the cache TTL without the window ever filling, so stop tracking it.
+            # This bundle is older than the cache TTL and still unconfirmed. Stop tracking it.
             self.unconfirmed_bytes -= self._sent.popleft().size
         size += ENTRY_OVERHEAD_BYTES
         self._sent.append(_SentBundle(first, last, size, now))
@@ -97,8 +96,7 @@ class SendWindow:
     def next_query_at(self) -> float:
         """Return when to query the oldest bundles: -inf means immediately, and inf means never.
 
-        Light traffic needs no query: it stays in the caches long enough for a slow member to fetch
-        it.
+        Light traffic needs no query, because it stays cached long enough for slow members to fetch.
         """
         if not self._sent:
             return inf
@@ -117,22 +115,24 @@ class SendWindow:
         """When the oldest in-flight bundle was sent."""
         return self._sent[0].sent_at if self._sent else None
 
-    def oldest_range(self, max_ids: int) -> SentRange:
+    def oldest_range(self, max_messages: int) -> SentRange:
         """Return the older half of the window, which is queried while the newer half is in transit.
 
-        The result covers at most `max_ids` messages, but always at least one bundle.
+        The result covers at most `max_messages` messages, but always at least one bundle.
         """
-        start = end = self._sent[0]
+        oldest = newest = self._sent[0]
         # After a shrink, the bytes in flight can exceed the limit.
-        half, size = max(self.limit, self.unconfirmed_bytes) / 2, 0
+        half_window_bytes, size = max(self.limit, self.unconfirmed_bytes) / 2, 0
         for bundle in self._sent:
             # A jump in sequence numbers means that the other lane sent the bundles in between.
-            is_contiguous = bundle.first == end.last + 1 and bundle.last < start.first + max_ids
-            if bundle is not start and (not is_contiguous or size >= half):
+            is_contiguous = (
+                bundle.first == newest.last + 1 and bundle.last < oldest.first + max_messages
+            )
+            if bundle is not oldest and (not is_contiguous or size >= half_window_bytes):
                 break
-            end = bundle
+            newest = bundle
             size += bundle.size
-        return SentRange(start.first, end.last, end.sent_at)
+        return SentRange(oldest.first, newest.last, newest.sent_at)
 
     def confirm(self, last: int, queried_at: float, now: float) -> None:
         """Release the bundles up to `last`, which all members have, and adapt the limit."""

@@ -1,7 +1,7 @@
 """Tracks which members can see each other in a cluster that still has 0.1.0 (legacy) nodes.
 
-A record is a member's signed description of itself. Legacy nodes can parse it only if
-`Record.is_legacy_compatible`. They never link to an incompatible member or learn that it exists.
+A record is a member's signed description of itself. Legacy nodes can parse a record only if it
+`is_legacy_compatible`. They never link to an incompatible member or learn that it exists.
 """
 
 from collections.abc import Callable
@@ -60,9 +60,9 @@ class LegacyVisibility:
     def may_suspect(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether a SUSPECT vote by `voter` against `suspect` counts.
 
-        Normally only the suspect's monitors (nearby members in the overlay) may vote. Most monitors
-        of a legacy member may be unable to link to it, so in a mixed cluster any member that legacy
-        nodes can see may vote against it.
+        Normally only the suspect's monitors (nearby members in the overlay) may vote. In a mixed
+        cluster, a legacy member may be unable to see most of its monitors, so they cannot probe it.
+        Any member that legacy nodes can see may then vote against it.
         """
         if self._is_monitor(voter, suspect):
             return True

@@ -17,7 +17,7 @@ class SwimCounters:
 
     Attributes:
         accusations_made: SUSPECT votes cast by this node.
-        facts_relayed, facts_refused: state updates sent to peers, and ones rejected.
+        facts_relayed, facts_refused: SWIM state updates sent to peers, and updates rejected.
         records_withheld: requested member records not sent because of the rate limit.
         links_failed: links that were redialed because they went silent.
         late_ms: time lost to event loop stalls.

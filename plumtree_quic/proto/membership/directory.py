@@ -15,7 +15,7 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.messages.signed import MemberState, Record
 
-# Part of the wire protocol. The key provides domain separation.
+# The BLAKE2b key, for domain separation. It is part of the wire protocol.
 _HASH_KEY = b"plumtree-quic/1 member rows"
 
 
@@ -48,7 +48,7 @@ def ring_positions(node_id: NodeId, ring_count: int) -> tuple[int, ...]:
 
 
 def is_zoned(ring: int, ring_count: int) -> bool:
-    """Whether this ring is split by zone.
+    """Whether this ring is split into one ring per zone (a group of nearby members).
 
     Half of the rings are zoned, with a minimum of two. Ring 0 is always global, which keeps the
     cluster connected.
@@ -57,16 +57,14 @@ def is_zoned(ring: int, ring_count: int) -> bool:
 
 
 RingMembers = dict[str, list[tuple[int, NodeId]]]
-"""One ring's sorted (position, NodeId) pairs, by zone. A global ring has the single key ""."""
+"""One ring's sorted (position, NodeId) pairs, by zone. A global ring uses only the zone ""."""
 
 
 class Directory:
     """The immutable initial member list, including the local node.
 
     Attributes:
-        address_counts: the number of members at each address.
-        zones: the zone of each member that has one.
-        instances: the records of members that have an instance name.
+        instance_records: the records of members that have an instance name.
         buckets, hashes: the push-pull buckets and their hashes, as in `MemberTable`.
     """
 
@@ -96,17 +94,15 @@ class Directory:
 
     def ring_members(self, ring_count: int) -> tuple[RingMembers, ...]:
         """Return the members of each ring. The lists are shared: copy one before changing it."""
-        result = self._ring_members.get(ring_count)
-        if result is None:
-            result = self._ring_members[ring_count] = tuple({} for _ in range(ring_count))
+        rings = self._ring_members.get(ring_count)
+        if rings is None:
+            rings = self._ring_members[ring_count] = tuple({} for _ in range(ring_count))
             for node_id in self.addresses:
                 zone = self.zones.get(node_id, "")
                 for ring, position in enumerate(ring_positions(node_id, ring_count)):
-                    members = result[ring].setdefault(
-                        zone if is_zoned(ring, ring_count) else "", []
-                    )
+                    members = rings[ring].setdefault(zone if is_zoned(ring, ring_count) else "", [])
                     members.append((position, node_id))
-            for by_zone in result:
+            for by_zone in rings:
                 for members in by_zone.values():
                     members.sort()
-        return result
+        return rings

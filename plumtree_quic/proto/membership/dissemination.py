@@ -1,7 +1,7 @@
 """Dissemination of SWIM state updates, by flooding and by piggybacking on probes.
 
-Each update is sent once on the control stream of every link, except to peers that it came from. It
-is also piggybacked on a limited number of probes (SWIM, section 4.1), which are datagrams and so
+Each update is sent once on the control stream of every link, but never back to a peer that sent it.
+It is also piggybacked on a limited number of probes (SWIM, section 4.1), which are datagrams and so
 bypass congested streams.
 
 An update spreads faster than the matching record (the member's signed addresses and metadata). A
@@ -22,7 +22,7 @@ from plumtree_quic.proto.membership.context import SwimContext
 
 # Updates are batched at this interval, except for urgent ones and the first after an idle period.
 # If half of 1,000 members fail, each survivor relays 2,000 SUSPECT votes within a second or two.
-# The value is a heuristic: even summed over all hops, it is small compared to a suspicion timeout.
+# The value is not tuned. Even summed over all hops, it is small compared to a suspicion timeout.
 FLUSH_INTERVAL_S = 0.05
 # The maximum total size of the updates in one frame. It fits the control stream's frame limit.
 MAX_BATCH_BYTES = 30_000
@@ -120,14 +120,14 @@ def update_frames(peer: NodeId, updates: Iterable[StateUpdate]) -> list[Effect]:
 
 def _paginate(updates: Iterable[StateUpdate]) -> list[tuple[StateUpdate, ...]]:
     pages: list[list[StateUpdate]] = []
-    remaining = 0
+    remaining_bytes = 0
     for update in updates:
         size = len(update.raw) + ITEM_OVERHEAD_BYTES
-        if not pages or size > remaining:
+        if not pages or size > remaining_bytes:
             pages.append([])
-            remaining = MAX_BATCH_BYTES
+            remaining_bytes = MAX_BATCH_BYTES
         pages[-1].append(update)
-        remaining -= size
+        remaining_bytes -= size
     return [tuple(page) for page in pages]
 
 
@@ -159,8 +159,8 @@ class Piggyback:
         target, signer = update.target, update.signer
         if signer == target:
             # A member's own update supersedes earlier SUSPECT votes against it.
-            for other in self._signers.pop(target, ()):
-                del self._entries[target, other]
+            for earlier_signer in self._signers.pop(target, ()):
+                del self._entries[target, earlier_signer]
         else:
             self._entries.pop((target, signer), None)
         self._entries[target, signer] = _PiggybackEntry(update)
@@ -178,26 +178,26 @@ class Piggyback:
     def select(self, member_count: int, receiver: MemberKey) -> tuple[StateUpdate, ...]:
         """Select the updates for one probe to `receiver`.
 
-        Updates about the receiver come first, because only it can refute them. The rest are ordered
-        by fewest transmissions, then newest first.
+        Updates about `receiver` come first, since no other node can refute them. The rest are
+        ordered by fewest transmissions, then newest first.
         """
         if not self._entries:
             return ()
-        limit = retransmit_limit(member_count)
-        order = sorted(
+        max_transmits = retransmit_limit(member_count)
+        ranked_entries = sorted(
             enumerate(self._entries.values()),
             key=lambda item: (item[1].update.target != receiver, item[1].transmits, -item[0]),
         )
         updates: list[StateUpdate] = []
-        remaining = MAX_PIGGYBACK_BYTES
-        for _, entry in order:
+        remaining_bytes = MAX_PIGGYBACK_BYTES
+        for _, entry in ranked_entries:
             size = len(entry.update.raw) + ITEM_OVERHEAD_BYTES
-            if size > remaining:
+            if size > remaining_bytes:
                 continue
-            remaining -= size
+            remaining_bytes -= size
             entry.transmits += 1
             updates.append(entry.update)
-            if entry.transmits >= limit:
+            if entry.transmits >= max_transmits:
                 self._drop(entry.update.target, entry.update.signer)
             if len(updates) >= MAX_UPDATES_PER_PROBE:
                 break

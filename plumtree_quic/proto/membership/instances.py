@@ -2,8 +2,8 @@
 
 An identity is the URI in a certificate, and its instances are the processes that share it. Anyone
 with the private key can create any number of instances. When there are too many, each node keeps
-the live instances that started first, so that all nodes make the same choice. Of the instances that
-have failed or left, it keeps tombstones only for the most recent.
+the live instances that started first, so that all nodes make the same choice. The same limit
+applies separately to tombstones (instances that failed or left), where the most recent are kept.
 """
 
 from bisect import bisect_left, insort
@@ -15,7 +15,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 
 @attrs.define(eq=False)
 class _Identity:
-    """One identity's instances: `live` sorted by (start time, key), `departed` oldest first."""
+    """One identity's instances. `live` is sorted by (start time, key), `departed` by departure."""
 
     name: NodeId
     live: list[tuple[int, MemberKey]] = attrs.field(factory=list)
@@ -23,11 +23,7 @@ class _Identity:
 
 
 class InstanceLimiter:
-    """Counts instances per identity. Members without an instance name are ignored.
-
-    Args:
-        limit: the maximum per identity, applied separately to live and departed instances.
-    """
+    """Counts instances per identity. Members without an instance name are ignored."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

@@ -1,8 +1,8 @@
 """Lifeguard's local health multiplier: a node that may be slow itself extends its timeouts.
 
-Most false suspicions come from nodes that are themselves slow (Dadgar et al. 2018, section IV-A). A
-score from 0 (healthy) to 8 multiplies probe intervals, probe timeouts and unconfirmed suspicion
-timeouts by 1 to 9.
+Most false suspicions come from nodes that are themselves slow (Dadgar et al. 2018, section IV-A).
+The score ranges from 0 (healthy) to 8. Probe intervals, probe timeouts and the timeouts of
+unconfirmed suspicions are multiplied by the score plus one.
 
 The score rises on a local stall (event loop lag, garbage collection, system suspend), on a clock
 jump, when this node has to refute a suspicion, and when a probe fails while all other links are
@@ -19,7 +19,7 @@ class LocalHealth:
 
     Args:
         probe_interval_s: the score drops by one point per interval while traffic arrives.
-        probe_timeout_s: a stall adds one point for every half of this; shorter ones are harmless.
+        probe_timeout_s: a stall adds one point per half timeout, so shorter stalls add none.
     """
 
     def __init__(self, probe_interval_s: float, probe_timeout_s: float) -> None:

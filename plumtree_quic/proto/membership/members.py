@@ -5,7 +5,7 @@ the epoch is its start time; the rank never decreases. Within a rank, the state 
 SUSPECT to DEAD, and LEFT is final for the epoch. "Live" means ALIVE or SUSPECT.
 
 Members that are dead or have left remain as tombstones until their latest record expires. By then
-any record from the same epoch would be rejected as expired, so the tombstone can safely be removed.
+any record from that epoch would be rejected as expired, so replaying it cannot revive the member.
 """
 
 from collections.abc import Callable, Iterator
@@ -43,7 +43,7 @@ class MemberInfo:
         reported_state: the state last reported to the application, or None if never reported.
         self_update: the latest update signed by the member itself (ALIVE or LEFT).
         relayed_rank: the rank of the latest `self_update` that this node relayed.
-        needs_offer: the record has changed, and the neighbors have not been notified yet.
+        needs_offer: the record has changed, and the neighbors have yet to be told to fetch it.
         votes: SUSPECT votes at the current rank, by signer, in arrival order.
     """
 
@@ -107,7 +107,7 @@ class MemberTable:
                 key = member_key(record.node_id)
                 self._instances.update(record.node_id, key, record.epoch, is_live=True)
         self._all_hashes: bytes | None = None
-        # Directory members that have been removed from this table.
+        # Members of the shared directory that have been removed from this table.
         self._dropped: dict[MemberKey, None] = {}
         self._buckets: dict[int, dict[MemberKey, MemberInfo]] = {}
         self._count = self._live_count = len(self._shared_records) - (
@@ -223,20 +223,19 @@ class MemberTable:
             return "too many instances of its identity"
         member = self.get(member_key(record.node_id))
         if member is None:
-            full = self._count >= MAX_MEMBERS and not self._tombstones
-            return "table full" if full else None
+            is_full = self._count >= MAX_MEMBERS and not self._tombstones
+            return "table full" if is_full else None
         if member.record.node_id != record.node_id:
             return KEY_COLLISION
-        step = record.incarnation - member.incarnation
-        if member.epoch == record.epoch and step > MAX_INCARNATION_STEP:
+        incarnation_step = record.incarnation - member.incarnation
+        if member.epoch == record.epoch and incarnation_step > MAX_INCARNATION_STEP:
             return INCARNATION_JUMP
         return None
 
     def add(self, record: Record) -> MemberInfo:
         """Add a new member as alive. The record must have passed `rejection_reason`."""
         if self._count >= MAX_MEMBERS:
-            # Evict the oldest tombstone.
-            self.remove(next(iter(self._tombstones)))
+            self.remove(next(iter(self._tombstones)))  # Evict the oldest tombstone.
         key = member_key(record.node_id)
         member = MemberInfo(key, record, record.epoch, record.incarnation, _ALIVE)
         self._insert(member)
@@ -326,23 +325,23 @@ class MemberTable:
 
     def _bucket_members(self, bucket: int) -> list[MemberInfo]:
         """Return a bucket's members sorted by key. Some may be temporary copies."""
-        local = self._buckets.get(bucket, {})
-        shared = self._shared_buckets[bucket]
-        keys = sorted({*local, *(key for key in shared if key not in self._dropped)})
+        own = self._buckets.get(bucket, {})
+        shared_keys = self._shared_buckets[bucket]
+        keys = sorted({*own, *(key for key in shared_keys if key not in self._dropped)})
         return [
-            local[key] if key in local else _initial_member(key, self._shared_records[key])
+            own[key] if key in own else _initial_member(key, self._shared_records[key])
             for key in keys
         ]
 
     def differing_buckets(self, hashes: bytes) -> tuple[int, ...]:
         """Return the buckets whose hash differs from the one in `hashes`."""
-        local = self.bucket_hashes()
-        if local == hashes:
+        own_hashes = self.bucket_hashes()
+        if own_hashes == hashes:
             return ()
         return tuple(
             bucket
             for bucket in range(BUCKETS)
-            if local[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
+            if own_hashes[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
             != hashes[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
         )
 

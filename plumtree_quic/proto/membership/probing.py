@@ -8,7 +8,7 @@ If no link has shown activity since a probe started, the node probes its other n
 fails the probe. This replaces Lifeguard's nack. If those are silent too, the node's own address may
 have changed, so it redials them all before it suspects anyone.
 
-A member that should have a link but has had none for three probe intervals is also unresponsive.
+A member also counts as unresponsive if an expected link to it is missing for three probe intervals.
 """
 
 import attrs
@@ -24,8 +24,8 @@ from plumtree_quic.rates import TokenBucket
 
 # An idle link is probed after a random delay in this range, measured in probe intervals.
 IDLE_INTERVALS = (1.0, 2.0)
-# The two sides take turns: the side that last received a probe waits the shorter delay, and the
-# other side the longer one. This avoids waking up for a link that the peer has just probed.
+# The two ends of a link take turns: the end that last received a probe waits the shorter delay, and
+# the end that sent it the longer one. This avoids waking up for a link the peer just probed.
 IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
@@ -48,11 +48,10 @@ class ProbeState:
         active_at: the time of the last liveness signal.
         check_at: when to check the link next.
         idle_s: the idle time after which the link is probed.
-        silent_after_s: how long to wait for a QUIC acknowledgment before the link counts as silent.
+        silent_after_s: the minimum time that a probe waits, to allow for QUIC retransmissions.
         waiting_since: the start of the current probe, or None.
         has_probed_others: the probe was extended to check whether other links respond.
         is_isolated: no other link responded either.
-        has_failed: the probe has failed.
     """
 
     peer: NodeId
@@ -123,7 +122,7 @@ class Prober:
                 self.mark_active(link, now)
 
     def mark_active(self, link: ProbeState, now: float) -> None:
-        """Record activity, and complete any probe in progress. `check` postpones the next one."""
+        """Record activity and end any probe in progress. `check` later postpones the next probe."""
         link.active_at = now
         self._health.on_activity(now)
         if link.waiting_since is not None:
@@ -176,7 +175,7 @@ class Prober:
     def pop_expired_reconnect_timeouts(self, now: float) -> list[MemberKey]:
         """Pop the members that did not reconnect in time. A failed dial starts a new timeout."""
         unresponsive: list[MemberKey] = []
-        for key in [key for key, due in self._reconnect_deadlines.items() if due <= now]:
+        for key in [key for key, deadline in self._reconnect_deadlines.items() if deadline <= now]:
             if self._table.is_live(key) and now < self.grace_until:
                 self._reconnect_deadlines[key] = self.grace_until
                 continue
@@ -199,7 +198,7 @@ class Prober:
         return [self._start_probe(link, now)]
 
     def check(self, link: ProbeState, now: float) -> tuple[list[Effect], bool]:
-        """Advance the probe on a link whose check is due. Return (effects, whether it failed)."""
+        """Advance the probe on a link due for a check. Return (effects, whether it has failed)."""
         if link.waiting_since is None:
             if link.active_at + link.idle_s > now:
                 link.check_at = link.active_at + link.idle_s
@@ -239,20 +238,20 @@ class Prober:
     def _check_isolation(self, link: ProbeState, since: float, now: float) -> list[Effect] | None:
         """Rule out a local fault before failing a probe. Return None to let it fail.
 
-        If no other link has been active after `since` either, this node may be isolated. It probes
-        the other links immediately. If they all stay silent, it redials them and waits for one
-        reconnect timeout.
+        If no other link has been active after `since` either, this node may be isolated, so it
+        probes the other links immediately. If they all stay silent, it redials them and waits for
+        one reconnect timeout.
         """
-        others = [other for other in self.links.values() if other is not link]
-        others = [other for other in others if self._table.is_live(other.key)]
-        if not others:
+        other_links = [other for other in self.links.values() if other is not link]
+        other_links = [other for other in other_links if self._table.is_live(other.key)]
+        if not other_links:
             return None
-        others_active_at = max(other.active_at for other in others)
+        others_active_at = max(other.active_at for other in other_links)
         if others_active_at >= since:
             return None
         if not link.has_probed_others:
             link.has_probed_others = True
-            idle_links = [other for other in others if other.waiting_since is None]
+            idle_links = [other for other in other_links if other.waiting_since is None]
             return [self._start_probe(other, now) for other in idle_links]
         if not link.is_isolated:
             link.is_isolated = True
@@ -263,8 +262,8 @@ class Prober:
         effects: list[Effect] = []
         if self._redialed_all_at < last_active_at:
             self._redialed_all_at = now
-            self._counters.links_failed += 1 + len(others)
-            effects += (Reconnect(silent.peer) for silent in (link, *others))
+            self._counters.links_failed += 1 + len(other_links)
+            effects += (Reconnect(silent.peer) for silent in (link, *other_links))
         return effects if now < self._redialed_all_at + self._reconnect_timeout_s() else None
 
     def _start_probe(self, link: ProbeState, now: float) -> SendDatagram:
@@ -332,9 +331,9 @@ class Prober:
 
     def deadlines(self) -> list[float]:
         """Return the times at which there is work to do."""
-        times = list(self._reconnect_deadlines.values())
+        deadlines = list(self._reconnect_deadlines.values())
         for link in self.links.values():
             probe_at = link.active_at + link.idle_s
             is_postponed = link.waiting_since is None and link.check_at < probe_at
-            times.append(probe_at if is_postponed else link.check_at)
-        return times
+            deadlines.append(probe_at if is_postponed else link.check_at)
+        return deadlines

@@ -2,8 +2,8 @@
 
 Members are grouped into 256 buckets by key. One node sends a hash per bucket, then both exchange
 the entries of the buckets that differ. An entry is unsigned and holds only a member's state and
-rank, which is (epoch, incarnation). Each side then requests the signed records and state updates
-that are newer on the other side.
+rank, which is (epoch, incarnation). Where the peer's entry is newer, a node then requests the
+member's record (its signed description of itself) and signed state updates.
 """
 
 import attrs
@@ -23,7 +23,7 @@ from plumtree_quic.rates import TokenBucket
 
 # If the expected initiator has not started a push-pull within this time, the other side does.
 INITIATOR_TIMEOUT_S = 1.0
-# Skip the push-pull on a new link to a known member if another one started within this time.
+# Skip the push-pull on a new link to a known member if any push-pull started within this time.
 COOLDOWN_S = 0.5
 # Hashes that arrive on a link more often than this are ignored.
 MIN_REPLY_INTERVAL_S = 0.1
@@ -47,7 +47,6 @@ class _Exchange:
     Attributes:
         is_done: entries or matching hashes have been received.
         start_at: when this side initiates, unless the peer does so first.
-        replied_at: when this side last replied to hashes.
     """
 
     is_done: bool = False
@@ -117,7 +116,7 @@ class PushPull:
             self._last_started_at = float("-inf")
 
     def catch_up(self, peer: NodeId, now: float) -> None:
-        """Schedule a push-pull on a link that has missed updates because it was join-only."""
+        """Schedule a push-pull on a link that carried no updates while it was used only to join."""
         exchange = self._exchanges[peer]
         if not exchange.is_done and exchange.start_at is None:
             self._initiate_later(exchange, now)
@@ -140,7 +139,7 @@ class PushPull:
         self._last_started_at = now
         hashes = self._table.bucket_hashes()
         if needs_reply:
-            # Force a mismatch: equal hashes get no reply, and a joining node needs one to finish.
+            # Force a mismatch. Equal hashes get no reply, and a join cannot finish without one.
             hashes = bytes(HASH_BYTES) + hashes[HASH_BYTES:]
         return Send(peer, BucketHashes(hashes))
 
@@ -173,26 +172,26 @@ class PushPull:
             return []
         exchange.replied_at = now
         exchange.start_at = None
-        differing = self._table.differing_buckets(hashes)
+        differing_buckets = self._table.differing_buckets(hashes)
         # If nothing differs, no entries will follow.
-        exchange.is_done = exchange.is_done or not differing
-        return self._send_entries(peer, differing, wants_reply=True)
+        exchange.is_done = exchange.is_done or not differing_buckets
+        return self._send_entries(peer, differing_buckets, wants_reply=True)
 
     def _send_entries(
         self, peer: NodeId, buckets: tuple[int, ...], *, wants_reply: bool
     ) -> list[Effect]:
         frames: list[MemberEntries] = []
-        page: list[int] = []
+        frame_buckets: list[int] = []
         entries: list[MemberEntry] = []
         for bucket in buckets:
             bucket_entries = self._table.entries(bucket)[:MAX_ENTRIES_PER_FRAME]
-            if page and len(entries) + len(bucket_entries) > MAX_ENTRIES_PER_FRAME:
-                frames.append(MemberEntries(tuple(page), tuple(entries), wants_reply))
-                page, entries = [], []
-            page.append(bucket)
+            if frame_buckets and len(entries) + len(bucket_entries) > MAX_ENTRIES_PER_FRAME:
+                frames.append(MemberEntries(tuple(frame_buckets), tuple(entries), wants_reply))
+                frame_buckets, entries = [], []
+            frame_buckets.append(bucket)
             entries += bucket_entries
-        if page:
-            frames.append(MemberEntries(tuple(page), tuple(entries), wants_reply))
+        if frame_buckets:
+            frames.append(MemberEntries(tuple(frame_buckets), tuple(entries), wants_reply))
         return [Send(peer, frame) for frame in frames]
 
     def on_entries(self, peer: NodeId, frame: MemberEntries, now: float) -> list[Effect]:
@@ -244,7 +243,7 @@ class PushPull:
         effects: list[Effect] = []
         records: list[Record] = []
         updates: list[StateUpdate] = []
-        size = 0
+        frame_size = 0
         # Deduplicate, since the peer may list a key more than once.
         for key in dict.fromkeys(keys[:MAX_RECORDS_PER_REQUEST]):
             member = self._table.get(key)
@@ -257,14 +256,14 @@ class PushPull:
             member_updates = [] if member.self_update is None else [member.self_update]
             if member.state in (_SUSPECT, _DEAD):
                 member_updates += self._states.evidence(member)
-            added = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
-            is_full = size + added > MAX_REPLY_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
+            size = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
+            is_full = frame_size + size > MAX_REPLY_BYTES or len(records) >= MAX_RECORDS_PER_FRAME
             if records and is_full:
                 effects.append(Send(peer, Records(tuple(records), tuple(updates))))
-                records, updates, size = [], [], 0
+                records, updates, frame_size = [], [], 0
             records.append(member.record)
             updates += member_updates
-            size += added
+            frame_size += size
         if records:
             effects.append(Send(peer, Records(tuple(records), tuple(updates))))
         return effects

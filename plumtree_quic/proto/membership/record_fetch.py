@@ -1,9 +1,9 @@
 """Fetches missing member records, requesting each from one peer at a time.
 
 A record is a member's signed description of itself, and its rank is (epoch, incarnation). An
-unknown member is one that peers mention but whose record is missing here. A joining node requests
-only its likely neighbors from the seed, then spreads the remaining requests over those neighbors.
-This way a seed does not send its whole table to every new node.
+unknown member is one that peers mention but whose record is missing here. A joining node asks the
+seed only for the records of its likely neighbors, then spreads the remaining requests over those
+neighbors. This way a seed does not send its whole table to every new node.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ from plumtree_quic.proto.membership.context import SwimContext
 MAX_OUTSTANDING = 64
 REQUEST_TIMEOUT_S = 2.0
 MAX_QUEUED = 10_000
-# A joining node requests this many unknown members per neighbor at a time, to spread the load.
+# To spread the load, a joining node asks each neighbor for only this many records at a time.
 MAX_SPECULATIVE_PER_LINK = 8
 # Those requests are speculative and time out sooner: a neighbor may not have the record yet.
 SPECULATIVE_TIMEOUT_S = 0.5
@@ -35,8 +35,7 @@ SEED_OFFLOAD_S = 10.0
 MAX_STALE_BATCH = 32
 MAX_STALE_RECORDS = 10_000
 
-# The (epoch, incarnation) that a request needs. A queued request is dropped once this node has a
-# record that is at least as new.
+# The minimum rank requested. A queued request is dropped once this node has a record that new.
 _Rank = tuple[float, float]
 _ANY_RECORD: _Rank = (0, 0)
 _ALWAYS_REQUEST: _Rank = (inf, inf)
@@ -65,7 +64,7 @@ class RecordFetcher:
         pick_neighbors: given member keys, returns those likely to be this node's neighbors.
 
     Attributes:
-        is_joining: the node has no member list yet and requests only its likely neighbors.
+        is_joining: the node has no member list yet, and fetches only likely neighbors' records.
     """
 
     def __init__(
@@ -79,7 +78,6 @@ class RecordFetcher:
         self._in_flight: dict[MemberKey, float] = {}
         # Other peers to try if that request times out, each with the rank needed.
         self._fallbacks: dict[MemberKey, dict[NodeId, _Rank]] = {}
-        # Members whose record is older than their latest update.
         self._stale: dict[MemberKey, None] = {}
         self.is_joining = False
         # Unknown members not yet requested, each with the peer that mentioned it.
@@ -128,11 +126,11 @@ class RecordFetcher:
     # --- joining ----------------------------------------------------------------------------------
 
     def start_join(self) -> None:
-        """Start joining: request only likely neighbors for now."""
+        """Start joining: for now, request only the records of likely neighbors."""
         self.is_joining = True
 
     def finish_join(self, now: float) -> None:
-        """Finish joining: request the remaining members from neighbors as their links come up."""
+        """Finish joining: request the remaining records from neighbors as their links come up."""
         self.is_joining = False
         self._neighbor_deadline = self._timer.set(now + NEIGHBOR_WAIT_S)
         self._offload_until = now + SEED_OFFLOAD_S
@@ -153,7 +151,7 @@ class RecordFetcher:
         return self.is_joining or is_seed
 
     def on_unknown_member(self, peer: NodeId, key: MemberKey, now: float, *, offload: bool) -> None:
-        """Handle a member that `peer` listed. If `offload`, request it later from another peer."""
+        """Fetch an unknown member's record from `peer`. If `offload`, ask another peer later."""
         if not offload and key not in self._unknown:
             self.request(peer, key, now)
         elif len(self._unknown) < MAX_QUEUED and key not in self._in_flight:
@@ -218,7 +216,7 @@ class RecordFetcher:
         self._unknown.pop(key, None)
         self._speculative.pop(key, None)
         if key in self._fallbacks:
-            # Other peers may have a newer one.
+            # The fallback peers may have a newer record.
             self._try_fallbacks(key, now)
 
     # --- stale records ----------------------------------------------------------------------------
@@ -267,10 +265,10 @@ class RecordFetcher:
     def deadlines(self) -> list[float]:
         """Return the times at which `flush` has work to do."""
         sources = self._sources.values()
-        times = [min(source.outstanding.values()) for source in sources if source.outstanding]
+        deadlines = [min(source.outstanding.values()) for source in sources if source.outstanding]
         if self._unknown and not self.is_joining:
-            times.append(self._neighbor_deadline)
-        return times
+            deadlines.append(self._neighbor_deadline)
+        return deadlines
 
     def _flush_source(self, source: _Source, now: float) -> list[Effect]:
         keys: list[MemberKey] = []
@@ -282,7 +280,7 @@ class RecordFetcher:
                 # Another peer already supplied it.
                 continue
             if self._in_flight.get(key, now) > now:
-                # Already requested from another peer. Keep this one as a fallback.
+                # Already requested from another peer. Keep this peer as a fallback.
                 self._fallbacks.setdefault(key, {})[source.peer] = rank
                 continue
             source.outstanding[key] = self._in_flight[key] = now + REQUEST_TIMEOUT_S
@@ -310,7 +308,7 @@ class RecordFetcher:
             self._timer.set(now)
 
     def _distribute_unknown(self, now: float) -> list[Effect]:
-        """Distribute the members discovered during the join across the neighbors."""
+        """Spread the requests for members discovered during the join across the neighbors."""
         effects: list[Effect] = []
         neighbors = [source for source in self._sources.values() if not source.is_join_link]
         for source in neighbors:

@@ -1,7 +1,7 @@
 """Refutation of suspicions, and this node's other announcements about itself (ALIVE, LEFT).
 
-The node signs state updates and its record, which lists its addresses and metadata. Both carry its
-epoch (start time) and SWIM incarnation.
+The node signs two things: state updates, and its record (which lists its addresses and metadata).
+Both carry its epoch (start time) and SWIM incarnation.
 """
 
 from collections.abc import Callable
@@ -95,7 +95,7 @@ class LocalMember:
     def on_update(self, update: StateUpdate, now: float) -> StateUpdate | None:
         """Refute a SUSPECT vote against this node.
 
-        If the vote is stale or this node has left, return its latest update to send back instead.
+        If the vote is stale or this node has left, instead return its latest update as a reply.
         """
         local = self._table.local_member
         if update.state is not MemberState.SUSPECT or update.epoch > local.epoch:
@@ -108,8 +108,8 @@ class LocalMember:
     def on_left(self, update: StateUpdate) -> list[Effect]:
         """Detect a LEFT update signed by another process with this node's ID.
 
-        The cause is a stolen key or a misconfigured instance. All members then consider this node
-        gone until it restarts. Updates from earlier epochs are ignored.
+        The cause is a stolen private key or a duplicate instance name. All members then consider
+        this node gone until it restarts. Updates from earlier epochs are ignored.
         """
         if update.state is not MemberState.LEFT or update.epoch < self._table.local_member.epoch:
             return []
@@ -134,10 +134,10 @@ class LocalMember:
         If `verified`, the incarnation comes from a record that this node itself signed, and the
         rate limit does not apply.
         """
-        lag = incarnation - self._table.local_member.incarnation
-        if self.has_left or lag > MAX_INCARNATION_STEP:
+        incarnation_gap = incarnation - self._table.local_member.incarnation
+        if self.has_left or incarnation_gap > MAX_INCARNATION_STEP:
             return
-        step = max(lag, 0) + 1
+        step = max(incarnation_gap, 0) + 1
         if not verified and not self._may_increment(step, now):
             return
         self._refute_at = None
@@ -148,10 +148,10 @@ class LocalMember:
     def _may_increment(self, step: int, now: float) -> bool:
         """Whether the rate limit allows an unverified claim to raise the incarnation by `step`.
 
-        A peer can cheaply repeat a suspicion or invent an incarnation. Without a limit, members
-        that missed the intermediate steps would reject this node's updates. A suspicion of the
-        current incarnation is always refuted, at worst after a delay shorter than the suspicion
-        timeout.
+        A peer can cheaply repeat a suspicion or invent an incarnation. Without a limit, the total
+        could exceed MAX_INCARNATION_STEP, and members that missed the steps in between would reject
+        this node's updates. A suspicion of the current incarnation is still always refuted, at
+        worst after a delay shorter than the suspicion timeout.
         """
         if self._incarnation_budget.take(now, step):
             return True

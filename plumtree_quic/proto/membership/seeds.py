@@ -1,8 +1,8 @@
 """Dials seeds and dead members with exponential backoff until they respond.
 
 Seeds are the configured addresses through which a node joins. Redialing is also how partitions
-heal: a node keeps dialing dead members for as long as it remembers them, along with members known
-from its previous run (`Seeds.add_known_peers`).
+heal: a node keeps dialing dead members for as long as it remembers them, along with members that it
+knew before it restarted (`Seeds.add_known_peers`).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,21 +15,21 @@ from plumtree_quic.proto.effects import DialSeed
 from plumtree_quic.proto.membership.context import Timer
 from plumtree_quic.proto.membership.directory import Directory
 
-# Backoff between dials of a seed while the node knows no member. The maximum is a heuristic.
+# Backoff between dials of a seed while the node knows no member. The maximum is not tuned.
 MIN_SEED_BACKOFF_S = 1.0
 MAX_SEED_BACKOFF_S = 30.0
 # After joining, the maximum backoff for redialing or re-resolving a seed grows with the cluster
 # size. This keeps the cluster's total dial rate constant, and a partition still heals within half a
-# minute. The factor is a heuristic.
+# minute. The factor is not tuned.
 SEED_BACKOFF_PER_MEMBER_S = 3.0
 MAX_JOINED_BACKOFF_S = 300.0
 # A dial with no reported result is retried after this long, which exceeds any handshake timeout.
 DIAL_TIMEOUT_S = 30.0
 MIN_DEAD_BACKOFF_S = 5.0
 MAX_DEAD_BACKOFF_S = 300.0
-# A dead member is redialed mainly by the nodes that would be its neighbors. Those may have joined
-# after it died and never heard of it, so all other nodes redial it too, but only this often, since
-# there can be a thousand of them.
+# A dead member is redialed mainly by its would-be neighbors. They may have joined after it died and
+# never heard of it, so all other nodes redial it too. There can be a thousand such nodes, so each
+# does so only at this interval.
 DEAD_BACKOFF_NON_NEIGHBOR_S = 3_600.0
 # The minimum time between redials, across all seeds and dead members.
 DIAL_INTERVAL_S = 1.0
@@ -39,14 +39,14 @@ DEAD_TTL_S = 24 * 3600.0
 MAX_DEAD_MEMBERS = 10_000
 # How many dead instances (processes that share a certificate identity) to keep per identity. Most
 # never return, and one is enough to heal a partition. Each node evicts at random, so the cluster as
-# a whole remembers more than this. The limit is a heuristic.
+# a whole remembers more than this. The limit is not tuned.
 MAX_DEAD_INSTANCES = 8
-# Backoff while following an overloaded seed's redirects. The values are heuristics.
+# Backoff while following an overloaded seed's redirects. The values are not tuned.
 REDIRECT_BACKOFF_S = (0.1, 0.4)
 MAX_REDIRECT_BACKOFF_S = 5.0
 REDIRECT_BACKOFF_FACTOR = 1.3
 MAX_REDIRECTS = 64  # addresses to remember
-# How many members known from the previous run are dialed immediately, like seeds.
+# How many of the members known before a restart are dialed immediately, like seeds.
 KNOWN_PEERS_BURST = 3
 
 
@@ -55,9 +55,9 @@ class _Seed:
     """The dial state of one seed.
 
     Attributes:
-        due: when to dial next, or None if no dial is scheduled.
+        dial_at: when to dial next, or None if no dial is scheduled.
         had_member: a member has been seen at this address.
-        rejected: a node responded, but one side rejected the other. Cleared by a later link.
+        rejected: the handshake was rejected, by the seed or by this node. A later link clears it.
     """
 
     due: float | None
@@ -69,7 +69,7 @@ class _Seed:
 
 @attrs.define
 class _DeadMember:
-    """A dead member, redialed at `due` if it would be a neighbor, else at `non_neighbor_due`."""
+    """A dead member, redialed at `dial_at` by neighbors and at `non_neighbor_dial_at` by others."""
 
     addresses: tuple[str, ...]
     died_at: float
@@ -138,8 +138,7 @@ class Seeds:
     Args:
         local_addresses: this node's addresses, which are never dialed.
         directory: in simulations, the members known from the start.
-        is_neighbor: whether a dead member would be this node's neighbor if it were alive. If so,
-            this node is responsible for redialing it.
+        is_neighbor: whether a dead member would be a neighbor, making it this node's job to redial.
     """
 
     def __init__(
@@ -167,7 +166,6 @@ class Seeds:
         # The dead members that have an instance name, by identity.
         self._dead_instances: dict[NodeId, list[NodeId]] = {}
         self._redirects = _Redirects(rng, self._timer)
-        # Rate limit: no redial before this time.
         self._next_dial_at = float("-inf")
 
     # --- seeds ----------------------------------------------------------------------------------
@@ -212,15 +210,15 @@ class Seeds:
         seed = self._seeds.get(address)
         if seed is None or address in self._address_counts:
             return
-        max_s = max(MAX_SEED_BACKOFF_S, SEED_BACKOFF_PER_MEMBER_S * len(self._live_addresses))
-        max_s = min(max_s, MAX_JOINED_BACKOFF_S)
-        backoff_s = min(max_s, MIN_SEED_BACKOFF_S * 2.0 ** min(seed.attempts, 16))
+        cap_s = max(MAX_SEED_BACKOFF_S, SEED_BACKOFF_PER_MEMBER_S * len(self._live_addresses))
+        cap_s = min(cap_s, MAX_JOINED_BACKOFF_S)
+        backoff_s = min(cap_s, MIN_SEED_BACKOFF_S * 2.0 ** min(seed.attempts, 16))
         wait_s = self._rng.uniform(MIN_SEED_BACKOFF_S, backoff_s)
         # Many nodes may have been rejected at the same time, so add jitter to the minimum too.
         seed.due = self._timer.set(now + (wait_s if wait_s > min_wait_s else min_wait_s + wait_s))
 
     def on_rejected(self, address: str) -> None:
-        """Record that a seed responded, but one side rejected the other."""
+        """Record that a seed responded, but it or this node rejected the handshake."""
         if address in self._seeds:
             self._seeds[address].rejected = True
 
@@ -238,23 +236,22 @@ class Seeds:
     def add_known_peers(
         self, peers: Iterable[tuple[NodeId, Sequence[str]]], now: float
     ) -> list[DialSeed]:
-        """Dial members known from a previous run, treating them as recently dead.
+        """Dial the members known before a restart, treating them as recently dead.
 
-        A few are dialed immediately and the rest later, until each is known to be alive or to have
-        left.
+        A few are dialed now and the rest later, until each is known to be alive or to have left.
         """
-        unknown = [
+        unknown_peers = [
             (node_id, tuple(addresses))
             for node_id, addresses in peers
             if addresses and node_id not in self._live_addresses and node_id not in self._dead
         ]
         # Shuffle so that nodes do not all dial the same member first.
-        self._rng.shuffle(unknown)
+        self._rng.shuffle(unknown_peers)
         effects: list[DialSeed] = []
-        for number, (node_id, addresses) in enumerate(
-            unknown[: MAX_DEAD_MEMBERS - len(self._dead)]
+        for index, (node_id, addresses) in enumerate(
+            unknown_peers[: MAX_DEAD_MEMBERS - len(self._dead)]
         ):
-            delay_steps = max(0, number + 1 - KNOWN_PEERS_BURST)
+            delay_steps = max(0, index + 1 - KNOWN_PEERS_BURST)
             dead = self._add_dead(node_id, addresses, now, now + delay_steps * DIAL_INTERVAL_S)
             if not delay_steps:
                 effects += self._dial_dead(dead, now)
@@ -333,9 +330,9 @@ class Seeds:
             return []
         effects = self._dial_due(now) if self._next_dial_at <= now else []
         effects += self._redirects.advance(now)
-        times = [seed.due for seed in self._seeds.values() if seed.due is not None]
-        times += [dead.due for dead in self._dead.values()]
-        self._timer.wake_at = max(min(times), self._next_dial_at) if times else None
+        dial_times = [seed.due for seed in self._seeds.values() if seed.due is not None]
+        dial_times += [dead.due for dead in self._dead.values()]
+        self._timer.wake_at = max(min(dial_times), self._next_dial_at) if dial_times else None
         if self._redirects.due is not None:
             self._timer.set(self._redirects.due)
         return effects
@@ -344,17 +341,17 @@ class Seeds:
         for node_id, dead in list(self._dead.items()):
             if now - dead.died_at > DEAD_TTL_S:
                 self._remove_dead(node_id)
-        due: list[tuple[float, str, bool]] = [
+        overdue: list[tuple[float, str, bool]] = [
             (seed.due, address, False)
             for address, seed in self._seeds.items()
             if seed.due is not None and seed.due <= now
         ]
-        due += [(dead.due, peer, True) for peer, dead in self._dead.items() if dead.due <= now]
-        for _, key, is_dead in sorted(due):
+        overdue += [(dead.due, peer, True) for peer, dead in self._dead.items() if dead.due <= now]
+        for _, address_or_id, is_dead in sorted(overdue):
             if is_dead:
-                effects = self._on_dead_due(NodeId(key), now)
+                effects = self._on_dead_due(NodeId(address_or_id), now)
             else:
-                effects = self._dial(key, self._seeds[key], now)
+                effects = self._dial(address_or_id, self._seeds[address_or_id], now)
             if effects:
                 self._next_dial_at = now + DIAL_INTERVAL_S
                 return effects
@@ -369,7 +366,7 @@ class Seeds:
         return [DialSeed(address)]
 
     def _add_dead(
-        self, node_id: NodeId, addresses: tuple[str, ...], now: float, due: float
+        self, node_id: NodeId, addresses: tuple[str, ...], now: float, when: float
     ) -> _DeadMember:
         if node_id.instance:
             siblings = self._dead_instances.setdefault(node_id.identity, [])
@@ -377,7 +374,7 @@ class Seeds:
                 self._remove_dead(self._rng.choice(siblings))
             siblings.append(node_id)
         non_neighbor_due = now + self._rng.uniform(0.0, DEAD_BACKOFF_NON_NEIGHBOR_S)
-        self._dead[node_id] = _DeadMember(addresses, now, self._timer.set(due), non_neighbor_due)
+        self._dead[node_id] = _DeadMember(addresses, now, self._timer.set(when), non_neighbor_due)
         return self._dead[node_id]
 
     def _remove_dead(self, node_id: NodeId) -> None:
@@ -435,6 +432,6 @@ class Seeds:
                 seed.due is not None or (seed.responded and not seed.had_member)
             ):
                 continue
-            soon = now + self._rng.uniform(1.0, 2.0) * MIN_SEED_BACKOFF_S
-            if seed.due is None or seed.due > soon:
-                seed.due = self._timer.set(soon)
+            retry_at = now + self._rng.uniform(1.0, 2.0) * MIN_SEED_BACKOFF_S
+            if seed.due is None or seed.due > retry_at:
+                seed.due = self._timer.set(retry_at)

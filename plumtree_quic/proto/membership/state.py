@@ -7,8 +7,8 @@ Both are ordered by rank, which is (epoch, incarnation); the epoch is the member
 - A SUSPECT update is one vote. It counts only if the signer is one of the suspect's monitors, the
   members near it in the overlay. Votes from members that share a certificate identity are capped.
 - Every node with a link to the suspect probes it immediately. This replaces SWIM's ping-req.
-- If a member refutes this node's vote, the node blames the next failed probe on the link instead of
-  the member, and redials.
+- If a member refutes this node's vote, this node blames the next failed probe on the link, and
+  redials instead of voting again.
 - Each new update is applied and relayed once.
 """
 
@@ -51,8 +51,8 @@ MAX_VOTES = 8
 # Only the first few votes are relayed, since more would not shorten the timeout (Lifeguard, section
 # IV-B). One extra is relayed because an unhealthy node does not count its own vote.
 MAX_VOTES_RELAYED = VOTES_EXPECTED + 1
-# A suspicion is extended by the length of a local stall, but to at most this many probe intervals
-# from now. That is enough to read buffered refutations or receive piggybacked ones.
+# A local stall extends a suspicion by the stall's length, up to this many probe intervals from now.
+# That is long enough to read buffered refutations or receive piggybacked ones.
 STALL_GRACE_INTERVALS = 1
 # Limit on updates that are buffered until their target's record arrives.
 MAX_BUFFERED_UPDATES = 4_096
@@ -174,10 +174,9 @@ class StateMachine:
         self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float
     ) -> list[Effect]:
         if update.incarnation > member.incarnation:
-            # Only a member can raise its own incarnation, and that update has not arrived yet.
+            # Only the member can raise its incarnation, and its own update has not arrived yet.
             return []
         if update.signer in member.votes:
-            # A duplicate from another neighbor.
             return []
         signer = self._table.get(update.signer)
         if (
@@ -213,7 +212,7 @@ class StateMachine:
         if member.self_update is None or rank > _rank(member.self_update):
             member.self_update = update
         is_newer = rank > member.rank
-        refutes = is_newer and member.state is not _ALIVE
+        is_refutation = is_newer and member.state is not _ALIVE
         if is_newer:
             self._on_refutation(member, update.epoch, now)
             self._table.raise_rank(member, *rank)
@@ -224,7 +223,7 @@ class StateMachine:
                 self._fetcher.request(peer, member.key, now)
         if member.relayed_rank < rank and (is_newer or not pulled):
             member.relayed_rank = rank
-            self._disseminator.add(update, peer, now, urgent=refutes)
+            self._disseminator.add(update, peer, now, urgent=is_refutation)
         self._offer_record(member, now)
 
     def _offer_record(self, member: MemberInfo, now: float) -> None:
@@ -259,7 +258,7 @@ class StateMachine:
             if member is not None:
                 effects += self._apply_pulled(peer, member, target_updates, now)
                 effects += self.report(member)
-                # An update sent without its record is an offer: the peer has the record.
+                # An update without its record is an offer: the peer has the record to fetch.
                 offered_rank = max(map(_rank, target_updates))
                 if member.is_live and offered_rank > member.record.rank:
                     self._fetcher.request(peer, key, now, offered_rank)
@@ -277,8 +276,8 @@ class StateMachine:
         if reason is not None:
             self._counters.records_refused += 1
             # No honest peer relays a key collision. An incarnation jump depends on what this node
-            # knew before, so it is held only against the record's owner. The other reasons come
-            # from clock skew or capacity limits.
+            # knew before, so it is a violation only if the record's owner sent it. The other
+            # reasons come from clock skew or capacity limits.
             is_violation = reason == KEY_COLLISION or (
                 reason == INCARNATION_JUMP and peer == record.node_id
             )
@@ -287,10 +286,10 @@ class StateMachine:
         has_changed = False
         if member is None:
             member = self._table.add(record)
-            # A member that has just joined may already have sent other nodes an earlier record that
-            # lacks its current metadata. If so, they need to hear about this one.
-            is_recent = peer == record.node_id or key in self._buffered
-            member.needs_offer = is_recent and record.incarnation > 0 and any(_app_fields(record))
+            # If this member has just joined, other nodes may hold an earlier record of it with
+            # outdated metadata, so offer them this record.
+            is_joining = peer == record.node_id or key in self._buffered
+            member.needs_offer = is_joining and record.incarnation > 0 and any(_app_fields(record))
         elif record.rank > member.record.rank:
             has_changed = _reported_fields(record) != _reported_fields(member.record)
             member.needs_offer |= _app_fields(record) != _app_fields(member.record)
@@ -348,8 +347,8 @@ class StateMachine:
     def evidence(self, member: MemberInfo) -> list[StateUpdate]:
         """Return the votes that justify a member's suspect or dead state.
 
-        For a dead member, this node adds its own vote, because the receiver may consider the other
-        signers dead as well.
+        For a dead member, this node adds its own vote, because the peer that gets these votes may
+        consider the other signers dead as well.
         """
         if member.state is _DEAD and self._table.local_key not in member.votes:
             if len(member.votes) >= MAX_VOTES:
@@ -372,7 +371,7 @@ class StateMachine:
         if member.state is _ALIVE:
             return self._mark_suspect(member, now)
         suspicion = self._suspicions.get(member.key)
-        # None if this node is leaving and has cleared its suspicions.
+        # There is no suspicion if this node is leaving, since `leave` clears them all.
         if suspicion is not None:
             suspicion.confirm(*self._timeout_args(member))
             # A deadline in the past would be mistaken for a local stall.
@@ -386,8 +385,8 @@ class StateMachine:
     def _timeout_args(
         self, member: MemberInfo, *, exclude: MemberKey | None = None
     ) -> tuple[float, int, int]:
-        votes = count_votes(member.node_id, self._voters(member, exclude=exclude))
-        return self._suspicion_s, votes, self._table.alive_count()
+        vote_count = count_votes(member.node_id, self._voters(member, exclude=exclude))
+        return self._suspicion_s, vote_count, self._table.alive_count()
 
     def advance(self, now: float) -> list[Effect]:
         """Report unrefuted suspicions, and declare members dead when their suspicion times out."""
@@ -429,7 +428,7 @@ class StateMachine:
     def _has_expired(self, suspicion: Suspicion, member: MemberInfo, now: float) -> bool:
         """Whether a suspicion that reached its deadline has expired, allowing for local health.
 
-        An unhealthy node applies its multiplier and counts only other members' votes.
+        An unhealthy node applies its local health multiplier and ignores its own vote.
         """
         multiplier = self._health.multiplier
         if multiplier == 1:
@@ -450,14 +449,16 @@ class StateMachine:
 
         If the member's identity now has too many instances, the newest one is evicted.
         """
-        excess = self._table.excess_instance(member.node_id)
-        if excess is None:
+        evicted = self._table.excess_instance(member.node_id)
+        if evicted is None:
             return self._report(member, has_changed=has_changed)
-        self._set_state(excess, _LEFT)
-        effects = self._report(excess)
-        self._table.remove(excess.key)
+        self._set_state(evicted, _LEFT)
+        effects = self._report(evicted)
+        self._table.remove(evicted.key)
         return (
-            effects if excess is member else effects + self._report(member, has_changed=has_changed)
+            effects
+            if evicted is member
+            else effects + self._report(member, has_changed=has_changed)
         )
 
     def _report(self, member: MemberInfo, *, has_changed: bool = False) -> list[Effect]:
@@ -508,7 +509,6 @@ class StateMachine:
         if state is not _ALIVE:
             self._prober.cancel_reconnect_timeout(member.key)
         if state is _LEFT:
-            # A member that has left needs no newer record.
             self._fetcher.clear_stale(member.key)
         self._table.set_state(member, state)
 
