@@ -20,7 +20,7 @@ class TokenBucket:
         self.level = self.burst
 
     def take(self, now: float, count: float = 1.0) -> bool:
-        """Take `count` tokens if that many are available, and return whether they were."""
+        """Take `count` tokens and return True, or return False if too few are available."""
         self.refill(now)
         if self.level < count:
             return False

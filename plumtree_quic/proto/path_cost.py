@@ -13,7 +13,7 @@ SAMPLE_WEIGHT = 1 / 4
 
 
 class LossMeter:
-    """The smoothed packet loss rate of one path, from 0.0 (also the initial value) to 1.0."""
+    """The smoothed packet loss rate of one path, from 0.0 to 1.0. It starts at 0.0."""
 
     def __init__(self) -> None:
         self.loss_rate = 0.0
@@ -21,9 +21,9 @@ class LossMeter:
 
     def update(self, sent: int, lost: int) -> float:
         """Update and return `loss_rate`, given the path's cumulative packet counts."""
-        packets = sent - self._sent
-        if packets >= MIN_SAMPLE_PACKETS:
-            sample = min(1.0, (lost - self._lost) / packets)
+        new_packets = sent - self._sent
+        if new_packets >= MIN_SAMPLE_PACKETS:
+            sample = min(1.0, (lost - self._lost) / new_packets)
             self.loss_rate += (sample - self.loss_rate) * SAMPLE_WEIGHT
             self._sent, self._lost = sent, lost
         return self.loss_rate

@@ -40,7 +40,7 @@ KINDS: dict[str, str] = {
     "stored.revoked": "stored messages were not delivered because their signer is now rejected",
     "stored.waiting": "a subscription is waiting for a CRL that covers a stored message's signer",
 }
-"""The event kinds, with their descriptions for the dashboard. "stored" means the message store."""
+"""Event kinds, as described on the dashboard. "stored" refers to the message store."""
 
 OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 """Events caused by the operator, which are not logged as warnings."""
@@ -48,8 +48,8 @@ OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 RECORDS_PER_MINUTE = 10
 MAX_SOURCES = 4_096
 MAX_TEXT_CHARACTERS = 300
-# These fields hold two conflicting signed messages: the one just received and the one already
-# "held". They prove equivocation, and are useless if truncated. The signature of the largest RSA
+# `_EVIDENCE_FIELDS` contain two conflicting signed messages: the new one and the earlier one
+# (`held_*`). They prove equivocation, and are useless if truncated. A signature by the largest RSA
 # key takes 1,024 characters.
 MAX_EVIDENCE_CHARACTERS = 8_192
 _EVIDENCE_FIELDS = frozenset({"header", "signature", "held_header", "held_signature"})
@@ -121,22 +121,24 @@ class AuditLog:
             try:
                 self._append(self._path, record.to_json().encode() + b"\n")
             except OSError:
-                # A full disk must not stop the node. The logger and delegate still get the event.
+                # A full disk must not stop the node. The caller still gets the record.
                 self.write_errors += 1
         return record
 
     def _limiter_for(self, kind: str, fields: Mapping[str, object]) -> _SourceLimiter:
-        peer = next((fields[name] for name in ("peer", "origin", "address") if name in fields), "")
+        source = next(
+            (fields[name] for name in ("peer", "origin", "address") if name in fields), ""
+        )
         # For an address, ignore the port, which changes with every attempt.
-        text = str(peer)
-        key = (kind, text.rpartition(":")[0] if "//" not in text and ":" in text else text)
-        limiter = self._limiters.get(key)
+        text = str(source)
+        limiter_key = (kind, text.rpartition(":")[0] if "//" not in text and ":" in text else text)
+        limiter = self._limiters.get(limiter_key)
         if limiter is None:
-            limiter = self._limiters[key] = _SourceLimiter()
+            limiter = self._limiters[limiter_key] = _SourceLimiter()
             if len(self._limiters) > MAX_SOURCES:
                 self._limiters.popitem(last=False)
         else:
-            self._limiters.move_to_end(key)
+            self._limiters.move_to_end(limiter_key)
         return limiter
 
     def _append(self, path: Path, line: bytes) -> None:

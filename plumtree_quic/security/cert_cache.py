@@ -2,13 +2,13 @@
 
 Three things are signed: bundles (batches of messages from one origin), records (a member's identity
 and addresses) and SWIM state updates. Each refers to its certificate by a hash, `key_id`, so "key"
-in the names below means a cached certificate. Entries are retained for as long as messages may
-refer to them, even after the signer rotates its key, leaves or fails. verifier.py fetches missing
-certificates.
+in constants and counters means a cached certificate. Entries are retained for as long as messages
+may refer to them, even after the signer gets a new certificate, leaves or fails. verifier.py
+fetches missing certificates.
 
-A certificate must be valid at signing time (`signed_at`), so old messages remain valid after it
-expires. An attacker with an expired key can backdate `signed_at`, but such a message ages out like
-any genuine one (LIFETIME_MS). Revocation applies regardless of `signed_at`.
+A certificate must be valid at signing time (`signed_at`), so old messages remain valid after the
+certificate expires. An attacker with an expired certificate can backdate `signed_at`, but such a
+message ages out like a genuine one (LIFETIME_MS). Revocation applies regardless of `signed_at`.
 """
 
 import datetime
@@ -48,9 +48,9 @@ MAX_KEYS = 16_384
 """The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
 MAX_KEYS_PER_IDENTITY = 1_000
 """Stops one identity from evicting all others. Certificates in use by live members are exempt.
-The limit is high enough for all processes that share an identity to rotate their keys at once.
+The limit is high enough for all processes that share an identity to renew certificates at once.
 """
-# Grace period for messages that arrive after the retention window.
+# Extra caching time, for messages that arrive after the bundle retention window has ended.
 RETENTION_GRACE_S = 60.0
 # A store may keep a bundle 5% longer than its retention period, and verifies it on every replay.
 RETENTION_FACTOR = 1.1
@@ -76,7 +76,7 @@ class SignatureVerdict(Enum):
 
     @property
     def is_strike(self) -> bool:
-        """Whether the sender is penalized: no honest peer forwards a message with this verdict."""
+        """Whether this is a strike (a penalty for the sender): no honest peer would forward it."""
         return self is SignatureVerdict.BAD_SIGNATURE
 
 
@@ -103,7 +103,7 @@ class CachedCertificate:
     Attributes:
         chain: The DER chain to send to peers that request this certificate, leaf first.
         not_before_s, not_after_s: The leaf's validity period, in Unix seconds.
-        spans: The cached path validation results.
+        spans: The cached path validation results, one for each period checked.
         generation: The version of the trust anchors for which `spans` was computed.
         used_at: The time of last use, in monotonic seconds.
     """
@@ -170,7 +170,7 @@ class CertificateCache:
         self._retention_ms = int(retention_s * 1000) + CLOCK_SKEW_MS
         self._ttl_s = retention_s * RETENTION_FACTOR + RETENTION_GRACE_S
         self._is_revoked = is_revoked
-        # `_keys` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
+        # `_entries` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
         self._keys: OrderedDict[bytes, CachedCertificate] = OrderedDict()
         self._by_member: dict[MemberKey, list[CachedCertificate]] = {}
         self._pinned_key_ids: Collection[bytes] = ()
@@ -213,8 +213,8 @@ class CertificateCache:
         """Cache a peer's chain (leaf first) if it is valid. Return whether the leaf is now cached.
 
         The validity period is checked per signature rather than here, because bundles outlive their
-        certificates. A cached chain that has no usable path can be replaced by one with other
-        intermediates.
+        certificates. If the leaf is already cached but has no usable path, the new intermediates
+        can replace the cached ones.
         """
         cached = self._keys.get(key_id_of(chain[0])) if chain else None
         if cached is not None and (cached.chain == tuple(chain) or self._has_usable_path(cached)):
@@ -251,8 +251,8 @@ class CertificateCache:
     def expire(self, now: float, pinned: Collection[bytes] = ()) -> None:
         """Evict certificates that have been unused for slightly longer than the retention window.
 
-        The local certificate and those in `pinned`, which signed the records of live members, are
-        never evicted.
+        The local certificate is never evicted. Nor are those in `pinned`, the key IDs of the
+        certificates that signed live members' records.
         """
         self._pinned_key_ids = pinned
         for entry in list(self._keys.values()):
@@ -293,14 +293,14 @@ class CertificateCache:
         """
         trusted = (*self._credentials.anchors, *path)
         leaf, *intermediates = entry.certificates
-        useful = [
+        useful_certs = [
             cert
             for cert in intermediates
             if not is_issued_by(cert, cert)  # a root adds nothing: peers must already have it
             and (cert in path or any(is_issued_by(cert, issuer) for issuer in trusted))
         ]
-        entry.certificates = (leaf, *useful)
-        return [cert.public_bytes(serialization.Encoding.DER) for cert in useful]
+        entry.certificates = (leaf, *useful_certs)
+        return [cert.public_bytes(serialization.Encoding.DER) for cert in useful_certs]
 
     # --- eviction ---------------------------------------------------------------------------------
 
@@ -350,9 +350,9 @@ class CertificateCache:
     # --- path validation --------------------------------------------------------------------------
 
     def _span_at(self, entry: CachedCertificate, at_s: int) -> _PathSpan:
-        """Return the path that is valid at `at_s`, cached until the trust anchors change.
+        """Return the span that contains `at_s`. Spans are cached until the trust anchors change.
 
-        The result can only change when one of the certificates becomes valid or expires.
+        A span ends when any of the certificates becomes valid or expires.
         """
         if entry.generation != self._generation:
             entry.generation = self._generation
@@ -369,21 +369,21 @@ class CertificateCache:
         except CheckFailed:
             path = ()
         certs = (leaf, *issuers, *anchors)
-        boundaries = [_unix_seconds(item.not_valid_before_utc) for item in certs]
-        boundaries += [_unix_seconds(item.not_valid_after_utc) + 1 for item in certs]
-        first_s = max((item for item in boundaries if item <= at_s), default=at_s)
-        last_s = min((item for item in boundaries if item > at_s), default=at_s + 1) - 1
+        boundaries = [_unix_seconds(cert.not_valid_before_utc) for cert in certs]
+        boundaries += [_unix_seconds(cert.not_valid_after_utc) + 1 for cert in certs]
+        first_s = max((boundary for boundary in boundaries if boundary <= at_s), default=at_s)
+        last_s = min((boundary for boundary in boundaries if boundary > at_s), default=at_s + 1) - 1
         span = _PathSpan(first_s, last_s, path)
         entry.spans.append(span)
         return span
 
     def _latest_span(self, entry: CachedCertificate) -> _PathSpan | None:
-        """Return the most recent span with a valid path, or None if there has never been one."""
-        until_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, entry.not_after_s)
-        candidate_times_s = {until_s}
+        """Return the most recent span with a valid path, or None if no path has ever been valid."""
+        latest_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, entry.not_after_s)
+        candidate_times_s = {latest_s}
         for cert in (*entry.certificates[1:], *self._credentials.anchors):
             end_s = _unix_seconds(cert.not_valid_after_utc)
-            if entry.not_before_s <= end_s < until_s:
+            if entry.not_before_s <= end_s < latest_s:
                 candidate_times_s.add(end_s)
         for end_s in sorted(candidate_times_s, reverse=True):
             span = self._span_at(entry, max(end_s, entry.not_before_s))
@@ -456,12 +456,12 @@ class CertificateCache:
             member = member_key(entry.node_id.with_instance(signed.instance))
         if member != claimed_signer:
             return SignatureVerdict.UNTRUSTED
-        at_s = signed.signed_at // 1000
+        signed_at_s = signed.signed_at // 1000
         # A signature can predate its certificate if the signer's clock is slightly behind the CA's.
-        span = self._span_at(entry, min(max(at_s, entry.not_before_s), entry.not_after_s))
+        span = self._span_at(entry, min(max(signed_at_s, entry.not_before_s), entry.not_after_s))
         if self._is_path_revoked(entry, span):
             return SignatureVerdict.REVOKED
-        if not entry.not_before_s - _CLOCK_SKEW_S <= at_s <= entry.not_after_s:
+        if not entry.not_before_s - _CLOCK_SKEW_S <= signed_at_s <= entry.not_after_s:
             return SignatureVerdict.OUT_OF_DATES
         if not span.path:
             return SignatureVerdict.UNTRUSTED

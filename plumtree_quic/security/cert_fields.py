@@ -22,7 +22,7 @@ _DIGEST_LABEL = re.compile(r"(?:pin-)?(?:sha-?256)?\W*(?:fingerprint)?\W*", re.I
 
 _ATTRIBUTE = re.compile(r"\s*([A-Za-z]\w*|(?:oid\.)?\d+(?:\.\d+)+)\s*=\s*(.*?)\s*", re.I | re.S)
 _SLASH_SEPARATOR = re.compile(r"/(?=(?:[A-Za-z]\w*|\d+(?:\.\d+)+)\s*=)")
-# Matches a quoted string, an escape, a run of ordinary characters, or a separator.
+# Matches a quoted string, an escape, a sequence of ordinary characters, or a separator.
 _TOKENS = re.compile(r'"(?:[^"\\]|\\.)*"|\\.|[^,;+\n"\\]+|.', re.DOTALL)
 _ESCAPED = re.compile(r"((?:\\x?[0-9A-Fa-f]{2})+)|\\(.?)", re.DOTALL)
 
@@ -135,7 +135,7 @@ def _unescape(value: str) -> str:
 
 
 def parse_serial(text: str) -> tuple[int, ...]:
-    """Parse a serial number from a tool's output. If its base is ambiguous, return both readings.
+    """Parse a serial number from a tool's output. If it could be hex or decimal, return both.
 
     A ``0x`` prefix, a letter, a leading zero or byte separators imply hex. Plain digits may be hex
     or decimal. Raises ValueError for anything else.
@@ -149,10 +149,10 @@ def parse_serial(text: str) -> tuple[int, ...]:
     candidates = [int(digits, 16)]
     if digits == text and digits.isdigit() and not digits.startswith("0"):
         candidates.append(int(digits))
-    valid = tuple(dict.fromkeys(serial for serial in candidates if serial < MAX_SERIAL))
-    if not valid:
+    valid_serials = tuple(dict.fromkeys(serial for serial in candidates if serial < MAX_SERIAL))
+    if not valid_serials:
         raise ValueError("invalid serial number")
-    return valid
+    return valid_serials
 
 
 def parse_digest(text: str) -> bytes:

@@ -48,10 +48,9 @@ def find_paths(
     Raises:
         NoPath: No path is valid. The message comes from the first attempt.
     """
-    issuers = {cert.issuer for cert in (leaf, *chain)}
-    candidates = [cert for cert in anchors if cert.subject in issuers]
-    # Comparing names first rejects most chains from other CAs, for a tenth of the cost of
-    # validation.
+    issuer_names = {cert.issuer for cert in (leaf, *chain)}
+    candidates = [cert for cert in anchors if cert.subject in issuer_names]
+    # Comparing names first rejects most chains from other CAs at a tenth of validation's cost.
     reason = "" if candidates else "not issued by a trusted CA"
     found = False
     for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), MAX_ATTEMPTS):
@@ -72,7 +71,7 @@ def find_paths(
 def _candidate_sets(
     chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> Iterator[tuple[Sequence[x509.Certificate], Sequence[x509.Certificate]]]:
-    """Yield (intermediates, anchors) pairs: all certificates first, then one per subject name."""
+    """Yield (intermediates, anchors) to try: everything at once, then one certificate per name."""
     if not anchors:
         return
     yield chain, anchors

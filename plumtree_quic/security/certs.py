@@ -23,7 +23,7 @@ __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
 CRL_DAYS = 30
-"""The default CRL lifetime: renewal is rare, but an overdue CRL is still noticed."""
+"""The default CRL lifetime: long enough to renew rarely, short enough to notice a neglected CRL."""
 CA_DAYS = 3650
 """Longer than any development cluster is likely to live."""
 MAX_DAYS = 3650
@@ -174,7 +174,7 @@ class DevCa:
 
         Raises:
             ConfigError: `name` is "ca" or is not valid in an identity.
-            CredentialsError: One of its files exists and `force` is not set.
+            CredentialsError: NAME.crt or NAME.key exists and `force` is not set.
         """
         check_name(name)
         node_id = NodeId.parse(f"spiffe://{self.trust_domain}/node/{name}")
@@ -189,8 +189,8 @@ class DevCa:
 
         Raises:
             ConfigError: As for `check_issue`.
-            CredentialsError: One file is missing, or the certificate is expired, revoked, from
-                another CA or for another node.
+            CredentialsError: Only one of the two files exists, or the certificate is expired,
+                revoked, from another CA or for another node.
         """
         node_id = self.check_issue(name, force=True)
         cert_path, key_path = self._paths(name)
@@ -277,7 +277,7 @@ class DevCa:
         """Add the certificates of `names` to the CRL, ``ca.crl``, and return its path.
 
         Args:
-            names: Nodes whose NAME.crt this CA issued. With no names, the CRL is only renewed.
+            names: Nodes whose NAME.crt was issued by this CA. If empty, the CRL is just renewed.
             days: The time until the CRL's nextUpdate, 1 to 3650.
 
         Raises:
@@ -288,7 +288,7 @@ class DevCa:
         _check_days(days)
         path = self.directory / "ca.crl"
         now = _now()
-        entries, number = self._read_crl(path) if os.path.lexists(path) else ({}, 0)
+        entries, last_crl_number = self._read_crl(path) if os.path.lexists(path) else ({}, 0)
         for name in names:
             check_name(name)
             cert_path, _ = self._paths(name)
@@ -298,8 +298,8 @@ class DevCa:
                 cert.verify_directly_issued_by(self.cert)
             except (ValueError, TypeError, InvalidSignature):
                 raise CredentialsError(f"{cert_path} was not issued by this CA") from None
-            revoked = x509.RevokedCertificateBuilder().serial_number(cert.serial_number)
-            entries.setdefault(cert.serial_number, revoked.revocation_date(now).build())
+            entry_builder = x509.RevokedCertificateBuilder().serial_number(cert.serial_number)
+            entries.setdefault(cert.serial_number, entry_builder.revocation_date(now).build())
         ca_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = (
             x509.CertificateRevocationListBuilder()
@@ -307,7 +307,7 @@ class DevCa:
             .last_update(now)
             .next_update(now + datetime.timedelta(days=days))
             # RFC 5280 requires both extensions (sections 5.2.1 and 5.2.3).
-            .add_extension(x509.CRLNumber(number + 1), critical=False)
+            .add_extension(x509.CRLNumber(last_crl_number + 1), critical=False)
             .add_extension(ca_key_id, critical=False)
         )
         for entry in entries.values():
@@ -342,7 +342,7 @@ def check_name(name: str) -> None:
         raise ConfigError("name 'ca' is reserved for the CA's own files; choose another")
     if "/" in name:
         raise ConfigError(f"name {name!r}: '/' is not allowed; a name is one path segment")
-    # `is_plain` means valid in release 0.1.0, which allows fewer characters and shorter IDs.
+    # `is_plain` applies release 0.1.0's stricter rules on the characters and length of an ID.
     if not NodeId.parse(f"spiffe://dev/node/{name}").is_plain:
         raise ConfigError(
             f"name {name!r:.80} must have at most 110 lower-case letters, digits, '.', '_' or '-'"

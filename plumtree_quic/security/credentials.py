@@ -1,7 +1,7 @@
 """Loading, validation and hot reloading of the node's certificate, key, trust anchors and CRLs.
 
-The local certificate is validated like a peer's. identity.py has the rules, and diagnostics.py the
-error messages. `QuicConfig` watches the files, and `Credentials` is a snapshot of their contents.
+The local certificate is validated like a peer's. The rules are in identity.py, the error messages
+in diagnostics.py. `QuicConfig` watches the files; `Credentials` is a snapshot of their contents.
 """
 
 import contextlib
@@ -64,16 +64,16 @@ class Credentials:
     leaf: x509.Certificate
     leaf_der: bytes = attrs.field(repr=False)
     chain_der: tuple[bytes, ...] = attrs.field(repr=False)
-    """The intermediates, without leaf and root."""
+    """The intermediates, excluding the leaf and the root."""
     key: PrivateKey = attrs.field(repr=False)
     anchors: tuple[x509.Certificate, ...] = attrs.field(repr=False)
     node_id: NodeId
     trust_domain: str
     cluster: str
     generation: int
-    """Increases with every change."""
+    """A version number that increases whenever any of the files changes."""
     link_generation: int = 1
-    """Increases when connections must be replaced: on a new certificate, key or CA."""
+    """Like `generation`, but ignores CRL changes. When it increases, connections are replaced."""
     revocation: Revocation = attrs.field(factory=Revocation)
     path: tuple[x509.Certificate, ...] = attrs.field(default=(), repr=False)
     """The validated chain, from the leaf to the topmost trust anchor."""
@@ -96,16 +96,15 @@ class _FileContents:
     """Why the CRLs could not be reread, or ""."""
 
     def equals_except_crls(self, other: "_FileContents") -> bool:
-        """Whether everything but the CRLs is identical."""
         return (self.cert, self.key, self.ca) == (other.cert, other.key, other.ca)
 
 
 class QuicConfig:
     """A node's TLS credentials: its certificate, its private key and the cluster's CA.
 
-    The constructor validates the files as a peer would during a handshake, except for revocation:
-    `Node.health` reports a revoked `cert_path`. Certificates may be PEM, DER, PKCS#7 or PKCS#12.
-    Keys may be PEM, DER or PKCS#12.
+    The constructor validates the files as a peer would during a handshake, but does not check
+    revocation (`Node.health` reports a revoked certificate). Certificates may be PEM, DER, PKCS#7
+    or PKCS#12. Keys may be PEM, DER or PKCS#12.
 
     Example::
 
@@ -120,8 +119,8 @@ class QuicConfig:
             include both the old and the new CA.
         crl_path: A file or directory of certificate revocation lists (CRLs) in PEM or DER, one from
             each root and intermediate CA. Hidden files are ignored.
-        crl_on_stale: How to treat a certificate that no current CRL from its issuer covers. "open"
-            accepts it with a warning, and "closed" rejects it.
+        crl_on_stale: What to do with a certificate if its issuer has no current CRL that covers it:
+            "open" accepts it with a warning (fail open), and "closed" rejects it.
         key_password: The password for an encrypted key and for all PKCS#12 files.
         trust_domain: Defaults to the certificate's trust domain.
         cluster: The cluster name, 1 to 64 bytes of printable text. Nodes with different cluster
@@ -231,7 +230,7 @@ class QuicConfig:
     def reload(self) -> bool:
         """Reread the files and apply any changes. Return whether anything changed.
 
-        The identity must not change. An unusable CRL does not raise: the previous one stays in use.
+        The identity must not change. An unusable CRL raises no error; the old CRL stays in use.
         A running node reloads automatically (see `Node.reload_credentials`).
 
         Raises:
@@ -257,17 +256,17 @@ class QuicConfig:
         """Reread the files and apply any valid changes. Never raises.
 
         The CRLs come from the last `read_crls` call. Some tools rewrite the files in place, one at
-        a time, so a change for the worse (a missing CA or an unusable CRL) is applied only after
-        two consecutive reads agree.
+        a time, so a change that removes a CA or makes a CRL unusable is applied only after two
+        consecutive reads agree.
 
         Args:
             previous: The snapshot returned by the previous call.
-            validate: Can also reject the new credentials.
+            validate: An extra check that can reject the new credentials.
 
         Returns:
-            A snapshot of the files, which equals `previous` if nothing changed, and a problem
-            description or "". The description explains why a node restarted with these files would
-            fail or miss revocations.
+            (snapshot, problem). The snapshot of the files equals `previous` if nothing changed. The
+            problem says why a node restarted with these files would fail or miss revocations; it is
+            "" if there is none.
         """
         if self._paths is None:
             return None, ""
@@ -286,22 +285,22 @@ class QuicConfig:
             if contents != previous and candidate._is_regression_from(self):
                 return contents, ""
             self._adopt(candidate)
-        unusable = self._credentials.revocation.unusable
-        return contents, contents.crl_error or "".join(unusable[:1]) or self._ca_problem
+        crl_problems = self._credentials.revocation.unusable
+        return contents, contents.crl_error or "".join(crl_problems[:1]) or self._ca_problem
 
     def _apply_crls_only(self, validate: CredentialsValidator | None) -> None:
         """Apply only the new CRLs, so that a broken certificate, key or CA cannot delay them."""
         contents = attrs.evolve(self._contents, crls=self._crls[0])
-        previous, self._last_polled_crls = self._last_polled_crls, contents.crls
+        previous_crls, self._last_polled_crls = self._last_polled_crls, contents.crls
         if contents != self._contents:
             with contextlib.suppress(ConfigError):
                 candidate = self._with_contents(contents, validate)
-                if contents.crls == previous or not candidate._is_regression_from(self):
+                if contents.crls == previous_crls or not candidate._is_regression_from(self):
                     self._adopt(candidate)
 
     @property
     def ca_problem(self) -> str:
-        """Why the certificate no longer chains to a trust anchor, as of the last `poll`, or ""."""
+        """Why the certificate failed to chain to a trust anchor at the last `poll`, or ""."""
         return self._ca_problem
 
     def _find_ca_problem(self) -> str:
@@ -383,19 +382,19 @@ class QuicConfig:
         """
         if self._crl_path is None:
             return
-        previous, credentials = self._crls[0], self._credentials
+        previous_files, credentials = self._crls[0], self._credentials
         try:
-            files = read_crls(self._crl_path, previous, timeout_s=0.0)
+            files = read_crls(self._crl_path, previous_files, timeout_s=0.0)
         except CredentialsError as error:
-            self._crls = previous, f"{error}; keeping the previous CRLs"
+            self._crls = previous_files, f"{error}; keeping the previous CRLs"
             return
-        credentials.revocation.verify(set(files) - set(previous), credentials.path[1:])
+        credentials.revocation.verify(set(files) - set(previous_files), credentials.path[1:])
         self._crls = files, ""
 
     def _read_files(self, timeout_s: float = 0.0) -> tuple[_FileContents, os.stat_result]:
         """Return the file contents and the key file's `stat` result.
 
-        `timeout_s` is how long to wait for a pipe. A running node must not wait.
+        `timeout_s` is how long to wait if a file is a pipe. A running node must not wait.
         """
         assert self._paths is not None
         cert_path, key_path, ca_path = self._paths
@@ -434,8 +433,8 @@ class QuicConfig:
             raise CredentialsError(
                 f"{key_name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
             )
-        anchors, skipped = load_anchors(contents.ca, ca_name, key_password)
-        file_warnings += skipped
+        anchors, skip_warnings = load_anchors(contents.ca, ca_name, key_password)
+        file_warnings += skip_warnings
         leaf, chain = _split_chain(certificates, key, cert_name, key_name)
         try:
             node_id, path = _validate_own_certificate(leaf, chain, anchors, trust_domain)
@@ -469,7 +468,7 @@ class QuicConfig:
         self._contents = self._last_read_contents = contents
         self._file_names = file_names
         self.warnings = file_warnings
-        """Non-fatal problems with the files. Each has been logged."""
+        """Non-fatal problems with the files, all of which have already been logged."""
         for warning in file_warnings:
             logger.warning("%s", warning, extra={"event": "credentials.warning"})
 
@@ -518,7 +517,7 @@ def _reject_optimized_mode() -> None:
 def _check_cluster(cluster: str) -> None:
     if not 1 <= len(cluster.encode("utf-8", "replace")) <= MAX_CLUSTER_BYTES:
         raise ConfigError(f"cluster is {quote(cluster)}; must be 1 to {MAX_CLUSTER_BYTES} bytes")
-    # Peers would reject this name, so a node must not start with it.
+    # Peers reject unprintable cluster names, so fail at startup instead.
     if not cluster.isprintable():
         raise ConfigError(f"cluster is {quote(cluster)}; must contain only printable characters")
 
@@ -538,7 +537,7 @@ def _pem_bytes(name: str, value: object) -> bytes:
 
 
 def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
-    """Return the contents and `stat` result of a file. `argument` names it in error messages."""
+    """Return a file's contents and `stat` result. Errors cite `argument`, such as "ca_path"."""
     try:
         content, status = read_bytes(path, MAX_FILE_BYTES + 1, timeout_s), path.stat()
     except FileNotFoundError:
@@ -560,8 +559,8 @@ def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]
     mode = stat.S_IMODE(status.st_mode)
     # Allow group read access to a file owned by another user, because Kubernetes mounts a Secret as
     # root with the pod's group (fsGroup).
-    allowed = 0o700 if status.st_uid == os.geteuid() else 0o740
-    if not mode & ~allowed & 0o777:
+    allowed_bits = 0o700 if status.st_uid == os.geteuid() else 0o740
+    if not mode & ~allowed_bits & 0o777:
         return ()
     # cli/preflight.py recognizes this warning by its first words.
     return (
@@ -584,7 +583,7 @@ def read_file(path: Path) -> bytes:
 def load_certificates(
     pem: bytes, name: str, password: str | bytes | None = None
 ) -> list[x509.Certificate]:
-    """Parse all certificates in the file `name`, end-entity certificates first.
+    """Parse all certificates in `pem`, leaf certificates first. `name` is the file's name.
 
     Raises:
         CredentialsError: There is no certificate, or one is damaged.
@@ -601,7 +600,7 @@ def load_anchors(
 ) -> tuple[list[x509.Certificate], tuple[str, ...]]:
     """Parse the trust anchors in a file. Return them with a warning for each skipped certificate.
 
-    A node certificate is never used as a trust anchor, because its owner could then issue others.
+    A node certificate is never a trust anchor, because its owner could then issue certificates.
 
     Raises:
         CredentialsError: The file contains no CA or is truncated.

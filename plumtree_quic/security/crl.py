@@ -36,13 +36,13 @@ class Crl:
 
     Attributes:
         source: The name of its file.
-        name: `issuer`, normalized for comparison.
+        name: The issuer's name, normalized for comparison.
         key_id: The authority key identifier, if present.
         scope: The issuing distribution point, if present.
         number: The CRL number, or 0.
-        defect: Why a certificate that this CRL does not list may still be revoked, or "". The
+        defect: Why this CRL cannot prove that an unlisted certificate is unrevoked, or "". The
             revocations that it does list still apply.
-        series: The scope and defect, which together identify successive versions of the same CRL.
+        series: The pair (scope, defect), which successive versions of the same CRL share.
         digest: A hash of the issuer and the serial numbers.
         signer: The CA that signed it, once known.
     """
@@ -66,14 +66,14 @@ class Crl:
     def parse(cls, source: str, der: bytes) -> "Crl":
         """Parse a CRL. For malformed input, `cryptography` raises exceptions of many types."""
         crl = x509.load_der_x509_crl(der)
-        authority = extension_of(crl, x509.AuthorityKeyIdentifier)
+        authority_id = extension_of(crl, x509.AuthorityKeyIdentifier)
         scope, defect = extension_of(crl, x509.IssuingDistributionPoint), _find_defect(crl)
         serials = frozenset(entry.serial_number for entry in crl)
         return cls(
             source,
             crl.issuer,
             normalize_name(crl.issuer),
-            authority.key_identifier if authority is not None else None,
+            authority_id.key_identifier if authority_id is not None else None,
             scope,
             crl_number(crl),
             crl.last_update_utc,
@@ -136,8 +136,7 @@ class Crl:
             names = _distribution_point_names(scope)
         for point in extension_of(certificate, x509.CRLDistributionPoints) or ():
             if point.crl_issuer is None and (not names or names & _distribution_point_names(point)):
-                # If the distribution point covers only some revocation reasons, other CRLs are
-                # needed.
+                # A distribution point limited to some revocation reasons is not sufficient.
                 return point.reasons is None
         return not names
 
@@ -149,13 +148,13 @@ class CaIndex:
         self._cas: dict[object, list[x509.Certificate]] = {}
         for ca in dict.fromkeys(cas):
             name, key_id = _name_and_key_id(ca)
-            for key in (name, key_id or (name, None)):
-                self._cas.setdefault(key, []).append(ca)
+            for index_key in (name, key_id or (name, None)):
+                self._cas.setdefault(index_key, []).append(ca)
 
     def candidates(self, crl: Crl) -> list[x509.Certificate]:
-        """Return the CAs that match by key identifier, or by name if either side has no ID."""
-        keys = (crl.key_id, (crl.name, None)) if crl.key_id else (crl.name,)
-        return [ca for key in keys for ca in self._cas.get(key, ())]
+        """Return the CAs that match by key identifier, or by name if the CA or CRL lacks one."""
+        index_keys = (crl.key_id, (crl.name, None)) if crl.key_id else (crl.name,)
+        return [ca for index_key in index_keys for ca in self._cas.get(index_key, ())]
 
 
 @attrs.frozen(eq=False)
@@ -175,16 +174,16 @@ class CrlFile:
     @classmethod
     def parse(cls, name: str, content: bytes) -> "CrlFile":
         """Parse a file. Raises CredentialsError if it contains too many CRLs."""
-        parts, crls = extract_crls(content, name), []
-        if len(parts) > MAX_CRLS:
+        crl_ders, crls = extract_crls(content, name), []
+        if len(crl_ders) > MAX_CRLS:
             raise CredentialsError(f"{name} (crl_path) contains more than {MAX_CRLS:,} CRLs")
-        for part in parts:
+        for der in crl_ders:
             try:
-                crls.append(Crl.parse(name, part))
-            except Exception:  # noqa: S112 - reported as damage
+                crls.append(Crl.parse(name, der))
+            except Exception:  # noqa: S112 - reported as `is_damaged`
                 continue
-        # `parts` omits a PEM block that has lost its BEGIN line.
-        expected_count = max(len(parts), content.count(b"-----END X509 CRL"))
+        # `crl_ders` omits a PEM block that has lost its BEGIN line.
+        expected_count = max(len(crl_ders), content.count(b"-----END X509 CRL"))
         return cls(name, content, tuple(crls), len(crls) < expected_count)
 
 

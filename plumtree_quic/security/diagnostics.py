@@ -28,7 +28,7 @@ from plumtree_quic.security.identity import (
 REISSUE_HINT = "issue a new one (for development: plumtree-quic certs --force NAME)"
 _REISSUE_WITH_HINT = f"{REISSUE_HINT} with"
 
-# Step numbers in identity.CHECKS.
+# The positions of the key, date and identity checks in identity.CHECKS.
 _STEP_KEY, _STEP_DATES, _STEP_IDENTITY = 5, 8, 10
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
@@ -121,13 +121,13 @@ def _explain_usages(leaf: x509.Certificate) -> str | None:
             f"lacks the extended key usage {' and '.join(missing)}; a node is both TLS client and "
             f"server: {_REISSUE_WITH_HINT} extendedKeyUsage=serverAuth,clientAuth, or with none"
         )
-    usage = extension_of(leaf, x509.KeyUsage)
-    if usage is None or not usage.digital_signature:
+    key_usage = extension_of(leaf, x509.KeyUsage)
+    if key_usage is None or not key_usage.digital_signature:
         return (
             "lacks the key usage digitalSignature, which X509-SVID (section 4.3) requires; "
             f"{_REISSUE_WITH_HINT} keyUsage=critical,digitalSignature"
         )
-    if usage.key_cert_sign or usage.crl_sign:
+    if key_usage.key_cert_sign or key_usage.crl_sign:
         return (
             "has a key usage that is reserved for CAs (keyCertSign or cRLSign); "
             f"{_REISSUE_WITH_HINT} keyUsage=critical,digitalSignature"
@@ -141,8 +141,8 @@ def _explain_identity(leaf: x509.Certificate) -> str:
         problem = "its subjectAltName needs exactly one URI, spiffe://<trust-domain>/<path>"
         return f"has no identity: {problem}; {REISSUE_HINT}"
     if len(uris) > 1:
-        listed = ", ".join(ascii(uri)[:80] for uri in uris[:4])
-        return f"has {len(uris)} URIs ({listed}); exactly one is allowed; {REISSUE_HINT}"
+        uri_list = ", ".join(ascii(uri)[:80] for uri in uris[:4])
+        return f"has {len(uris)} URIs ({uri_list}); exactly one is allowed; {REISSUE_HINT}"
     try:
         node_id = NodeId.parse(uris[0])
     except ConfigError as error:
@@ -193,7 +193,7 @@ def _explain_chain(
     reason: str,
 ) -> str:
     """Explain why `leaf` has no path to a trust anchor. `reason` is OpenSSL's error."""
-    cert, remaining = leaf, list(chain)
+    cert, unused_intermediates = leaf, list(chain)
     path = [leaf]
     while True:
         try:
@@ -205,7 +205,7 @@ def _explain_chain(
             prefix = f"chains through {_format_name(cert.subject)}, which "
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
             return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
-        candidates = [ca for ca in (*anchors, *remaining) if ca.subject == cert.issuer]
+        candidates = [ca for ca in (*anchors, *unused_intermediates) if ca.subject == cert.issuer]
         issuer = next((ca for ca in candidates if is_issued_by(cert, ca)), None)
         if issuer is None:
             if candidates:
@@ -226,10 +226,10 @@ def _explain_chain(
             source = f"{ca_name}: " if issuer in anchors else ""
             return f"is not trusted: its CA {source}{_format_name(issuer.subject)} {problem}"
         path.append(issuer)
-        if issuer in anchors or issuer not in remaining:
+        if issuer in anchors or issuer not in unused_intermediates:
             return _explain_path(path, ca_name, reason)
         cert = issuer
-        remaining.remove(issuer)
+        unused_intermediates.remove(issuer)
 
 
 def _explain_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> str:
@@ -256,9 +256,9 @@ def _explain_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -
                 f"pathLenConstraint allows {max_depth}; issue it from a higher CA, or create that "
                 f"CA with pathlen:{depth}"
             )
-    constrained = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
-    if constrained and ("subtree" in reason or "constraint" in reason):
-        return _explain_constraints(leaf, constrained)
+    constrained_cas = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
+    if constrained_cas and ("subtree" in reason or "constraint" in reason):
+        return _explain_constraints(leaf, constrained_cas)
     return f"does not chain to {ca_name}: {reason}; {REISSUE_HINT}"
 
 

@@ -129,7 +129,7 @@ def read_certificates(
 
 
 def is_pkcs12(content: bytes) -> bool:
-    """Whether this is a PKCS#12 file. Most have a password, even if they contain no key."""
+    """Whether this is a PKCS#12 file. Such files usually need a password, even without a key."""
     content = _strip_encoding(content)
     return _BEGIN not in content and _detect_label(content) == "PKCS12"
 
@@ -143,8 +143,8 @@ def read_private_key(
 ) -> PrivateKeyTypes:
     """Return the first private key in a file. `name` identifies the file in error messages.
 
-    With `password_is_shared`, the password may be meant for another file, so an unencrypted key is
-    accepted.
+    An unencrypted key with a password is an error, unless `password_is_shared` says that the
+    password may be meant for another file.
 
     Raises:
         CredentialsError: There is no key, the key is damaged, or the password is wrong.
@@ -161,8 +161,8 @@ def read_private_key(
         raise CredentialsError(f"{name} contains {_describe_mismatch(blocks, 'private key')}")
     if block.error == _TRUNCATED_ERROR:
         raise CredentialsError(f"{name} is truncated in its private key; copy it again")
-    is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.pem
-    is_encrypted = is_legacy or block.label.startswith("ENCRYPTED")
+    is_legacy_encrypted = b"Proc-Type: 4,ENCRYPTED" in block.pem
+    is_encrypted = is_legacy_encrypted or block.label.startswith("ENCRYPTED")
     if is_encrypted and not password_bytes:
         raise CredentialsError(f"{name} is encrypted; set key_password or PLUMTREE_KEY_PASSWORD")
     is_ssh = block.label.startswith("OPENSSH")
@@ -173,7 +173,7 @@ def read_private_key(
     try:
         if is_ssh:
             return serialization.load_ssh_private_key(block.pem, password_bytes)
-        if is_legacy:
+        if is_legacy_encrypted:
             return serialization.load_pem_private_key(block.pem, password_bytes)
         return serialization.load_der_private_key(block.content, password_bytes)
     except UnsupportedAlgorithm:
@@ -189,10 +189,10 @@ def read_private_key(
 
 
 def extract_crls(content: bytes, name: str) -> list[bytes]:
-    """Return the DER of every CRL in a file, including damaged ones for the parser to report.
+    """Return the DER of every CRL in a file. Damaged CRLs are included, for the caller to report.
 
-    Other files, such as a README or a certificate, yield nothing. Unknown binary content counts as
-    a damaged CRL, and so does non-PEM text in a file with a CRL extension such as ``.crl``.
+    Other files, such as a README or a PEM certificate, give an empty list. Unknown binary content
+    counts as a damaged CRL, and so does non-PEM text in a file with a suffix such as ``.crl``.
     """
     content = _strip_encoding(content)
     if _BEGIN in content:
@@ -206,7 +206,7 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
 def _encode_password(password: str | bytes | None) -> bytes | None:
     if not isinstance(password, str):
         return password or None
-    with contextlib.suppress(UnicodeEncodeError):  # that error would contain the password
+    with contextlib.suppress(UnicodeEncodeError):  # UnicodeEncodeError would reveal the password
         return password.encode() or None
     raise CredentialsError("key_password is not valid UTF-8; save the env file as UTF-8")
 
@@ -219,15 +219,15 @@ def _is_text(content: bytes) -> bool:
 
 
 def _detect_encoding(content: bytes) -> str:
-    """Detect the text encodings that Windows uses. Return "" for any other file."""
+    """Return the encoding of UTF-16 or BOM-marked text (as Windows writes it), otherwise ""."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if content.startswith(mark):
             return encoding
     # In UTF-16, every other byte of ASCII text is zero.
-    even, odd = content[:64:2].count(0), content[1:64:2].count(0)
-    if abs(odd - even) < 24:
+    even_zeros, odd_zeros = content[:64:2].count(0), content[1:64:2].count(0)
+    if abs(odd_zeros - even_zeros) < 24:
         return ""
-    return "utf-16-le" if odd > even else "utf-16-be"
+    return "utf-16-le" if odd_zeros > even_zeros else "utf-16-be"
 
 
 def _strip_encoding(content: bytes) -> bytes:
@@ -240,10 +240,10 @@ def _strip_encoding(content: bytes) -> bytes:
     if _BEGIN in content:
         # JSON and .env files escape their newlines.
         return content.replace(b"\\r", b"").replace(b"\\n", b"\n")
-    packed = b"".join(content.split()).strip(b"\"'")
-    if _BASE64.fullmatch(packed):
+    unspaced = b"".join(content.split()).strip(b"\"'")
+    if _BASE64.fullmatch(unspaced):
         with contextlib.suppress(binascii.Error):
-            return _strip_encoding(base64.b64decode(packed, validate=True))
+            return _strip_encoding(base64.b64decode(unspaced, validate=True))
     return content
 
 
@@ -269,17 +269,19 @@ def _pem_blocks(content: bytes) -> list[_Block]:
 
 def _pem_block(part: bytes, line: int) -> _Block:
     label, _, rest = part.partition(_DASHES)
-    name = label[:40].decode("ascii", "replace")
+    label_text = label[:40].decode("ascii", "replace")
     end = _END + label + _DASHES
     body, end_marker, _ = rest.partition(end)
     pem = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
     if not end_marker:
-        return _Block(name, b"", pem, line, _TRUNCATED_ERROR)
+        return _Block(label_text, b"", pem, line, _TRUNCATED_ERROR)
     try:
         # Strip all whitespace, because some tools join or indent lines.
-        return _Block(name, base64.b64decode(b"".join(body.split()), validate=True), pem, line)
+        return _Block(
+            label_text, base64.b64decode(b"".join(body.split()), validate=True), pem, line
+        )
     except binascii.Error as error:
-        return _Block(name, b"", pem, line, f"not base64: {error}")
+        return _Block(label_text, b"", pem, line, f"not base64: {error}")
 
 
 def _describe_mismatch(blocks: Sequence[_Block], content_type: str) -> str:
@@ -365,7 +367,7 @@ def to_der(certificate: x509.Certificate) -> bytes:
 
 def _parse_certificate(der: bytes) -> x509.Certificate:
     with warnings.catch_warnings():
-        # Peers reject what the parser only warns about, such as a serial number below 1.
+        # Peers reject certificates that only cause a warning here, as with a serial number below 1.
         warnings.simplefilter("error", CryptographyDeprecationWarning)
         cert = x509.load_der_x509_certificate(der)
         # These fields are parsed lazily, so force any errors now.

@@ -1,9 +1,9 @@
 """Suspicion timeouts, and the backoff after a refutation.
 
 As in Lifeguard (Dadgar et al. 2018, section IV-B), the timeout starts high and falls
-logarithmically with independent confirmations. Here the first SUSPECT update and each confirmation
-count as one vote. If this node is unhealthy, Lifeguard's local health multiplier extends the
-timeout unless three other members have voted. Votes are validated in state.py.
+logarithmically with independent confirmations. The first SUSPECT update is one "vote", and each
+confirmation is another. If this node is unhealthy, Lifeguard's local health multiplier extends the
+timeout until three other members have voted. Votes are validated in state.py.
 """
 
 import math
@@ -19,12 +19,12 @@ VOTES_EXPECTED = 3
 MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
 MAX_VOTES_PER_IDENTITY = 2
-"""The most votes that count from one identity (certificate URI), unless it is the suspect's.
+"""The cap on votes from one identity (certificate URI). The suspect's own identity is exempt.
 
 This limits Sybil attacks: anyone with an identity's private key can create any number of members.
 """
-# Bounds on `ReportDelay`. Both are heuristics: a refutation takes four hops in a full mesh and a
-# few more in a larger cluster.
+# Bounds on `ReportDelay`. Neither is measured. For scale, a refutation takes four hops in a full
+# mesh and a few more in a larger cluster.
 INITIAL_REPORT_DELAY_FRACTION = 0.5  # of the probe timeout
 MAX_REPORT_DELAY_FRACTION = 0.5  # of the minimum suspicion timeout
 REPORT_DELAY_TTL_S = 60.0
@@ -44,9 +44,9 @@ def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
 
 
 def suspicion_timeout_s(min_s: float, votes: int, member_count: int, multiplier: int = 1) -> float:
-    """Return the suspicion timeout, given the number of votes and of live members.
+    """Return the suspicion timeout for `votes` votes in a cluster of `member_count` live members.
 
-    The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. In a
+    The timeout falls logarithmically from 3 * `min_s` at one vote to `min_s` at three votes. In a
     cluster of up to three members, one vote is enough to reach the minimum.
 
     `multiplier` is the local health multiplier. An unhealthy node does not count its own vote, so
@@ -69,7 +69,7 @@ class Suspicion:
     Attributes:
         started_at: when this node saw the first vote.
         report_at: when to report the suspicion to the application, or None once it is reported.
-        counted_from: the start of the timeout, which is `started_at` shifted by local stalls.
+        timeout_start: `started_at`, moved later by the length of any local stalls.
     """
 
     key: MemberKey
@@ -80,7 +80,7 @@ class Suspicion:
 
     @property
     def next_deadline(self) -> float:
-        """When this suspicion next needs attention."""
+        """When the suspicion is due to be reported or to expire, whichever comes first."""
         return self.deadline if self.report_at is None else min(self.deadline, self.report_at)
 
     def confirm(self, min_s: float, votes: int, member_count: int) -> None:
@@ -98,8 +98,8 @@ class ReportDelay:
     """Delays reporting a suspicion to the application, to give the member time to refute it.
 
     A quick refutation means that the member was alive and only some paths to it failed. Each
-    refutation within a minute of the last doubles the delay, which dampens flapping. The suspicion
-    timeout itself is unaffected.
+    refutation within a minute of the previous one doubles the delay, which dampens flapping. The
+    suspicion timeout itself is unaffected.
     """
 
     def __init__(self, probe_timeout_s: float, suspicion_s: float) -> None:
@@ -114,13 +114,13 @@ class ReportDelay:
 
     def delay_s(self, key: MemberKey, now: float) -> float:
         """Return the report delay for a suspicion of this member that starts now."""
-        seconds, until = self._delays.get(key, (self._initial_s, now))
-        return seconds if now < until else self._initial_s
+        next_delay_s, expires_at = self._delays.get(key, (self._initial_s, now))
+        return next_delay_s if now < expires_at else self._initial_s
 
     def on_refutation(self, key: MemberKey, now: float) -> None:
         """Double the member's delay after a refutation."""
-        next_s = min(2 * self.delay_s(key, now), self._max_s)
-        self._delays[key] = (next_s, now + REPORT_DELAY_TTL_S)
+        next_delay_s = min(2 * self.delay_s(key, now), self._max_s)
+        self._delays[key] = (next_delay_s, now + REPORT_DELAY_TTL_S)
 
     def expire(self, now: float) -> None:
         """Drop refutations that are more than a minute old."""
@@ -140,7 +140,7 @@ class _Backoff:
 class SuspicionBackoff:
     """Exponential backoff before suspecting a member that refuted this node's last vote.
 
-    During the backoff, the node blames its own link for failed probes instead of the member.
+    During the backoff, failed probes are blamed on this node's link rather than on the member.
     """
 
     def __init__(self, probe_interval_s: float) -> None:

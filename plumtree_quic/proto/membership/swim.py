@@ -9,7 +9,8 @@ This is SWIM (Das et al. 2002) with Lifeguard (Dadgar et al. 2018), adapted to p
 - push_pull.py synchronizes the member table with neighbors.
 - record_fetch.py requests missing records.
 
-A record is a member's signed description of itself. Neighbor selection is in `proto.overlay`.
+A record is a member's signed description of itself. A vote is one member's SUSPECT update about
+another. Neighbor selection is in `proto.overlay`.
 """
 
 from collections.abc import Callable, Sequence
@@ -42,7 +43,7 @@ from plumtree_quic.proto.membership.refutation import LocalMember, UpdateFactory
 from plumtree_quic.proto.membership.state import StateMachine
 from plumtree_quic.proto.membership.suspicion import SuspicionBackoff
 
-# A timer that fires this late indicates a local stall. This is above normal event loop jitter.
+# A timer this late indicates an event loop stall. Normal scheduling jitter is smaller.
 STALL_THRESHOLD_S = 0.05
 EXPIRY_INTERVAL_S = 60.0
 
@@ -53,7 +54,7 @@ class Swim:
     Args:
         table: the member table, which only this class and its components modify.
         make_record: builds and signs this node's record for a given incarnation.
-        may_suspect: called as `may_suspect(voter, suspect)`; whether that SUSPECT vote counts.
+        may_suspect: called as `may_suspect(voter, suspect)`; returns whether that vote counts.
         pick_neighbors: given member keys, returns those likely to be this node's neighbors.
     """
 
@@ -100,7 +101,7 @@ class Swim:
     # --- links ----------------------------------------------------------------------------------
 
     def on_hello(self, peer: NodeId, hello: Hello, now: float) -> list[Effect]:
-        """Apply the records in a Hello: the peer's own, and its copy of this node's."""
+        """Apply the records in a peer's Hello: its own, and its copy of this node's record."""
         effects = self._local.on_record(hello.receiver_record, now)
         return effects + self._states.apply_record(peer, hello.record, now)
 
@@ -115,7 +116,7 @@ class Swim:
     ) -> list[Effect]:
         """Handle a new link: apply the peer's record, announce this node, start a push-pull.
 
-        See `PushPull.link_up` for `initiate`, and `set_join_only` for `join_only`.
+        `initiate` is passed to `PushPull.link_up`. For `join_only`, see `set_join_only`.
         """
         key = member_key(peer)
         is_known = self._table.is_live(key)
@@ -153,9 +154,9 @@ class Swim:
         self._prober.cancel_reconnect_timeout(member_key(peer))
 
     def set_join_only(self, peer: NodeId, join_only: bool, now: float) -> None:
-        """Set whether the link to `peer` is used only for joining, rather than between neighbors.
+        """Set whether the link to `peer` is only for joining the cluster, not a neighbor link.
 
-        State updates are not relayed over join-only links. A joining node gets them from its own
+        State updates are not relayed over join-only links: a joining node gets updates from its own
         neighbors.
         """
         if self.fetcher.set_join_only(peer, join_only, now) and not join_only:
@@ -166,7 +167,7 @@ class Swim:
         return self._push_pull.has_synced()
 
     def has_synced_with(self, peer: NodeId) -> bool:
-        """Whether a push-pull with `peer` has completed and no request to it is pending."""
+        """Whether a push-pull with `peer` has completed and no record request to it is pending."""
         return self._push_pull.has_synced_with(peer) and not self.fetcher.has_pending(peer)
 
     # --- frames -----------------------------------------------------------------------------------
@@ -202,25 +203,25 @@ class Swim:
 
     # --- local stalls, renewal and leaving --------------------------------------------------------
 
-    def on_stall(self, seconds: float, now: float) -> None:
-        """Handle an event loop stall of `seconds`, which must not count against any member."""
-        self.counters.late_ms += round(seconds * 1000)  # total stall time
-        if self.health.on_stall(seconds, now):
+    def on_stall(self, stall_s: float, now: float) -> None:
+        """Handle an event loop stall of `stall_s`, which must not count against any member."""
+        self.counters.late_ms += round(stall_s * 1000)  # total stall time
+        if self.health.on_stall(stall_s, now):
             self._prober.start_grace_period(now)
         if self._timer.wake_at is not None:
             self._timer.wake_at = max(self._timer.wake_at, now)
-        self._prober.on_stall(seconds)
-        self._states.on_stall(seconds, now)
-        self._backoff.extend(seconds)
+        self._prober.on_stall(stall_s)
+        self._states.on_stall(stall_s, now)
+        self._backoff.extend(stall_s)
 
-    def on_suspend(self, seconds: float, now: float) -> None:
-        """Handle a gap of `seconds` that the monotonic clock did not count.
+    def on_suspend(self, suspended_s: float, now: float) -> None:
+        """Handle a gap of `suspended_s` that the monotonic clock did not count.
 
-        Either the system was suspended or the wall clock jumped, which can indicate a paused
-        virtual machine. Probes restart, and suspects get extra time to refute.
+        Either the system was suspended, or the wall clock jumped (as it may after a virtual machine
+        is paused). Probes restart, and suspects get extra time to refute.
         """
-        self.counters.slept_ms += round(seconds * 1000)  # total suspend time
-        if self.health.on_stall(seconds, now):
+        self.counters.slept_ms += round(suspended_s * 1000)  # total suspend time
+        if self.health.on_stall(suspended_s, now):
             self._prober.start_grace_period(now)
             self._prober.on_suspend(now)
             self._states.on_suspend(now)
@@ -275,14 +276,14 @@ class Swim:
             self._timer.wake_at = self._next_wake()
 
     def _next_wake(self) -> float | None:
-        times = [*self._disseminator.deadlines(), *self.fetcher.deadlines()]
+        deadlines = [*self._disseminator.deadlines(), *self.fetcher.deadlines()]
         if not self._local.has_left:
-            times += self._prober.deadlines()
-            times += self._states.deadlines()
-            times += self._push_pull.deadlines()
-            times += self._local.deadlines()
-            times.append(self._expire_at)
-        return min(times, default=None)
+            deadlines += self._prober.deadlines()
+            deadlines += self._states.deadlines()
+            deadlines += self._push_pull.deadlines()
+            deadlines += self._local.deadlines()
+            deadlines.append(self._expire_at)
+        return min(deadlines, default=None)
 
     def _check_link(self, link: ProbeState, now: float) -> list[Effect]:
         """Probe a link that is due, and suspect its member if the probe has failed."""
@@ -290,13 +291,13 @@ class Swim:
         if member is not None and not member.is_live:
             if self._prober.poll_revived(link, now):
                 # A member considered dead is sending on its old link again. Send it the SUSPECT
-                # votes against it, so that it can refute them.
+                # votes so that it can refute them.
                 return update_frames(link.peer, self._states.evidence(member))
             return []
         effects, has_failed = self._prober.check(link, now)
         if has_failed:
             effects += self._states.suspect(link.key, now)
-            # Piggyback the vote, so that the member can refute it.
+            # This ping carries the new vote, so that the member can refute it.
             effects.append(self._prober.ping(link))
         return effects
 
@@ -308,8 +309,8 @@ class Swim:
 
     def _flush(self, now: float) -> list[Effect]:
         """Send the queued updates and record requests."""
-        # Join-only links normally get updates by push-pull. A leaving node no longer starts one, so
-        # it sends its updates on those links too.
+        # Join-only links normally get updates by push-pull. A leaving node starts no more
+        # push-pulls, so it sends its updates on those links too.
         get_peers = partial(
             self.fetcher.dissemination_peers, include_join_links=self._local.has_left
         )

@@ -14,13 +14,13 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.overlay.rings import Rings
 
 RANDOM_PEERS = 2
-"""The number of extra links to members of other identities, chosen heuristically."""
+"""The number of extra links to members outside the dominant identity. Not measured."""
 
 
 def dominant_identity(node_id: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
-    """Return the identity that holds a majority of `neighbors`, unless it is `node_id`'s own.
+    """Return the identity shared by a majority of `neighbors`, or None if there is none.
 
-    Return None if there is no such identity, or if it accounts for only one neighbor.
+    `node_id`'s own identity never counts as dominant, nor does one with only a single neighbor.
     """
     local_identity = node_id.identity
     for identity, count in Counter(peer.identity for peer in neighbors).most_common(1):
@@ -30,7 +30,7 @@ def dominant_identity(node_id: NodeId, neighbors: Collection[NodeId]) -> NodeId 
 
 
 def pick_link_to_shed(links: Sequence[NodeId]) -> NodeId:
-    """Return the peer to disconnect: the last in `links` from the identity with the most links."""
+    """Return the peer to disconnect: the last in `links` whose identity has the most links."""
     by_identity = Counter(peer.identity for peer in links)
     max_links = max(by_identity.values())
     return next(peer for peer in reversed(links) if by_identity[peer.identity] == max_links)
@@ -39,7 +39,7 @@ def pick_link_to_shed(links: Sequence[NodeId]) -> NodeId:
 class RandomPeers:
     """The random members that a node links to in addition to its ring neighbors.
 
-    They are kept until they leave or become unreachable, or until no identity dominates.
+    Each is kept until it leaves or becomes unreachable, or until no identity dominates.
     """
 
     def __init__(self, local_id: NodeId, rng: Random, rings: Rings) -> None:
@@ -51,7 +51,7 @@ class RandomPeers:
         self._has_new_candidate = False
 
     def on_candidate(self, node_id: NodeId) -> None:
-        """Handle a member that joined or became reachable and could fill an empty slot."""
+        """Note a member that joined or became reachable, in case more random peers are needed."""
         if self._dominant is not None and len(self._chosen) < RANDOM_PEERS:
             self._has_new_candidate = self._has_new_candidate or node_id.identity != self._dominant
 
@@ -82,10 +82,10 @@ class RandomPeers:
         ]
         if len(chosen) < RANDOM_PEERS:
             excluded = {self._local_id, *neighbors, *chosen}
-            others = (
+            other_members = (
                 peer for peer in members if peer.identity != dominant and peer not in excluded
             )
-            candidates = [peer for peer in others if self._rings.is_available(peer)]
+            candidates = [peer for peer in other_members if self._rings.is_available(peer)]
             chosen += self._rng.sample(candidates, min(RANDOM_PEERS - len(chosen), len(candidates)))
         self._chosen = dict.fromkeys(chosen)
         return chosen

@@ -1,6 +1,6 @@
-"""Neighbor selection: a full mesh in a small cluster, otherwise adjacent members on K rings.
+"""Neighbor selection: a full mesh in a small cluster, otherwise adjacent members on hash rings.
 
-The hash rings are in rings.py. If a neighbor is suspect or unreachable, the node links to the next
+The rings are in rings.py. If a neighbor is suspect or unreachable, the node links to the next
 member on that ring as a substitute. If most neighbors share one certificate identity,
 anti_eclipse.py adds random peers.
 """
@@ -20,7 +20,7 @@ MAX_MESH_MEMBERS = 16
 HELLO_TIMEOUT_S = 1.0
 """If a neighbor's handshake (Hello) takes longer than this, a substitute is dialed too."""
 DROP_INTERVAL_S = 1.0
-"""Surplus links are dropped one at a time, so that the broadcast trees can adapt."""
+"""Links to former neighbors are dropped one per interval, so that the broadcast trees can adapt."""
 LINK_LIMIT_FACTOR = 3
 """The link limit, as a multiple of the number of desired links.
 
@@ -32,13 +32,13 @@ class Overlay:
     """Decides which links a node wants.
 
     Args:
-        config: `eager_fanout + lazy_fanout` determines the number of rings. `max_peers` limits the
-            mesh size and the desired links. `max_lazy_peers` limits the links beyond
-            `eager_fanout`.
+        config: `eager_fanout + lazy_fanout` determines the number of rings. `max_peers` limits both
+            the mesh size and the number of desired links. `max_lazy_peers` limits how many links a
+            node wants in addition to `eager_fanout`.
         directory: in simulations, the members known from the start.
 
     Attributes:
-        max_links: the link limit. Above it, links that only the peer wants are closed.
+        max_links: the link limit. Above it, this node closes links that only the peer wants.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Overlay:
             self._addresses = directory.addresses
         self._is_mesh = True
         self._max_mesh_size = config.max_peers or MAX_MESH_MEMBERS
-        # Two neighbors per ring, and four on the first.
+        # The degree is two neighbors per ring, except that the first ring has four.
         degree = 2 * ring_count + 2
         self.max_links = max(LINK_LIMIT_FACTOR * degree, 2 * self._max_mesh_size)
         self._max_neighbors = min(degree, config.max_peers or degree)
@@ -72,8 +72,8 @@ class Overlay:
         degree += RANDOM_PEERS
         self._max_desired = min(config.max_peers or degree, self._max_mesh_links or degree)
         self._linked: dict[NodeId, None] = {}
-        # `_desired` is the target set of neighbors. `_retained` also includes `_surplus`: former
-        # neighbors that are kept until their replacements are connected.
+        # `_desired` is the target set of neighbors. `_surplus` holds former neighbors, which are
+        # kept until their replacements are connected. `_retained` is the union of the two.
         self._desired: dict[NodeId, None] = {}
         self._retained: dict[NodeId, None] = {}
         self._surplus: dict[NodeId, None] = {}
@@ -81,7 +81,7 @@ class Overlay:
         # Dialed members that have no link yet, each with its Hello deadline.
         self._hello_deadlines: dict[NodeId, float] = {}
         self._is_paused = False
-        # The estimated cluster size while most records are still missing.
+        # The estimated cluster size while this node is still learning the members, otherwise 0.
         self._size_estimate = 0
 
     # --- members ----------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class Overlay:
         return self.set_size_estimate(size_estimate, now)
 
     def set_size_estimate(self, size_estimate: int, now: float) -> list[Effect]:
-        """Assume this cluster size until all members are known. Pass 0 once they are.
+        """Assume this cluster size until all members are known, then call again with 0.
 
         This keeps a node that is joining a large cluster from starting a full mesh.
         """
@@ -115,16 +115,16 @@ class Overlay:
         if node_id == self.local_id:
             return []
         effects: list[Effect] = []
-        old, new = self._addresses.get(node_id), tuple(addresses)
-        if old != new:
-            self._mutable_addresses()[node_id] = new
-        if old is None:
+        old_addresses, new_addresses = self._addresses.get(node_id), tuple(addresses)
+        if old_addresses != new_addresses:
+            self._mutable_addresses()[node_id] = new_addresses
+        if old_addresses is None:
             self.rings.add(node_id, zone)
         else:
             self.rings.move(node_id, zone)
-            if old != new:
+            if old_addresses != new_addresses:
                 if node_id in self._retained:
-                    effects.append(Connect(node_id, new))
+                    effects.append(Connect(node_id, new_addresses))
                 self.rings.unmark(self.rings.unreachable, node_id)
         self.rings.unmark(self.rings.suspects, node_id)
         self._random_peers.on_candidate(node_id)
@@ -162,7 +162,7 @@ class Overlay:
         return self._reconcile(now)
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
-        """Handle a closed link. If it is wanted, the driver is already redialing."""
+        """Handle a closed link. If the link is wanted, the I/O driver is already redialing."""
         self._linked.pop(peer, None)
         if peer in self._retained:
             self._hello_deadlines[peer] = now + HELLO_TIMEOUT_S
@@ -232,23 +232,23 @@ class Overlay:
         Unless the overlay is a full mesh, unreachable members are excluded too, because they have
         substitutes.
         """
-        absent = [peer for peer in self._desired if peer not in self._linked]
+        unlinked = [peer for peer in self._desired if peer not in self._linked]
         if self._is_mesh:
-            return [peer for peer in absent if peer not in self.rings.suspects]
-        return [peer for peer in absent if self.rings.is_available(peer)]
+            return [peer for peer in unlinked if peer not in self.rings.suspects]
+        return [peer for peer in unlinked if self.rings.is_available(peer)]
 
     def is_mesh(self) -> bool:
         """Whether the overlay is currently a full mesh."""
         return self._is_mesh
 
     def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Return those of `keys` that are likely to be neighbors, without needing their records."""
+        """Return the member keys in `keys` that are likely to belong to neighbors."""
         if len(self._addresses) + len(keys) <= self._max_mesh_size:
             return list(keys)
         return self.rings.likely_neighbors(keys)
 
     def is_monitor(self, voter: NodeId, suspect: NodeId) -> bool:
-        """Whether `voter` is close enough to `suspect` for its SUSPECT votes to count.
+        """Whether `voter` is close enough to `suspect` on a ring for its SUSPECT votes to count.
 
         If most of the suspect's neighbors share one identity (an eclipse), they could conceal its
         failure, so in that case every member may vote.
@@ -275,7 +275,7 @@ class Overlay:
         if self._is_paused:
             return []
         changed = self._choose_mode()
-        # A mesh includes every new member, even one that no ring walk would reach.
+        # A mesh includes every new member, even one too far away to affect the ring neighbors.
         changed = changed or (self._is_mesh and len(self._desired) != len(self._addresses) - 1)
         changed = self.rings.walk(self._retained) or changed
         changed = changed or (
@@ -303,14 +303,14 @@ class Overlay:
 
     def _choose_mode(self) -> bool:
         """Choose between mesh and rings, and return whether the mode changed."""
-        members = max(len(self._addresses), self._size_estimate)
-        too_many = self._max_mesh_links is not None and members - 1 > self._max_mesh_links
+        member_count = max(len(self._addresses), self._size_estimate)
+        over_limit = self._max_mesh_links is not None and member_count - 1 > self._max_mesh_links
         was_mesh = self._is_mesh
         if self._is_mesh:
-            self._is_mesh = members <= self._max_mesh_size and not too_many
+            self._is_mesh = member_count <= self._max_mesh_size and not over_limit
         else:
             # Hysteresis, so that one flapping member does not toggle the mode.
-            self._is_mesh = members < self._max_mesh_size * 3 // 4 and not too_many
+            self._is_mesh = member_count < self._max_mesh_size * 3 // 4 and not over_limit
         return self._is_mesh != was_mesh
 
     def _find_desired(self) -> dict[NodeId, None]:
@@ -343,10 +343,10 @@ class Overlay:
         for node_id in [peer for peer in self._surplus if peer not in self._linked]:
             effects += self._drop(node_id)
         if self._is_fully_linked():
-            # In a growing cluster, neighbors change faster than one drop per second can keep up
-            # with, so drop several links if too many are open.
-            excess = len(self._linked) - LINK_LIMIT_FACTOR * self._max_neighbors // 2
-            for oldest in list(self._surplus)[: max(1, excess)]:
+            # In a growing cluster, neighbors can change faster than once per second, so drop
+            # several links if too many are open.
+            excess_links = len(self._linked) - LINK_LIMIT_FACTOR * self._max_neighbors // 2
+            for oldest in list(self._surplus)[: max(1, excess_links)]:
                 effects += self._drop(oldest)
         self._schedule_drop(now)
         return effects

@@ -4,11 +4,11 @@ As in Rapid (Suresh et al., ATC 2018, section 4.1), independent hashes place eve
 Linking each node to its successor and predecessor on every ring gives a well-connected graph of
 constant degree. All nodes compute the same rings from the member list, so no negotiation is needed.
 
-Half of the rings are split by zone (such as a data center), which gives every node neighbors in its
-own zone. The other, global rings contain all members and connect the zones.
+Half of the rings are "zoned": each zone (such as a data center) has its own version, which gives
+every node nearby neighbors. The other rings are "global": they hold all members and connect zones.
 
 A node has a fixed number of neighbor slots on each ring, and fills them by walking outward from its
-position. A member that is suspect or unreachable is skipped in favor of the next, its substitute.
+position. If a member is suspect or unreachable, the next member on the ring is its "substitute".
 """
 
 import heapq
@@ -28,7 +28,7 @@ from plumtree_quic.proto.membership.directory import (
 
 MAX_UNREACHABLE_DIALS = 2
 """How many unreachable members to keep dialing in each direction, alongside their substitutes."""
-# Heuristic: a longer run of unreachable members indicates a partition, which dialing cannot heal.
+# More consecutive unreachable members suggest a partition, which dialing cannot heal. Not measured.
 MAX_WALK_STEPS = 32
 
 _RING_SIZE = 1 << 64
@@ -43,14 +43,14 @@ class _Ring:
     """One ring, and the neighbor slots found by the last walk outward from this node.
 
     Attributes:
-        is_zoned: each zone has its own version of this ring, and this node's zone is `zone`.
+        is_zoned: whether each zone has its own version of this ring. `zone` is this node's zone.
         slots_per_side: the number of slots in each direction.
         position: this node's position.
         visited: the members that the last walk visited.
-        arc_start, arc_end: the positions between which the last walk ran.
+        arc_start, arc_end: the ends of the arc that the last walk covered.
         is_full_circle: the last walk covered the entire ring.
         is_dirty: the ring must be walked again.
-        shared_zones: zones whose member list belongs to a `Directory` and is copied on write.
+        shared_zones: zones whose member list is borrowed from a `Directory` (copy-on-write).
     """
 
     is_zoned: bool
@@ -73,16 +73,13 @@ class _Ring:
         return self.by_zone[self.zone]
 
     def members_of(self, zone: str) -> list[tuple[int, NodeId]]:
-        """Return the members on the ring for `zone`."""
         return self.by_zone.get(zone if self.is_zoned else "", [])
 
     def insert(self, zone: str, position: int, node_id: NodeId) -> None:
-        """Add a member of `zone` at `position`."""
         insort(self._mutable_members(zone), (position, node_id))
         self.invalidate(zone, position)
 
     def remove(self, zone: str, position: int, node_id: NodeId) -> None:
-        """Remove a member of `zone` from `position`."""
         members = self._mutable_members(zone)
         del members[bisect_left(members, (position, node_id))]
         if not members:
@@ -90,22 +87,22 @@ class _Ring:
         self.is_dirty = self.is_dirty or node_id in self.visited
 
     def _mutable_members(self, zone: str) -> list[tuple[int, NodeId]]:
-        name = zone if self.is_zoned else ""
-        if name in self.shared_zones:
-            del self.shared_zones[name]
-            self.by_zone[name] = self.by_zone[name].copy()
-        return self.by_zone.setdefault(name, [])
+        ring_zone = zone if self.is_zoned else ""
+        if ring_zone in self.shared_zones:
+            del self.shared_zones[ring_zone]
+            self.by_zone[ring_zone] = self.by_zone[ring_zone].copy()
+        return self.by_zone.setdefault(ring_zone, [])
 
     def invalidate(self, zone: str, position: int) -> None:
         """Mark the ring dirty if the last walk covered `position`."""
         if self.is_zoned and zone != self.zone:
             return
-        span = (self.arc_end - self.arc_start) % _RING_SIZE
-        if self.is_full_circle or (position - self.arc_start) % _RING_SIZE <= span:
+        arc_length = (self.arc_end - self.arc_start) % _RING_SIZE
+        if self.is_full_circle or (position - self.arc_start) % _RING_SIZE <= arc_length:
             self.is_dirty = True
 
     def clear_slots(self) -> None:
-        """Clear the slots until the next change to this ring."""
+        """Leave the slots empty until any change to this ring triggers another walk."""
         self.successors = self.predecessors = ()
         self.visited = {}
         self.is_full_circle = True
@@ -116,8 +113,8 @@ class Rings:
 
     Attributes:
         suspects, unreachable: members that cannot fill a slot.
-        is_partial: most members' records have not arrived yet. Zoned rings are skipped, because a
-            member's zone is known only from its record.
+        is_partial: whether most members' records (signed self-descriptions) are still missing. If
+            so, zoned rings are skipped, because only a member's record gives its zone.
     """
 
     def __init__(
@@ -128,11 +125,11 @@ class Rings:
         self.unreachable: dict[NodeId, None] = {}
         self.is_partial = False
         self._rings: list[_Ring] = []
-        for number, position in enumerate(ring_positions(local_id, ring_count)):
-            zoned = is_zoned(number, ring_count)
+        for index, position in enumerate(ring_positions(local_id, ring_count)):
+            zoned = is_zoned(index, ring_count)
             ring_zone = zone if zoned else ""
             by_zone = {ring_zone: [(position, local_id)]}
-            self._rings.append(_Ring(zoned, ring_zone, _slots_per_side(number), position, by_zone))
+            self._rings.append(_Ring(zoned, ring_zone, _slots_per_side(index), position, by_zone))
         # The zone of each member that has one.
         self._zones: dict[NodeId, str] = {local_id: zone} if zone else {}
         self._shares_zones = directory is not None
@@ -177,13 +174,13 @@ class Rings:
                 ring.insert(zone, position, node_id)
 
     def mark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
-        """Add a member to `suspects` or `unreachable`."""
+        """Add a member to `marks`, which is either `suspects` or `unreachable`."""
         if node_id not in marks:
             marks[node_id] = None
             self._invalidate(node_id)
 
     def unmark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
-        """Remove a member from `suspects` or `unreachable`."""
+        """Remove a member from `marks`, which is either `suspects` or `unreachable`."""
         if node_id in marks:
             del marks[node_id]
             self._invalidate(node_id)
@@ -226,35 +223,33 @@ class Rings:
             ring.is_dirty = True
 
     def walk(self, current_peers: dict[NodeId, None]) -> bool:
-        """Recompute the slots of the dirty rings, and return whether there were any.
+        """Recompute the slots of the dirty rings, and return whether any ring was dirty.
 
         `current_peers` are the members that are linked or being dialed. A suspect member remains a
-        candidate only if it is one of them.
+        candidate only if it is in `current_peers`.
         """
         if not self.is_partial:
             self._rebalance_slots()
-        dirty = [ring for ring in self._rings if ring.is_dirty]
-        for ring in dirty:
+        dirty_rings = [ring for ring in self._rings if ring.is_dirty]
+        for ring in dirty_rings:
             ring.is_dirty = False
             if self.is_partial and ring.is_zoned and len(ring.members) < len(self):
                 ring.clear_slots()
                 continue
             ring.visited = {}
-            ring.successors, ring.arc_end, after_steps = self._walk_side(ring, 1, current_peers)
-            ring.predecessors, ring.arc_start, before_steps = self._walk_side(
-                ring, -1, current_peers
-            )
-            ring.is_full_circle = after_steps + before_steps >= len(ring.members) - 1
-        return bool(dirty)
+            ring.successors, ring.arc_end, forward_steps = self._walk_side(ring, 1, current_peers)
+            ring.predecessors, ring.arc_start, back_steps = self._walk_side(ring, -1, current_peers)
+            ring.is_full_circle = forward_steps + back_steps >= len(ring.members) - 1
+        return bool(dirty_rings)
 
     def _rebalance_slots(self) -> None:
         """Add slots on the global rings if this node's zone is too small to fill the zoned ones."""
         zoned_count = sum(ring.is_zoned for ring in self._rings)
         zone_size = self.zone_size()
         is_small = zone_size <= 2 * zoned_count and zone_size < len(self)
-        extra = -(-zoned_count // (len(self._rings) - zoned_count)) if is_small else 0
-        for number, ring in enumerate(self._rings):
-            slot_count = _slots_per_side(number) + (0 if ring.is_zoned else extra)
+        extra_slots = -(-zoned_count // (len(self._rings) - zoned_count)) if is_small else 0
+        for ring_index, ring in enumerate(self._rings):
+            slot_count = _slots_per_side(ring_index) + (0 if ring.is_zoned else extra_slots)
             if slot_count != ring.slots_per_side:
                 ring.slots_per_side, ring.is_dirty = slot_count, True
 
@@ -298,7 +293,7 @@ class Rings:
                         yield from side[distance]
 
     def first_ring_neighbors(self) -> list[NodeId]:
-        """Return the neighbors on the first ring, at offsets +1, -1, +2 and -2."""
+        """Return the two nearest neighbors in each direction on the first ring, nearest first."""
         ring = self._rings[0]
         neighbors = dict.fromkeys(
             side[distance][-1]
@@ -311,19 +306,19 @@ class Rings:
     def is_near(self, first: NodeId, second: NodeId) -> bool:
         """Whether two members are within 2K steps of each other on any ring.
 
-        Ring neighbors monitor each other. The distance is generous (K is the number of rings) to
-        allow for differing member lists and for substitutes of failed members. Members of different
+        Ring neighbors monitor each other. The limit (K is the number of rings) is generous, because
+        member lists can differ and substitutes stand in for failed members. Members of different
         zones share only the global rings.
         """
         max_distance = 2 * len(self._rings)
         zone = self.zone_of(second)
         same_zone = zone == self.zone_of(first)
         first_positions = ring_positions(first, len(self._rings))
-        for number, (ring, position) in enumerate(self._positions(second)):
+        for ring_index, (ring, position) in enumerate(self._positions(second)):
             if ring.is_zoned and not same_zone:
                 continue
             members = ring.members_of(zone)
-            first_index = bisect_left(members, (first_positions[number], first))
+            first_index = bisect_left(members, (first_positions[ring_index], first))
             distance = abs(first_index - bisect_left(members, (position, second)))
             if min(distance, len(members) - distance) <= max_distance:
                 return True
@@ -350,24 +345,24 @@ class Rings:
             index = bisect_left(members, (position, node_id))
             local_index = bisect_left(members, (ring.position, self.local_id))
             # Count the members between this node and the insertion point, in each direction.
-            after = (local_index - index) % len(members)
-            before = (index - 1 - local_index) % len(members)
-            if min(after, before) < ring.slots_per_side:
+            predecessors_between = (local_index - index) % len(members)
+            successors_between = (index - 1 - local_index) % len(members)
+            if min(predecessors_between, successors_between) < ring.slots_per_side:
                 return True
         return False
 
     def likely_neighbors(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Return the likely neighbors among these members, of which only the keys are known.
+        """Return the likely neighbors among members known only by their member keys.
 
-        For each ring and direction, the result holds enough of the nearest keys to fill the slots,
-        plus one spare, unless known members are nearer. Keys do not reveal zones, so all are
+        For each ring and direction, take the nearest members: one per slot, plus one spare. Return
+        those that came from `keys`. A key does not reveal its member's zone, so all of `keys` are
         assumed to be in this node's zone.
         """
-        count = len(self._rings)
+        ring_count = len(self._rings)
         chosen: dict[MemberKey, None] = {}
-        for number, ring in enumerate(self._rings):
+        for ring_index, ring in enumerate(self._rings):
             unknown_offsets = [
-                ((key_positions(key, count)[number] - ring.position) % _RING_SIZE, key)
+                ((key_positions(key, ring_count)[ring_index] - ring.position) % _RING_SIZE, key)
                 for key in keys
             ]
             members = ring.members
@@ -384,6 +379,6 @@ class Rings:
         return list(chosen)
 
 
-def _slots_per_side(ring: int) -> int:
-    """Return the number of slots in each direction on this ring."""
-    return 2 if ring == 0 else 1
+def _slots_per_side(ring_index: int) -> int:
+    """Return the number of slots in each direction: two on the first ring, one on the others."""
+    return 2 if ring_index == 0 else 1
