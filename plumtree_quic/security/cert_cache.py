@@ -170,7 +170,7 @@ class CertificateCache:
         self._retention_ms = int(retention_s * 1000) + CLOCK_SKEW_MS
         self._ttl_s = retention_s * RETENTION_FACTOR + RETENTION_GRACE_S
         self._is_revoked = is_revoked
-        # `_entries` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
+        # `_keys` is in LRU order, oldest first. `_by_member` enforces the limit per identity.
         self._keys: OrderedDict[bytes, CachedCertificate] = OrderedDict()
         self._by_member: dict[MemberKey, list[CachedCertificate]] = {}
         self._pinned_key_ids: Collection[bytes] = ()
