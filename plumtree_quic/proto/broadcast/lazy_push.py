@@ -1,22 +1,22 @@
 """Lazy push: batching and timing of IHAVE announcements.
 
-In a full mesh, one peer pushes a bundle (a batch of messages) to a member and all others announce
-it, although one IHAVE is enough to repair a lost push. If every IHAVE were sent within
-`ihave_interval`, IHAVEs and their acks would dominate the traffic of a quiet cluster. So only these
-IHAVEs are urgent and sent that soon:
+In a full mesh, a member gets each bundle (a batch of messages) pushed by one peer and announced by
+all the others, although one IHAVE is enough to repair a lost push. If every IHAVE were sent within
+`ihave_interval`, IHAVEs and their acks would dominate the traffic of a quiet cluster. So only the
+following IHAVEs are urgent, meaning that they are sent within that interval:
 
-- those on the same-zone links of a partial mesh, where repairs can span several hops;
+- those within a zone (e.g. a data center) in a partial mesh, where repairs can span several hops;
 - those to peers that may have no other source, for example because their link was congested;
 - all of them after a suspected member or path failure (`expedite`).
 
-The rest go in a late batch, whose interval is up to LATE_INTERVALS times `ihave_interval`. By then
-most peers have announced the same bundles to this node and need no IHAVE.
+The rest go in a late batch, within LATE_INTERVAL_FACTOR times `ihave_interval`. By then most peers
+have announced the same bundles to this node and need no IHAVE.
 
-In a full mesh, a node sends its IHAVE to every member except its children, which get the push. A
-member that receives an IHAVE therefore defers its own by DEFER_INTERVALS late intervals, and then
-sends it only to peers that still seem to be missing the bundle. Relays delay their late batch
-longer than leaves do, so that a leaf announces first: a relay's IHAVE would not reach its own
-children.
+In a full mesh, a node sends its IHAVE to every member except its children, which get the push. One
+node's IHAVE is therefore usually enough. A member that receives it defers its own by
+DEFERRAL_FACTOR late intervals, and then sends it only to peers that still seem to be missing the
+bundle. Nodes with children (relays) delay their late batch longer than leaves do, so that a leaf
+announces first: a relay's IHAVE would not reach its own children.
 """
 
 from math import inf
@@ -26,11 +26,11 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink, PendingIHave
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
-# Batch delays, as (min, max) fractions of the urgent and late intervals. Both ends of a link get a
-# bundle within milliseconds; with jitter, one end's IHAVE usually suppresses the other's. The late
-# interval is longer, so a narrower range gives the same spread.
+# Batch delays, as (min, max) fractions of the batch's interval. Both ends of a link get a bundle
+# within milliseconds of each other; with jitter, one end's IHAVE usually suppresses the other's.
+# The late interval is longer than the urgent one, so a narrower range gives the same spread.
 URGENT_JITTER, LATE_JITTER = (0.5, 1.0), (0.7, 0.95)
-# Late batch delay in a full mesh, for nodes without and with children.
+# These replace LATE_JITTER in a full mesh. Leaves announce before relays.
 LEAF_JITTER, RELAY_JITTER = (0.5, 0.65), (0.65, 0.8)
 # The late interval as a multiple of `ihave_interval`. Not tuned.
 LATE_INTERVALS = 4
@@ -72,7 +72,7 @@ class Announcer:
         self.is_mesh = False
         # Whether any queued bundle was also pushed to a child.
         self._has_pushed_to_children = False
-        # The links to flush at `_urgent_at`, and the entries queued since the last such flush.
+        # The links to flush at `_urgent_at`, and the number of entries queued since the last flush.
         self._urgent_batch = 0
         self._urgent_entries = 0
         self._urgent_at = inf
@@ -100,11 +100,10 @@ class Announcer:
         """Queue an IHAVE for `links`, and return whether the urgent batch is full.
 
         Args:
-            pending: the queued entries of the stream `key`.
-            urgent: links that need the IHAVE within `ihave_interval`, in addition to
-                `urgent_links`.
+            pending: the IHAVEs already queued for `key`, which identifies a publisher and epoch.
+            extra_urgent_links: links to treat as urgent for this IHAVE, besides `urgent_links`.
             is_pushed: whether this node also pushes the bundle to children.
-            is_announced: whether a peer has already announced it.
+            is_announced: whether a peer has already announced the bundle.
         """
         is_deferred = is_announced and self.is_mesh
         queued_at = now + DEFER_INTERVALS * self._late_interval_s if is_deferred else now
@@ -140,7 +139,7 @@ class Announcer:
     ) -> None:
         """Defer the IHAVE for a range that another member of the mesh has announced.
 
-        `next_at` is the delivery time of the following bundle, if known.
+        `next_at` is when this node received the bundle that follows the range, if known.
         """
         self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_interval_s, next_at)
         self._schedule_late()
@@ -162,12 +161,12 @@ class Announcer:
             return self._queue.pop(links)
         # Skip links that have only recent entries. Their peers announced the older bundles before
         # this node did, and may do the same for the recent ones.
-        shortest, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
-        links |= self._queue.links_queued_before(now - shortest * self._late_interval_s)
-        frames = self._queue.pop(links)
+        min_delay_fraction, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
+        links |= self._queue.links_queued_before(now - min_delay_fraction * self._late_interval_s)
+        ihaves = self._queue.pop(links)
         self._has_pushed_to_children = False
         self._schedule_late()
-        return frames
+        return ihaves
 
     def pop_urgent(self) -> IHavesByLink:
         """Remove and return the urgent batch, due or not."""

@@ -27,15 +27,14 @@ class TreeLink:
         last_frame_at: time of the last broadcast frame from the peer.
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
-        silent_after_s: idle time after which grafts stop waiting for this peer's pushes.
+        silent_after_s: idle time after which this node stops waiting for the peer's pushes.
         eager_origin_count: number of origins (publishers) for which the link is eager.
-        failures: consecutive grafts that the peer left unanswered.
+        failures: number of consecutive grafts that the peer left unanswered.
         demoted: whether the peer is barred from becoming a parent.
-        lag_s, lag_deviation_s: mean and deviation of the delay between another peer's IHAVE and
-            this peer's push, last sampled at `lag_at`.
+        lag_s: mean time by which this peer's push trails another peer's IHAVE for the same message.
+        lag_deviation_s, lag_at: the deviation of that lag, and when it was last sampled.
         pushed_at: when the peer last pushed a new bundle (batch of messages) as our parent.
-        repair_cursor: stream and last sequence number of the latest range retransmitted to the
-            peer.
+        repair_cursor: where the last retransmission to the peer ended, as ((origin, epoch), seq).
     """
 
     peer: NodeId
@@ -68,8 +67,9 @@ class TreeLinks:
 
     Attributes:
         by_peer: the links, oldest first.
-        all, cross_zone: bitmasks of all links and of those to other zones.
-        congested, bulk_congested: bitmasks of links whose gossip or bulk lane is full.
+        all: bitmask of all links.
+        cross_zone: bitmask of the links to other zones.
+        congested, bulk_congested: bitmasks of links with a full gossip or bulk lane, respectively.
         protected: peers that are exempt from `max_eager_peers`.
         is_mesh: whether the overlay is a full mesh.
         zone_size: number of members in the local zone, including this node.
@@ -95,9 +95,9 @@ class TreeLinks:
     def add(self, peer: NodeId, zone: str, now: float) -> TreeLink:
         """Register a new link and assign it a bit."""
         config = self._config
-        rate, burst = config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
+        rate, burst_size = config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
         bit = self._free_bits.pop() if self._free_bits else 1 << len(self.by_peer)
-        link = TreeLink(peer, bit, zone, zone != config.zone, now, TokenBucket(rate, burst))
+        link = TreeLink(peer, bit, zone, zone != config.zone, now, TokenBucket(rate, burst_size))
         self.by_peer[peer] = link
         self.all |= bit
         self.cross_zone |= bit if link.cross_zone else 0

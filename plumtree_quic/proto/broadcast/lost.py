@@ -1,9 +1,9 @@
 """Counts lost messages: sequence gaps that no peer can repair anymore.
 
-If a node is partitioned for longer than its peers retain messages, it is left with a gap in the
-sequence numbers of a stream (one run of one publisher). A subscriber that does not require ordering
-would never notice. This module only counts such gaps and leaves them open, so a late message is
-still delivered.
+A stream (not a QUIC stream) is the messages of one publisher between restarts. If a node is
+partitioned for longer than its peers retain messages, it is left with gaps in a stream's sequence
+numbers, which only a subscriber that requires ordering would notice. This module counts such gaps
+but leaves them open, so a late message is still delivered.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,7 +21,7 @@ class LostMessageCounter:
 
     Attributes:
         interval_s: the scan interval, and the age at which a gap counts as lost.
-        check_at: time of the next scan, or inf.
+        check_at: time of the next scan; inf if none is scheduled.
         is_joining: whether the next scan should ignore existing gaps. Messages missing right after
             a join either predate the join or are missing on the peers too.
     """
@@ -30,8 +30,7 @@ class LostMessageCounter:
     check_at: float = inf
     is_joining: bool = True
     _joined_at: float = inf
-    # For each stream with gaps: (highest sequence number, messages counted as lost) as of the last
-    # scan.
+    # For each stream with gaps, at the last scan: (highest sequence number, lost message count).
     _last_scan: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
     _chunked_streams: set[StreamKey] = attrs.field(factory=set)
 
@@ -61,31 +60,31 @@ class LostMessageCounter:
         now: float,
     ) -> int:
         """Return the number of newly lost messages, skipping streams still being repaired."""
-        scanned: dict[StreamKey, tuple[int, int]] = {}
+        scan_results: dict[StreamKey, tuple[int, int]] = {}
         chunked_streams, self._chunked_streams = self._chunked_streams, set()
         newly_lost, is_stable = 0, True
         for key, stream in streams.items():
             if not stream.seen.gaps:
                 continue
-            highest, counted = self._last_scan.get(key, (0, 0))
+            previous_highest, already_counted = self._last_scan.get(key, (0, 0))
             if self.is_joining:
-                counted = _count_missing(stream, stream.seen.highest)
+                already_counted = _count_missing(stream, stream.seen.highest)
             elif key in chunked_streams or may_be_repaired(key):
                 is_stable = False
             else:
-                total = _count_missing(stream, highest)
-                newly_lost += max(0, total - counted)
-                counted = total
-            is_stable = is_stable and highest == stream.seen.highest
-            scanned[key] = (stream.seen.highest, counted)
-        self._last_scan, self.is_joining = scanned, False
+                missing_count = _count_missing(stream, previous_highest)
+                newly_lost += max(0, missing_count - already_counted)
+                already_counted = missing_count
+            is_stable = is_stable and previous_highest == stream.seen.highest
+            scan_results[key] = (stream.seen.highest, already_counted)
+        self._last_scan, self.is_joining = scan_results, False
         self.check_at = inf if is_stable else now + self.interval_s
         return newly_lost
 
 
-def _count_missing(stream: Stream, highest: int) -> int:
+def _count_missing(stream: Stream, max_seq: int) -> int:
     """Count the missing messages up to `highest`, excluding those from before the join."""
     return sum(
         last - first + 1 - sum(high - low + 1 for low, high in stream.history.within(first, last))
-        for first, last in stream.seen.missing(1, highest)
+        for first, last in stream.seen.missing(1, max_seq)
     )

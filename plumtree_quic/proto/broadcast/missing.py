@@ -1,8 +1,8 @@
 """Tracks messages that were announced but not received, with their announcers and graft timers.
 
 State is kept per range of sequence numbers (a "gap"), never per message; "IDs" are sequence
-numbers. A peer announces a range either in an IHAVE or in an anti-entropy digest. grafting.py
-decides which peer to graft, and when.
+numbers. A peer announces a range either in an IHAVE or in a digest (the list of its messages that
+it sends during anti-entropy). grafting.py decides which peer to graft, and when.
 """
 
 from bisect import bisect_left, insort
@@ -15,7 +15,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Range
 
 StreamKey = tuple[MemberKey, int]
-"""Identifies a stream: the messages of one origin (publisher) in one epoch (run of its process)."""
+"""Identifies a message stream (not a QUIC stream) by origin (publisher) and epoch (start time)."""
 
 # Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
 MAX_ANNOUNCED_IDS = 1_000
@@ -33,12 +33,12 @@ class MissingRange:
     """A range of missing messages that share the same announcers and retry state.
 
     Attributes:
-        announced_at, due: when the range was first announced, and when its timer fires.
+        due_at: when the range's graft timer fires.
         announcers: hop count (or DIGEST_HOP) for each peer that announced it.
         graft_counts: number of grafts sent to each peer.
         grafted_peer: target of the outstanding graft, sent at `grafted_at`.
         awaiting_push: whether the node is still waiting for a push and has sent no graft.
-        is_open: false once the range is received or abandoned, which invalidates its heap entries.
+        is_active: false once the range is received or abandoned, making its heap entries stale.
     """
 
     key: StreamKey
@@ -117,41 +117,41 @@ class MissingRanges:
     def add(
         self, key: StreamKey, span: Range, peer: NodeId, *, hop: int, due: float, now: float
     ) -> bool:
-        """Record that `peer` has the unseen range `span`, to be grafted at `due`.
+        """Record that `peer` has the unseen range `span`, to be grafted at time `due`.
 
         Returns False if the range was truncated because `peer` reached MAX_ANNOUNCED_IDS.
         """
         first, last = span
-        budget = last - first + 1
+        ids_left = last - first + 1
         if hop != DIGEST_HOP:
-            budget = min(budget, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
-            if budget <= 0:
+            ids_left = min(ids_left, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
+            if ids_left <= 0:
                 return False
         gaps = self.by_stream.setdefault(key, [])
         index = bisect_left(gaps, first, key=_LAST)
-        while first <= last and budget > 0:
+        while first <= last and ids_left > 0:
             gap = gaps[index] if index < len(gaps) else None
             if gap is None or gap.first > first:
-                end = min(last, first + budget - 1)
+                end = min(last, first + ids_left - 1)
                 if gap is not None:
                     end = min(end, gap.first - 1)
                 gap = MissingRange(key, first, end, now, due, {}, {}, awaiting_push=due > now)
                 gaps.insert(index, gap)
                 self._push_timer(gap)
                 self._add_announcer(gap, peer, hop)
-                budget -= end - first + 1
+                ids_left -= end - first + 1
             elif peer not in gap.announcers:
                 if gap.first < first:
                     gap = self._split(gaps, gap, first)
                     index += 1
-                end = min(last, gap.last, first + budget - 1)
+                end = min(last, gap.last, first + ids_left - 1)
                 if end < gap.last:
                     self._split(gaps, gap, end + 1)
                 self._add_announcer(gap, peer, hop)
                 if gap.grafted_peer is None and due < gap.due:
                     gap.awaiting_push = gap.awaiting_push and due > now
                     self.schedule(gap, due)
-                budget -= end - first + 1
+                ids_left -= end - first + 1
             first = gap.last + 1
             index += 1
         return first > last
@@ -163,50 +163,50 @@ class MissingRanges:
         return gaps[index].announced_at if index < len(gaps) and gaps[index].first <= seq else None
 
     def first_announcer(self, key: StreamKey, seq: int) -> NodeId | None:
-        """Return the first peer to announce `seq`, or None if it was learned from a digest."""
+        """Return the first peer to announce `seq`, or None unless it did so in an IHAVE."""
         gaps = self.by_stream.get(key, ())
         index = bisect_left(gaps, seq, key=_LAST)
         if index == len(gaps) or gaps[index].first > seq:
             return None
-        peer, hop = next(iter(gaps[index].announcers.items()), (None, DIGEST_HOP))
-        return peer if hop != DIGEST_HOP else None
+        peer, hop_count = next(iter(gaps[index].announcers.items()), (None, DIGEST_HOP))
+        return peer if hop_count != DIGEST_HOP else None
 
     def mark_received(
         self, key: StreamKey, first: int, last: int, now: float, served_by: NodeId | None = None
     ) -> tuple[NodeId, ...]:
         """Mark a range as received, and return the peers that had announced all of it.
 
-        If `served_by` sent the range in reply to a graft, the rest of that graft gets more time.
+        If `served_by` is answering a graft, the timeout for the rest of that graft is extended.
         """
         gaps = self.by_stream.get(key)
         if gaps is None:
             return ()
-        low = bisect_left(gaps, first, key=_LAST)
-        if low == len(gaps) or gaps[low].first > last:
+        start_index = bisect_left(gaps, first, key=_LAST)
+        if start_index == len(gaps) or gaps[start_index].first > last:
             return ()
-        high = low
+        end_index = start_index
         common_announcers: dict[NodeId, int] | None = None
         matched_count = 0
-        while high < len(gaps) and gaps[high].first <= last:
-            gap = gaps[high]
+        while end_index < len(gaps) and gaps[end_index].first <= last:
+            gap = gaps[end_index]
             matched_count += min(gap.last, last) - max(gap.first, first) + 1
             if common_announcers is None:
                 common_announcers = dict(gap.announcers)
             else:
                 common_announcers = {
-                    p: hop for p, hop in common_announcers.items() if p in gap.announcers
+                    peer: hop for peer, hop in common_announcers.items() if peer in gap.announcers
                 }
-            high += 1
-        if gaps[low].first < first:
-            self._split(gaps, gaps[low], first)
-            self._record_progress(gaps[low], now, served_by)
-            low += 1
-            high += 1
-        if gaps[high - 1].last > last:
-            self._record_progress(self._split(gaps, gaps[high - 1], last + 1), now, served_by)
-        for gap in gaps[low:high]:
+            end_index += 1
+        if gaps[start_index].first < first:
+            self._split(gaps, gaps[start_index], first)
+            self._record_progress(gaps[start_index], now, served_by)
+            start_index += 1
+            end_index += 1
+        if gaps[end_index - 1].last > last:
+            self._record_progress(self._split(gaps, gaps[end_index - 1], last + 1), now, served_by)
+        for gap in gaps[start_index:end_index]:
             self._close(gap)
-        del gaps[low:high]
+        del gaps[start_index:end_index]
         if not gaps:
             del self.by_stream[key]
         return (
@@ -231,29 +231,29 @@ class MissingRanges:
 
         Returns whether the range was announced in a digest from `peer`.
         """
-        from_digest = False
+        was_in_digest = False
         for gap in self._split_out_announced(key, first, last, peer):
             if gap.grafted_peer != peer:
                 continue
-            from_digest = from_digest or gap.announcers[peer] == DIGEST_HOP
+            was_in_digest = was_in_digest or gap.announcers[peer] == DIGEST_HOP
             gap.grafted_peer = None
             if all(other in gap.graft_counts for other in gap.announcers):
                 self.schedule(gap, now + self.timeout_s(gap))
                 gap.retries += 1
             else:
                 self.schedule(gap, now + BUSY_DELAY_S)
-        return from_digest
+        return was_in_digest
 
     def on_gone(
         self, key: StreamKey, first: int, last: int, peer: NodeId, now: float
     ) -> list[Range]:
-        """Handle a graft rejected as GONE (not held), and return the parts announced in digests."""
-        from_digest: list[Range] = []
+        """Handle a GONE (not held) rejection, and return the parts that `peer`'s digests listed."""
+        digest_ranges: list[Range] = []
         for gap in self._split_out_announced(key, first, last, peer):
             if gap.announcers[peer] == DIGEST_HOP:
-                from_digest.append((gap.first, gap.last))
+                digest_ranges.append((gap.first, gap.last))
             self._fail_over_from(gap, peer, now)
-        return from_digest
+        return digest_ranges
 
     def discard_digest(self, peer: NodeId, now: float, key: StreamKey | None = None) -> None:
         """Discard the ranges offered in digests from `peer`, for one stream or for all."""
@@ -288,9 +288,9 @@ class MissingRanges:
 
     # --- timers ---------------------------------------------------------------------------------
 
-    def schedule(self, gap: MissingRange, due: float) -> None:
-        """Set the timer of `gap`, replacing any earlier setting."""
-        gap.due = due
+    def schedule(self, gap: MissingRange, due_at: float) -> None:
+        """Set the timer of `gap`, replacing any existing timer."""
+        gap.due = due_at
         self._push_timer(gap)
 
     def next_deadline(self) -> float | None:
@@ -318,20 +318,20 @@ class MissingRanges:
         self._tiebreaker += 1
         heappush(self._heap, (gap.due, self._tiebreaker, gap))
 
-    def _add_announcer(self, gap: MissingRange, peer: NodeId, hop: int) -> None:
-        gap.announcers[peer] = hop
-        if hop == DIGEST_HOP:
+    def _add_announcer(self, gap: MissingRange, peer: NodeId, hop_count: int) -> None:
+        gap.announcers[peer] = hop_count
+        if hop_count == DIGEST_HOP:
             self._digest_ranges[peer] = self._digest_ranges.get(peer, 0) + 1
             self._digest_ids[peer] = self._digest_ids.get(peer, 0) + gap.last - gap.first + 1
         else:
             self._announced_ids[peer] = self._announced_ids.get(peer, 0) + gap.last - gap.first + 1
 
     def _drop_announcer(self, gap: MissingRange, peer: NodeId) -> None:
-        hop = gap.announcers.pop(peer, None)
-        if hop == DIGEST_HOP:
+        hop_count = gap.announcers.pop(peer, None)
+        if hop_count == DIGEST_HOP:
             self._digest_ranges[peer] -= 1
             self._digest_ids[peer] -= gap.last - gap.first + 1
-        elif hop is not None:
+        elif hop_count is not None:
             self._announced_ids[peer] -= gap.last - gap.first + 1
 
     def _fail_over_from(self, gap: MissingRange, peer: NodeId, now: float) -> None:
@@ -353,8 +353,8 @@ class MissingRanges:
         right = attrs.evolve(gap, first=seq, announcers=announcers, graft_counts=graft_counts)
         gap.last = seq - 1
         insort(gaps, right, key=_FIRST)
-        for peer, hop in right.announcers.items():
-            if hop == DIGEST_HOP:
+        for peer, hop_count in right.announcers.items():
+            if hop_count == DIGEST_HOP:
                 self._digest_ranges[peer] += 1
         self._push_timer(right)
         return right

@@ -5,13 +5,13 @@ tree per origin (publisher). This module deduplicates and forwards bundles (batc
 whose signatures the caller has already verified. trees.py maintains the trees, grafting.py sends
 grafts, repair.py answers them with repairs (retransmissions), and sync/ runs anti-entropy.
 
-A stream is the messages from one run (epoch) of an origin. Its baseline is the messages that
-predate this node's join and so count as seen (join/baseline.py). Sets of links are bitmasks.
+An epoch is one lifetime of an origin's process, and a stream (not a QUIC stream) is the messages of
+one origin and epoch. A stream's baseline is the messages that predate this node's join and so count
+as seen (join/baseline.py). A sync is one anti-entropy round. Sets of links are bitmasks.
 
 Invariant: for each link that is up, a delivered bundle has been pushed, is queued for an IHAVE, or
-is known to be at the peer. Bundles delivered before the link came up are covered by the link's
-first sync (anti-entropy round). A node with relaying disabled upholds this for its own bundles
-only.
+is known to be at the peer. The link's first sync takes care of bundles delivered before it came up.
+A node with relaying disabled upholds the invariant only for its own bundles.
 """
 
 from collections.abc import Callable, Sequence
@@ -58,8 +58,8 @@ MAX_IHAVE_ENTRIES = 1_024
 # peer to exhaust its graft retries, sync, and exhaust them again, even if event loops lag by
 # seconds (measured: 3 s is too short for 8 busy nodes on 2 cores).
 REPAIR_WINDOW_S = 15.0
-# How long to wait for a neighbor's follow-up sync after a join. That sync normally starts within
-# SYNC_DELAY_S (anti_entropy.py) of the first.
+# After a join, how long to wait for a neighbor to start a second sync, which offers the messages
+# missed during an outage. It normally follows the first within SYNC_DELAY_S (anti_entropy.py).
 SYNC_GRACE_S = 1.5
 CACHE_SWEEP_INTERVAL_S = 1.0
 
@@ -68,8 +68,7 @@ class Plumtree:
     """The sans-I/O broadcast protocol of one node.
 
     Args:
-        local_key: this node's member key.
-        epoch: this node's epoch.
+        local_key, epoch: identify this node's own stream.
         rng: picks initial eager peers, sync partners and timer jitter.
         decode: decodes a cached bundle.
     """
@@ -87,8 +86,8 @@ class Plumtree:
         hashes = self._hashes = SeenHashes(by_key)
         sync = self.sync = AntiEntropy(config.sync, rng, by_key, hashes, missing, counters)
         puller = self.puller = Puller((local_key, epoch), config, by_key, missing, sync, counters)
-        repair_s = min(REPAIR_WINDOW_S, ttl_s)
-        cache = self._cache = Cache(ttl_s, config.message_cache_max_size, repair_s)
+        repair_window_s = min(REPAIR_WINDOW_S, ttl_s)
+        cache = self._cache = Cache(ttl_s, config.message_cache_max_size, repair_window_s)
         ihaves = self._ihaves = IHaveQueue()
         self._announcer = Announcer(config, rng, ihaves)
         streams = self.streams = Streams(
@@ -123,7 +122,7 @@ class Plumtree:
             now
         ):
             return True
-        # Only count pulls after a recent link-up: in a busy cluster, syncs always find differences.
+        # Pending pulls count only if a link came up recently: a busy cluster always has some.
         retention_s = max(self._config.message_cache_ttl, self._config.storage.retention)
         return now - self.sync.last_link_up_at() < retention_s and (
             bool(self.puller.pending_peers())
@@ -147,14 +146,13 @@ class Plumtree:
             and not link.cross_zone
             and self.trees.may_push(local_origin, link)
         ):
-            # A recently restarted neighbor becomes an eager peer of this node's own tree right
-            # away.
+            # Push this node's own bundles to a recently restarted neighbor right away.
             self.trees.set_eager(local_origin, link, True, effects)
         self.baseline.link_up(peer, now, effects, supports_cutoff=supports_cutoff)
         return effects
 
     def link_down(self, peer: NodeId, now: float, *, joined: bool = True) -> list[Effect]:
-        """Remove a link, and immediately graft other peers in the trees where it was the parent.
+        """Remove a link, and immediately graft a new parent wherever `peer` was the parent.
 
         `joined` is true once some member has admitted this node.
         """
@@ -168,28 +166,28 @@ class Plumtree:
         self.puller.link_down(peer)
         local_origin = self.streams.local.origin
         was_bridge = link.cross_zone and bool(local_origin.eager_links & link.bit)
-        orphans = self.trees.remove_link(link)
+        orphaned_origins = self.trees.remove_link(link)
         self._missing.link_down(peer, now)
-        if was_bridge:
-            others = [other for other in self.links.by_peer.values() if other.zone == link.zone]
-            self.trees.build_bridges(local_origin, others, effects)
-        self._grafter.reparent(orphans, link, now, effects)
+        if was_bridge:  # the peer was our entry point into its zone
+            zone_links = [each for each in self.links.by_peer.values() if each.zone == link.zone]
+            self.trees.build_bridges(local_origin, zone_links, effects)
+        self._grafter.reparent(orphaned_origins, link, now, effects)
         # The peer may have died mid-push, leaving others without the bundle.
         self._announcer.expedite(now)
         self.baseline.link_down(peer, now, effects, joined=joined or bool(self.links.by_peer))
         return effects
 
     def demote(self, peer: NodeId, now: float) -> list[Effect]:
-        """Replace `peer` as a parent in every tree, and never adopt it again on this link."""
+        """Replace `peer` as a parent in every tree, and bar it as one until it reconnects."""
         link = self.links.by_peer.get(peer)
         if link is None or link.demoted:
             return []
         link.demoted = True
         effects: list[Effect] = []
-        orphans = self.trees.drop_parent(link)
-        for origin in orphans:
+        orphaned_origins = self.trees.drop_parent(link)
+        for origin in orphaned_origins:
             self.trees.prune(origin, link, now, effects)
-        self._grafter.reparent(orphans, link, now, effects)
+        self._grafter.reparent(orphaned_origins, link, now, effects)
         return effects
 
     def set_overlay(
@@ -197,8 +195,8 @@ class Plumtree:
     ) -> None:
         """Update the overlay topology; see `TreeLinks` for the arguments.
 
-        In a full mesh, a new tree starts with all same-zone links eager. Otherwise it starts with
-        `eager_fanout` of them.
+        In a full mesh, a new tree starts with all links in this node's zone (such as a data
+        center) eager. Otherwise it starts with `eager_fanout` of them.
         """
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
@@ -273,8 +271,8 @@ class Plumtree:
     ) -> list[Effect]:
         """Mark a bundle as seen without delivering or forwarding it.
 
-        Set `is_expired` if the bundle is so old that it may duplicate a message whose state has
-        expired. Otherwise it is counted as rejected by the application.
+        Set `is_expired` if the bundle is too old for this node to tell whether it is a duplicate.
+        Otherwise the bundle is counted as rejected by the application.
         """
         link = self.links.by_peer.get(peer)
         bundle = frame.bundle
@@ -327,12 +325,12 @@ class Plumtree:
             announcer = self._missing.first_announcer(stream.key, bundle.first)
             if announcer is not None and announced_at is not None:
                 early_ihave = (announcer, now - announced_at)
-        holders = self._mark_seen(stream, bundle, now)
+        holder_links = self._mark_seen(stream, bundle, now)
         self.trees.reset_if_idle(origin, now, effects)
         self.trees.on_new_push(origin, link, now, effects)
         if early_ihave is not None and origin.fast_ihaves_left and not self.links.is_mesh:
             self.trees.on_early_ihave(stream, *early_ihave, now, effects)
-        self._forward(stream, bundle, frame.hop, link, holders, now, effects)
+        self._forward(stream, bundle, frame.hop, link, holder_links, now, effects)
 
     def _on_repair(self, link: TreeLink, frame: Repair, now: float, effects: list[Effect]) -> None:
         bundle = frame.bundle
@@ -359,38 +357,35 @@ class Plumtree:
         effects.append(delivery)
         self._grafter.on_repaired(stream.key, bundle.first)
         self.puller.on_accepted(link.peer, stream.key, bundle.count, len(bundle.raw), now)
-        holders = self._mark_seen(stream, bundle, now, served_by=link.peer)
+        holder_links = self._mark_seen(stream, bundle, now, served_by=link.peer)
         self.trees.reset_if_idle(stream.origin, now, effects)
         if not delivery.history:
             # History (messages from before the join) is not forwarded. Peers that want it find it
             # by anti-entropy.
-            self._forward(stream, bundle, frame.hop, link, holders, now, effects, repair=True)
+            self._forward(stream, bundle, frame.hop, link, holder_links, now, effects, repair=True)
 
     def _make_delivery(
         self, stream: Stream, frame: Gossip | Chunk | Repair, link: TreeLink
     ) -> Deliver:
         bundle = frame.bundle
-        history = bool(stream.history) and stream.consume_history(bundle)
-        return Deliver(bundle, frame.hop, link.peer, history)
+        is_history = bool(stream.history) and stream.consume_history(bundle)
+        return Deliver(bundle, frame.hop, link.peer, is_history)
 
     def _is_new(
         self, stream: Stream, bundle: Bundle, link: TreeLink, effects: list[Effect], *, pushed: bool
     ) -> bool:
-        """Return whether `bundle` is entirely unseen, and report a conflict as equivocation.
-
-        `pushed` is true for an eager push and false for a repair.
-        """
+        """Return whether `bundle` is entirely unseen. Report any conflict as equivocation."""
         first, last = bundle.first, bundle.last
         seen = stream.seen
         if stream is self.streams.local and not seen.covers(first, last):
-            # This process never sent the bundle, so another node is using our key.
+            # This process never sent the bundle, so another node is using our private key.
             self._report_equivocation(bundle, None, effects)
             return False
         if not seen.overlaps(first, last):
             return True
         if stream.baseline and stream.overlaps_only_baseline(first, last):
-            # The baseline came from a peer's digest, which may have overtaken this push in transit.
-            # A push therefore counts as new, even if it comes from that same peer.
+            # The baseline came from a peer's digest (its list of messages), which may have
+            # overtaken this push in transit. A push therefore counts as new, even from that peer.
             return pushed or not self.baseline.was_supplied_by(stream, link.peer, first, last)
         cached = stream.cached.find(first)
         if seen.covers(first, last) and (
@@ -405,15 +400,15 @@ class Plumtree:
         self, bundle: Bundle, cached: CachedBundle | None, effects: list[Effect]
     ) -> None:
         self.counters.tree_equivocations += 1
-        other = self._decode(cached.raw) if cached is not None else None
-        effects.append(Equivocated(bundle, other))
+        conflicting_bundle = self._decode(cached.raw) if cached is not None else None
+        effects.append(Equivocated(bundle, conflicting_bundle))
 
     def _enforce_gap_limit(
         self, stream: Stream, bundle: Bundle, link: TreeLink, now: float, effects: list[Effect]
     ) -> bool:
         """Return whether `bundle` can be accepted without exceeding MAX_GAPS sequence gaps.
 
-        At the limit, the lowest gap is abandoned if no peer offers it.
+        At the limit, the lowest gap is abandoned to make room, unless a peer offers it.
         """
         seen = stream.seen
         if len(seen) < MAX_GAPS or not seen.opens_gap(bundle.first, bundle.last):
@@ -444,23 +439,23 @@ class Plumtree:
         origin.last_signed_ms = max(origin.last_signed_ms, bundle.signed_at)
         if stream.baseline:
             stream.baseline.remove(bundle.first, bundle.last)
-        holders = 0
+        holder_links = 0
         if self._missing.by_stream:
             for peer in self._missing.mark_received(
                 stream.key, bundle.first, bundle.last, now, served_by
             ):
-                holders |= self.links.by_peer[peer].bit
+                holder_links |= self.links.by_peer[peer].bit
         if origin.active_at == inf:
             origin.active_at = now
-        return holders
+        return holder_links
 
     def _forward(
         self,
         stream: Stream,
         bundle: Bundle,
-        hop: int,
+        hop_count: int,
         link: TreeLink | None,
-        holders: int,
+        holder_links: int,
         now: float,
         effects: list[Effect],
         *,
@@ -468,38 +463,37 @@ class Plumtree:
     ) -> None:
         """Cache a delivered bundle, push it to eager peers and queue IHAVEs for the rest.
 
-        `link` is its source (None if local). `holders` is the bitmask of links that already have
-        it.
+        `link` is the bundle's source, or None if it is local. `holder_links` already have it.
         """
         origin, links = stream.origin, self.links
         is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
         announce_now = is_converging and origin.started
         should_relay = link is None or self.trees.is_relaying
         if should_relay and not origin.started:
-            self.trees.choose_eager_links(origin, link, holders, effects, repair=repair)
+            self.trees.choose_eager_links(origin, link, holder_links, effects, repair=repair)
         origin.active_at = origin.received_at = now
-        origin.hops = hop
+        origin.hops = hop_count
         self.counters.tree_delivered += 1
         pushed_by = link.peer if link is not None and not repair else None
-        is_announced = holders != 0 and not repair
-        cached = CachedBundle(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
+        is_announced = holder_links != 0 and not repair
+        cached = CachedBundle(bundle.raw, bundle.first, bundle.count, hop_count, now, pushed_by)
         self._cache.put(stream.cached, cached)
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
-            holders |= link.bit if should_relay else links.all
-        congested = links.congested
+            holder_links |= link.bit if should_relay else links.all
+        congested_links = links.congested
         if bundle.chunk_count > 1:
-            congested |= links.bulk_congested
+            congested_links |= links.bulk_congested
             self._lost.on_chunk(stream.key)
-        push_links = origin.eager_links & ~(holders | congested)
+        push_links = origin.eager_links & ~(holder_links | congested_links)
         if push_links:
             if push_links != origin.targets_mask:
                 origin.targets = tuple(child.peer for child in links.select(push_links))
                 origin.targets_mask = push_links
             self.counters.tree_pushed += len(origin.targets)
-            effects.append(Push(origin.targets, make_push_frame(hop, bundle)))
-        lazy_links = links.all & ~(holders | push_links)
+            effects.append(Push(origin.targets, make_push_frame(hop_count, bundle)))
+        lazy_links = links.all & ~(holder_links | push_links)
         if not lazy_links:
             return
         # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
@@ -511,7 +505,7 @@ class Plumtree:
             stream.key,
             bundle.first,
             bundle.last,
-            hop,
+            hop_count,
             lazy_links,
             urgent_links,
             now,
@@ -522,7 +516,7 @@ class Plumtree:
             self._send_ihaves(self._announcer.pop_urgent(), effects)
 
     def _try_use_immediate_ihave(self, origin: Origin, now: float) -> bool:
-        """Allow a converging tree one immediate IHAVE per `ihave_interval`."""
+        """Use up one of a converging tree's immediate IHAVEs, at most once per `ihave_interval`."""
         if now - origin.fast_ihave_at < self._config.ihave_interval:
             return False
         origin.fast_ihaves_left -= 1
@@ -547,7 +541,7 @@ class Plumtree:
     # --- lazy push ------------------------------------------------------------------------------
 
     def _send_ihaves(self, ihaves: IHavesByLink, effects: list[Effect]) -> None:
-        """Send each link its announcements in as few IHAVE frames as possible."""
+        """Send the announcements for each link in as few IHAVE frames as possible."""
         if not ihaves:
             return
         for link in self.links.by_peer.values():
@@ -641,16 +635,18 @@ class Plumtree:
             )
             self._lost.schedule(now)
         if self._lost.check_at <= now:
-            missed = self._lost.check(self.streams.by_key, self._make_repairable_predicate(), now)
-            self.counters.tree_ids_missed += missed
+            newly_lost = self._lost.check(
+                self.streams.by_key, self._make_repairable_predicate(), now
+            )
+            self.counters.tree_ids_missed += newly_lost
         return effects
 
     def _make_repairable_predicate(self) -> Callable[[StreamKey], bool]:
-        """Return a predicate for whether a stream may still be repaired; true when in doubt."""
-        pending = self.puller.pending_streams()
-        if pending is None or not self.links.by_peer:
+        """Return a predicate that is false only for streams that can no longer be repaired."""
+        streams_being_pulled = self.puller.pending_streams()
+        if streams_being_pulled is None or not self.links.by_peer:
             return lambda _key: True
-        return (pending | self._missing.by_stream.keys()).__contains__
+        return (streams_being_pulled | self._missing.by_stream.keys()).__contains__
 
     # --- queries --------------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 """Handles incoming grafts: retransmits the requested bundles and makes links eager.
 
-A bundle is a batch of messages, and a repair is a retransmitted bundle. Grafts are rate-limited per
-link. A request can be rejected as BUSY (over the rate limit or the graft's byte budget; the peer
-retries), GONE (the messages are not available here) or FULL (this node accepts no more children).
+A bundle is a batch of messages, a stream is the messages of one publisher between restarts, and a
+repair is a retransmitted bundle. A graft can be rejected as BUSY (over the link's rate limit or the
+reply's byte budget; the peer retries), GONE (messages not held here) or FULL (too many children).
 """
 
 from collections.abc import Callable
@@ -33,17 +33,16 @@ from plumtree_quic.proto.effects import Effect, Push, RepairFromStore, Send
 MAX_HOP = 255
 # Byte budget for the repairs sent in response to one Graft frame.
 MAX_GRAFT_REPLY_BYTES = 1 << 20
-# A graft normally costs one token of the link's rate limit. If the reply has at least this many
-# bytes, the graft costs only a fraction of a token: the share of the byte budget that it used. A
-# peer that sends many small grafts thus gets the same throughput as one that requests everything at
-# once.
+# A graft normally costs one token of the link's rate limit. If its reply has at least this many
+# bytes, it costs only the fraction of MAX_GRAFT_REPLY_BYTES that it used. A peer that sends many
+# small grafts thus gets the same throughput as one that requests everything at once.
 MIN_DISCOUNTED_REPLY_BYTES = 16_384
 
 
-def make_push_frame(hop: int, bundle: Bundle) -> Gossip | Chunk:
-    """Build the frame that forwards a bundle received after `hop` hops."""
-    kind = Chunk if bundle.chunk_count > 1 else Gossip
-    return kind(hop + 1 if hop < MAX_HOP else MAX_HOP, bundle)
+def make_push_frame(hop_count: int, bundle: Bundle) -> Gossip | Chunk:
+    """Build the frame that forwards a bundle received after `hop_count` hops."""
+    frame_class = Chunk if bundle.chunk_count > 1 else Gossip
+    return frame_class(hop_count + 1 if hop_count < MAX_HOP else MAX_HOP, bundle)
 
 
 @attrs.define(eq=False)
@@ -90,9 +89,9 @@ class RepairServer:
                     _reject(link, entry, entry.ranges, GraftRefusedReason.GONE, effects)
                 continue
             budget = self._serve(link, entry, stream, budget, effects)
-        served = MAX_GRAFT_REPLY_BYTES - budget
-        if served >= MIN_DISCOUNTED_REPLY_BYTES:
-            link.graft_bucket.level += max(0.0, 1.0 - served / MAX_GRAFT_REPLY_BYTES)
+        bytes_sent = MAX_GRAFT_REPLY_BYTES - budget
+        if bytes_sent >= MIN_DISCOUNTED_REPLY_BYTES:
+            link.graft_bucket.level += max(0.0, 1.0 - bytes_sent / MAX_GRAFT_REPLY_BYTES)
 
     def _promote(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Make `link` eager for `origin`, and flush the IHAVEs queued for it.
@@ -104,59 +103,60 @@ class RepairServer:
             # Our parent wants to become our child, so it cannot remain the parent.
             origin.parent = None
         self._trees.set_eager(origin, link, True, effects)
-        cutoff = now - self._config.ihave_interval
-        has_older = False
+        recent_since = now - self._config.ihave_interval
+        has_older_bundles = False
         for stream in origin.epochs.values():
             ranges = [(e.first, e.last) for e in stream.pending_ihaves if e.mask & link.bit]
             unannounced = [cached for span in ranges for cached in stream.cached.between(*span)]
-            recent = [cached for cached in unannounced if cached.received_at >= cutoff]
-            has_older = has_older or len(recent) < len(unannounced)
+            recent = [cached for cached in unannounced if cached.received_at >= recent_since]
+            has_older_bundles = has_older_bundles or len(recent) < len(unannounced)
             for span in Intervals.of((cached.first, cached.last) for cached in recent).ranges():
                 self._ihaves.cancel(stream.pending_ihaves, link.bit, *span)
             for cached in recent:
                 self._counters.tree_pushed += 1
                 frame = make_push_frame(cached.hop, self._decode(cached.raw))
                 effects.append(Push((link.peer,), frame))
-        if has_older:
+        if has_older_bundles:
             self._send_ihaves(self._ihaves.pop(link.bit), effects)
 
     def _serve(
         self, link: TreeLink, entry: GraftEntry, stream: Stream, budget: int, effects: list[Effect]
     ) -> int:
         """Serve one graft entry, and return the frame's remaining byte budget."""
-        gone: list[Range] = []
-        busy: list[Range] = []
-        stored: list[Range] = []
-        index = stream.cached
+        gone_ranges: list[Range] = []
+        busy_ranges: list[Range] = []
+        stored_ranges: list[Range] = []
+        cache_index = stream.cached
         for first, last in entry.ranges:
-            end = last
+            served_through = last
             is_continuation = link.repair_cursor == (stream.key, first - 1)
-            for cached in index.between(first, last):
+            for cached in cache_index.between(first, last):
                 if is_continuation and cached.first < first:
-                    # This bundle straddles two consecutive grafts, and was already sent in reply to
-                    # the first.
+                    # This bundle straddles two consecutive grafts, and was already sent.
                     continue
                 if budget <= 0:
-                    end = max(first, cached.first) - 1
-                    busy.append((end + 1, last))
+                    served_through = max(first, cached.first) - 1
+                    busy_ranges.append((served_through + 1, last))
                     break
                 budget -= len(cached.raw)
                 self._counters.repairs_sent += 1
-                hop = min(cached.hop + 1, MAX_HOP)
-                effects.append(Send(link.peer, Repair(hop, self._decode(cached.raw))))
-            link.repair_cursor = (stream.key, end)
-            if end >= first and len(gone) + len(stored) < MAX_GRAFT_RANGES:
-                for span in index.held.missing(first, end):
-                    gone += stream.stored.missing(*span)
-                    stored += stream.stored.within(*span)
-        if stored:
-            batch = tuple(stored[:MAX_GRAFT_RANGES])
+                hop_count = min(cached.hop + 1, MAX_HOP)
+                effects.append(Send(link.peer, Repair(hop_count, self._decode(cached.raw))))
+            link.repair_cursor = (stream.key, served_through)
+            if served_through >= first and len(gone_ranges) + len(stored_ranges) < MAX_GRAFT_RANGES:
+                for span in cache_index.held.missing(first, served_through):
+                    gone_ranges += stream.stored.missing(*span)
+                    stored_ranges += stream.stored.within(*span)
+        if stored_ranges:
+            batch = tuple(stored_ranges[:MAX_GRAFT_RANGES])
             self._counters.ranges_from_store += len(batch)
             effects.append(RepairFromStore(link.peer, *stream.key, batch))
-        if gone:
-            _reject(link, entry, tuple(gone[:MAX_GRAFT_RANGES]), GraftRefusedReason.GONE, effects)
-        if busy:
-            _reject(link, entry, tuple(busy), GraftRefusedReason.BUSY, effects)
+        if gone_ranges:
+            _reject(
+                link, entry, tuple(gone_ranges[:MAX_GRAFT_RANGES]), GraftRefusedReason.GONE, effects
+            )
+        if busy_ranges:
+            _reject(link, entry, tuple(busy_ranges), GraftRefusedReason.BUSY, effects)
         return budget
 
 

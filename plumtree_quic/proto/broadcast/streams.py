@@ -1,8 +1,8 @@
 """Per-origin message state: which messages this node has seen, and which it can retransmit.
 
-An origin is a publishing node. Each run of its process is an epoch, with sequence numbers starting
-at 1. A stream is the messages of one epoch, and a bundle holds consecutive messages of one stream.
-Several origins (instances) can share one certificate identity.
+An origin is a publishing node. Each lifetime of its process is an epoch, with sequence numbers
+starting at 1. A stream (not a QUIC stream) is the messages of one epoch, and a bundle holds
+consecutive messages of one stream. Several origins (instances) can share one certificate identity.
 
 A floor is a low-water mark on signing times. Bundles signed at or before it count as seen, so that
 the state of departed origins can be discarded without redelivery (expiry.py).
@@ -33,15 +33,15 @@ MAX_GAPS = 1_024
 # `ihave_interval`), so that each node can find its fastest link. Measured: a 1,000-node tree
 # converges after 6 to 10 bundles.
 CONVERGENCE_BUNDLES = 16
-# The store has no table for timestamps, so each is disguised as a stream's baseline (see `Stream`):
-# a FloorMoved effect saves the range (1, timestamp) under a reserved stream key. `Streams.floor_ms`
-# and `Streams.max_signed_ms` use an origin that no member can have. A per-identity floor uses the
-# identity's key with an impossible epoch (epochs are start times, and this one is in 1970).
+# The store has no table for timestamps, so each is saved as the baseline (see `Stream`) of a dummy
+# stream: a FloorMoved effect writes the range (1, timestamp) under a reserved stream key.
+# `Streams.floor_ms` and `Streams.max_signed_ms` use an origin that no member can have. A
+# per-identity floor uses the identity as the origin, with an impossible epoch (a time in 1970).
 RESERVED_ORIGIN = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
 FLOOR_KEY: StreamKey = (RESERVED_ORIGIN, 1)
 MAX_SIGNED_KEY: StreamKey = (RESERVED_ORIGIN, 2)
-# `max_signed_ms` is set this far ahead, so that it rarely has to be written to the store.
+# `max_signed_ms` is set this far past the latest signing time, so that it rarely has to be saved.
 SIGNED_MARGIN_MS = 60_000
 
 
@@ -50,16 +50,16 @@ class Origin:
     """An origin (publisher) and this node's position in its broadcast tree.
 
     Attributes:
-        identity: key of the origin's identity; None until a bundle reveals it.
+        identity: member key of the origin's certificate identity; None until a bundle reveals it.
         eager_links: bitmask of the links on which this origin's bundles are pushed.
-        child_limit_links: bitmask of peers that refused to push because they have too many
-            children; the last one did so at `child_limit_at`.
+        child_limit_links: bitmask of peers that refused a graft because they have too many
+            children. `child_limit_at` is the time of the latest refusal.
         started: whether the initial eager links have been chosen.
-        challenger: a link other than the parent that delivered the last `streak` bundles first.
+        challenger: a non-parent link that was first to deliver each of the last `streak` bundles.
         active_at: time of the last bundle, for the idle timeout.
         pushed_at: when the parent last pushed a new bundle.
         promoted_at: when this node last grafted a new parent.
-        fast_ihaves_left: how many more IHAVEs may skip batching; one last did at `fast_ihave_at`.
+        fast_ihaves_left: IHAVEs that may still skip batching. The last was sent at `fast_ihave_at`.
         hops, received_at: hop count and arrival time of the latest bundle.
         pruned_at: when each peer was last pruned.
         targets: the recipients of the last push, cached along with their bitmask, `targets_mask`.
@@ -101,9 +101,8 @@ class Stream:
         seen: messages that were delivered, rejected or abandoned, or that predate the join.
         cached: the bundles in the cache.
         stored: the messages in the store.
-        baseline: the part of `seen` that predates the join, according to this node's first
-            neighbor.
-        history: pre-join messages that the application has requested.
+        baseline: the part of `seen` that predates the join, according to the first neighbor.
+        history: pre-join messages that the application has requested but not yet received.
     """
 
     key: StreamKey
@@ -117,15 +116,14 @@ class Stream:
 
     def overlaps_only_baseline(self, first: int, last: int) -> bool:
         """Return whether the range overlaps the baseline but no other seen message."""
-        others = self.baseline.missing(first, last)
-        return others != [(first, last)] and not any(self.seen.overlaps(*span) for span in others)
+        outside = self.baseline.missing(first, last)
+        return outside != [(first, last)] and not any(self.seen.overlaps(*span) for span in outside)
 
     def consume_history(self, bundle: Bundle) -> bool:
-        """Return whether a new bundle is history, and remove it from `history`.
+        """Return whether a new bundle is requested history, and remove it from `history`.
 
-        A large message is split into chunks, and is history only if all of them are. Live
-        subscriptions never receive history, so they could not reassemble a message that was partly
-        history.
+        A large message is split into chunks, and counts as history only if all of its chunks do.
+        Live subscriptions never receive history, so they could not reassemble a mixed message.
         """
         if not bundle.is_chunk:
             is_history = self.history.overlaps(bundle.first, bundle.last)
@@ -158,7 +156,7 @@ class Streams:
     Attributes:
         by_key: all streams; shared with the other broadcast components.
         local: this node's own stream.
-        pending_parents: (time, peer) of the last graft, for origins with no bundle received yet.
+        pending_parents: (time, peer) of the last graft, for each origin not yet heard from.
         floor_ms: upper bound on the signing times of messages from expired origins.
         identity_floors_ms: per-identity floors, kept only while later than `floor_ms`.
         max_signed_ms: upper bound on the signing times of all delivered messages.
@@ -179,21 +177,21 @@ class Streams:
     max_signed_ms: int = attrs.field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
-        key, epoch = self._local_key
-        self.local = self._create_stream(self._ensure_origin(key), epoch)
+        origin_key, epoch = self._local_key
+        self.local = self._create_stream(self._ensure_origin(origin_key), epoch)
 
     # --- opening and closing --------------------------------------------------------------------
 
-    def open(self, key: MemberKey, epoch: int, effects: list[Effect]) -> Stream | None:
+    def open(self, origin_key: MemberKey, epoch: int, effects: list[Effect]) -> Stream | None:
         """Return the stream, creating it if needed, or None if the epoch is too old."""
-        stream = self.by_key.get((key, epoch))
+        stream = self.by_key.get((origin_key, epoch))
         if stream is not None:
             return stream
-        if key == RESERVED_ORIGIN or epoch == IDENTITY_EPOCH:
+        if origin_key == RESERVED_ORIGIN or epoch == IDENTITY_EPOCH:
             return None
-        origin = self._ensure_origin(key)
+        origin = self._ensure_origin(origin_key)
         while len(origin.epochs) >= MAX_EPOCHS:
-            oldest = min(old for old in origin.epochs if origin.epochs[old] is not self.local)
+            oldest = min(known for known in origin.epochs if origin.epochs[known] is not self.local)
             if epoch < oldest:
                 return None
             if origin.epochs[oldest].stored and len(origin.epochs) < MAX_STORED_EPOCHS:
@@ -201,20 +199,20 @@ class Streams:
             self._close(origin.epochs.pop(oldest), effects)
         return self._create_stream(origin, epoch)
 
-    def set_identity(self, key: MemberKey, identity: MemberKey) -> None:
+    def set_identity(self, origin_key: MemberKey, identity: MemberKey) -> None:
         """Associate an origin with its identity, and apply that identity's floor."""
-        origin = self._ensure_origin(key)
+        origin = self._ensure_origin(origin_key)
         origin.identity = identity
         origin.floor_ms = max(origin.floor_ms, self.identity_floors_ms.get(identity, 0))
 
-    def _ensure_origin(self, key: MemberKey) -> Origin:
-        origin = self.origins.get(key)
+    def _ensure_origin(self, origin_key: MemberKey) -> Origin:
+        origin = self.origins.get(origin_key)
         if origin is None:
-            origin = self.origins[key] = Origin(key, floor_ms=self.floor_ms)
-            pending = self.pending_parents.pop(key, None)
-            if pending is not None:
-                origin.promoted_at = pending[0]
-                origin.parent = self._links.by_peer.get(pending[1])
+            origin = self.origins[origin_key] = Origin(origin_key, floor_ms=self.floor_ms)
+            pending_parent = self.pending_parents.pop(origin_key, None)
+            if pending_parent is not None:
+                origin.promoted_at = pending_parent[0]
+                origin.parent = self._links.by_peer.get(pending_parent[1])
         return origin
 
     def _create_stream(self, origin: Origin, epoch: int) -> Stream:
@@ -256,7 +254,7 @@ class Streams:
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
     def raise_max_signed(self, signed_ms: int) -> FloorMoved:
-        """Raise `max_signed_ms` past `signed_ms`. Persist the returned effect before the bundle.
+        """Raise `max_signed_ms` past `signed_ms`. Persist the effect before storing the bundle.
 
         The clock may be set back across a restart, so this is the only reliable bound on the
         signing times of recovered streams.
@@ -285,7 +283,7 @@ class Streams:
     ) -> list[Effect]:
         """Restore a stream from the store. Call before any link is up.
 
-        `baseline` lists the messages that predate the join, and `stored` those still in the store.
+        `baseline` lists the messages that predate the join, and `stored` lists those in the store.
         """
         if key[0] == RESERVED_ORIGIN:
             self._recover_timestamp(key, baseline[-1][1])
@@ -324,11 +322,11 @@ class Streams:
                 effects += self.recover(key, seen, baseline, stored)
         return effects
 
-    def _recover_timestamp(self, key: StreamKey, ms: int) -> None:
+    def _recover_timestamp(self, key: StreamKey, timestamp_ms: int) -> None:
         if key == FLOOR_KEY:
-            self.floor_ms = ms
+            self.floor_ms = timestamp_ms
         else:
-            self.max_signed_ms = ms
+            self.max_signed_ms = timestamp_ms
         for origin in self.origins.values():
             origin.floor_ms, origin.last_signed_ms = self.floor_ms, self.max_signed_ms
 

@@ -22,15 +22,14 @@ from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES, Origin, Stream
 from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, PruneSent, Send
 
-# After this much silence a tree is rebuilt, because the origin's links may have changed.
+# A tree is rebuilt after its origin has been idle this long, because links may have changed.
 ORIGIN_IDLE_S = 600.0
-# How long an origin counts as an active publisher after its last bundle. grafting.py uses the same
-# period for its lag samples. Not tuned.
+# How long an origin counts as an active publisher after its last bundle. grafting.py also keeps its
+# samples of push delay for this long. Not tuned.
 ACTIVITY_WINDOW_S = 10.0
 # A link becomes the parent once it has been the first to deliver this many bundles in a row.
 PARENT_STREAK = 3
-# A peer replaces the parent if its IHAVE precedes the parent's push by more than this fraction of
-# an RTT.
+# A peer replaces the parent if its IHAVE beats the parent's push by over this fraction of an RTT.
 LEAD_RTT_FRACTION = 1 / 8
 
 
@@ -95,8 +94,8 @@ class Trees:
     def may_push(self, origin: Origin, link: TreeLink) -> bool:
         """Return whether `max_eager_peers` allows `link` as a child.
 
-        Protected peers (ring neighbors in the overlay) are exempt, as is a link to a zone that has
-        no bridge yet.
+        Protected peers (this node's neighbors on the overlay's hash ring) are exempt, as is a link
+        to a zone that has no bridge yet.
         """
         limit = self._config.max_eager_peers
         return (
@@ -111,7 +110,7 @@ class Trees:
         self,
         origin: Origin,
         source: TreeLink | None,
-        holders: int,
+        holder_links: int,
         effects: list[Effect],
         *,
         repair: bool,
@@ -120,8 +119,8 @@ class Trees:
 
         Args:
             source: the link that delivered the first bundle, or None if it is local.
-            holders: bitmask of links that announced that bundle, and so would prune a push.
-            repair: whether the bundle arrived as a repair.
+            holder_links: bitmask of links that announced that bundle, and so would prune a push.
+            repair: whether the bundle arrived as a repair (a retransmission) rather than a push.
         """
         if repair and source is not None and not source.cross_zone:
             # A peer in this zone announced the bundle, so the tree already spans the zone, and
@@ -134,7 +133,7 @@ class Trees:
         if not candidates:
             return
         origin.started = True
-        candidates = [link for link in candidates if not link.bit & holders]
+        candidates = [link for link in candidates if not link.bit & holder_links]
         if source is None:
             self.build_bridges(origin, candidates, effects)
         candidates = [link for link in candidates if not link.cross_zone]
@@ -149,11 +148,11 @@ class Trees:
         self, origin: Origin, candidates: list[TreeLink], effects: list[Effect]
     ) -> None:
         """Pick a bridge for this node's own tree in each other zone that has none."""
-        zones: dict[str, list[TreeLink]] = {}
+        links_by_zone: dict[str, list[TreeLink]] = {}
         for link in candidates:
             if link.cross_zone and not link.demoted and not self._has_bridge(origin, link.zone):
-                zones.setdefault(link.zone, []).append(link)
-        for links in zones.values():
+                links_by_zone.setdefault(link.zone, []).append(link)
+        for links in links_by_zone.values():
             self.set_eager(origin, self._rng.choice(links), True, effects)
 
     def _has_bridge(self, origin: Origin, zone: str) -> bool:
@@ -209,16 +208,22 @@ class Trees:
         origin.pushed_at = now
 
     def on_duplicate_push(
-        self, stream: Stream, link: TreeLink, hop: int, last: int, now: float, effects: list[Effect]
+        self,
+        stream: Stream,
+        link: TreeLink,
+        peer_hops: int,
+        last_seq: int,
+        now: float,
+        effects: list[Effect],
     ) -> None:
         """Prune `link` after a duplicate push, unless it should replace a cross-zone parent.
 
-        `last` is the bundle's last sequence number, and `hop` is its hop count at the peer.
+        `peer_hops` is the number of hops that the bundle took to reach the peer.
         """
         origin = stream.origin
         if origin.parent is link or self._was_recently_pruned(origin, link, now):
             return
-        if self._is_better_same_zone_parent(stream, link, hop, last):
+        if self._is_better_same_zone_parent(stream, link, peer_hops, last_seq):
             self._switch_to_same_zone_parent(origin, link, now, effects)
         else:
             self.prune(origin, link, now, effects)
@@ -226,11 +231,11 @@ class Trees:
     def on_early_ihave(
         self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
     ) -> None:
-        """Make `peer` the parent if its IHAVE led the parent's push by a large enough `lead_s`.
+        """Make `peer` the parent if its IHAVE arrived far enough (`lead_s`) ahead of the push.
 
-        This cannot form a cycle, because the new parent had the bundle before this node. An IHAVE
-        does not prove that the peer has the bundle, so peers with unanswered grafts are excluded,
-        and the rule applies only to the first few bundles of a tree.
+        This cannot form a cycle, because the new parent had the bundle before this node. However,
+        an IHAVE does not prove that the peer has the bundle, so peers with unanswered grafts are
+        excluded, and the rule applies only to the first few bundles of a tree.
         """
         origin = stream.origin
         parent, link = origin.parent, self._links.by_peer.get(peer)
@@ -282,13 +287,13 @@ class Trees:
             self._swap_parent(stream, parent, link, now, effects)
 
     def _is_better_same_zone_parent(
-        self, stream: Stream, link: TreeLink, hop: int, seq: int
+        self, stream: Stream, link: TreeLink, peer_hops: int, seq: int
     ) -> bool:
         """Return whether same-zone `link` can replace a cross-zone parent.
 
-        The peer received `seq` after `hop` hops. If that is no more than this node's hop count, the
-        peer's copy did not pass through this node. Ties are broken by key, so that two nodes never
-        adopt each other.
+        The peer received message `seq` after `peer_hops` hops. If that is no more than this node's
+        hop count, the peer's copy did not pass through this node. Ties are broken by member key, so
+        that two nodes never adopt each other.
         """
         parent = stream.origin.parent
         if parent is None or not parent.cross_zone or link.cross_zone or link.demoted:
@@ -297,16 +302,16 @@ class Trees:
         return (
             cached is not None
             and cached.peer == parent.peer
-            and (hop, member_key(link.peer)) < (cached.hop, self._local_key)
+            and (peer_hops, member_key(link.peer)) < (cached.hop, self._local_key)
         )
 
     def _switch_to_same_zone_parent(
         self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]
     ) -> None:
-        parent = origin.parent
+        old_parent = origin.parent
         self.set_parent(origin, link, effects)
-        if parent is not None:
-            self.prune(origin, parent, now, effects)
+        if old_parent is not None:
+            self.prune(origin, old_parent, now, effects)
 
     def _swap_parent(
         self, stream: Stream, parent: TreeLink, link: TreeLink, now: float, effects: list[Effect]
@@ -417,5 +422,5 @@ class Trees:
 
         This scans every origin, so call it about once a second rather than per message.
         """
-        cutoff = now - ACTIVITY_WINDOW_S
-        return sum(origin.received_at >= cutoff for origin in self._origins.values())
+        active_since = now - ACTIVITY_WINDOW_S
+        return sum(origin.received_at >= active_since for origin in self._origins.values())

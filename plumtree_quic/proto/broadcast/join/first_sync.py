@@ -1,8 +1,8 @@
 """A joining node's first anti-entropy sync: selects the peer that supplies its baseline.
 
-The baseline is the set of messages that predate the join and are not delivered. The node syncs on
-its first link only, and takes everything in that peer's digest as its baseline. Other peers'
-digests are buffered until that sync ends. baseline.py interprets the digests.
+The baseline is the set of messages that predate the join, which the node skips. The node syncs on
+its first link only, and takes everything in that peer's digest (its list of messages) as the
+baseline. Other digests are buffered until that sync ends. baseline.py interprets the digests.
 """
 
 from collections.abc import Iterable
@@ -13,9 +13,8 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import Digest
 
-# Timeouts for the next page of a digest (the peer's list of messages), and for the whole digest.
-DIGEST_TIMEOUT_S = 5.0
-FIRST_SYNC_TIMEOUT_S = 30.0
+DIGEST_TIMEOUT_S = 5.0  # for each page of a digest
+FIRST_SYNC_TIMEOUT_S = 30.0  # for the whole first sync
 MAX_BUFFERED_PAGES = 64
 # How long to wait for an established member if the first peer is also joining.
 MEMBER_WAIT_S = 0.5
@@ -28,7 +27,7 @@ class FirstSync:
     Attributes:
         is_done: whether the baseline is set, or was not needed.
         source: the peer that supplies the baseline.
-        deadline: when the first sync times out, or inf.
+        deadline: when the first sync times out; inf if no timer is running.
     """
 
     is_done: bool = False
@@ -61,26 +60,26 @@ class FirstSync:
             self._awaited_peer, self.deadline = None, inf
         return joined
 
-    def on_joiner(self, peer: NodeId, links: Iterable[NodeId], now: float) -> list[NodeId]:
+    def on_joiner(self, peer: NodeId, neighbors: Iterable[NodeId], now: float) -> list[NodeId]:
         """Handle a joiner (a peer that is also joining); return the peers to ask for a baseline.
 
         Nodes that start together often connect to each other first. A joiner supplies the baseline
         only if no established member connects in time.
         """
-        targets: list[NodeId] = []
+        peers_to_ask: list[NodeId] = []
         if peer not in self._joiners:
             self._joiners[peer] = []
-            targets.append(peer)
+            peers_to_ask.append(peer)
         if self._member_deadline == inf:
             self._member_deadline = now + MEMBER_WAIT_S
         if self._awaited_peer == peer:
-            other = next((candidate for candidate in links if candidate not in self._joiners), None)
-            if other is None:
+            next_source = next((other for other in neighbors if other not in self._joiners), None)
+            if next_source is None:
                 self._awaited_peer, self.deadline = None, self._member_deadline
             else:
-                self._select_source(other, now)
-                targets.append(other)
-        return targets
+                self._select_source(next_source, now)
+                peers_to_ask.append(next_source)
+        return peers_to_ask
 
     def on_digest(self, peer: NodeId, page: Digest, now: float) -> bool:
         """Return whether `page` is part of the baseline. Other pages are buffered."""
@@ -90,8 +89,8 @@ class FirstSync:
                 pages.append(page)
             return False
         is_baseline = peer == self._awaited_peer
-        # Messages published by other joiners are excluded from the baseline and must be fetched
-        # later, so if there are joiners, buffer the baseline pages too.
+        # If other peers are joining too, buffer the baseline pages as well: messages that those
+        # peers published are excluded from the baseline, and must be fetched later.
         if (not is_baseline or self._joiners) and len(self._buffered) < MAX_BUFFERED_PAGES:
             self._buffered.append((peer, page))
         if is_baseline:
@@ -109,14 +108,14 @@ class FirstSync:
         """
         joiners, self._joiners = self._joiners, {}
         buffered, self._buffered = self._buffered, []
-        fallback: list[Digest] = []
+        fallback_pages: list[Digest] = []
         if joiners and not from_member:
             # Without an established member, fall back to the first joiner.
             self.source = next(iter(joiners))
-            fallback = joiners.pop(self.source)
+            fallback_pages = joiners.pop(self.source)
         buffered += [(peer, page) for peer, pages in joiners.items() for page in pages]
         self.is_done, self._awaited_peer, self.deadline = True, None, inf
-        return fallback, buffered
+        return fallback_pages, buffered
 
     def _select_source(self, peer: NodeId, now: float) -> None:
         self._awaited_peer = self.source = peer

@@ -1,8 +1,8 @@
 """Restart recovery: tracks peer outages, so that a peer without a store gets what it missed.
 
-Such a peer restarts with no record of any message. Its first neighbor tells it which messages to
-skip as old (its baseline), and leaves out everything received during the outage. The peer then
-fetches those messages like any others that it is missing.
+Such a peer restarts with no record of any message. Its first neighbor sends it a baseline: the list
+of old messages to skip. The neighbor leaves out everything that arrived during the outage, so the
+peer fetches those messages like any others that it is missing.
 """
 
 from math import inf
@@ -17,7 +17,7 @@ CATCH_UP_S = 10.0
 
 @attrs.frozen
 class _Outage:
-    """The time up to which a stopped peer had all messages, observed or estimated."""
+    """A stopped peer's outage. The peer had received all messages up to time `synced_until`."""
 
     synced_until: float
     is_estimate: bool = False
@@ -36,8 +36,8 @@ class RestartRecovery:
     detection_s: float
     # Ordered from the oldest outage to the newest.
     _outages: dict[NodeId, _Outage] = attrs.field(factory=dict)
-    # The last two members to start, and when this node learned of each. Two are enough to find the
-    # latest one other than a given peer.
+    # The last two members to start, and when this node learned of each. Two are enough, because
+    # `on_returned_elsewhere` needs only the latest start by a member other than the returning peer.
     _started_at: dict[NodeId, float] = attrs.field(factory=dict)
     # When each recently restarted peer returned.
     _returned_at: dict[NodeId, float] = attrs.field(factory=dict)
@@ -56,7 +56,7 @@ class RestartRecovery:
         self._add(peer, _Outage(synced_until), now)
 
     def on_failed(self, peer: NodeId, now: float) -> None:
-        """Record that `peer` failed without notice, estimating the time if it is not yet known."""
+        """Record that `peer` failed. Unless an outage is already recorded, estimate its start."""
         outage = self._outages.get(peer)
         if outage is None or self._is_expired(outage, now):
             self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
@@ -88,9 +88,9 @@ class RestartRecovery:
     def on_returned_elsewhere(self, peer: NodeId, now: float) -> float | None:
         """End the outage of a peer that got its baseline from another member.
 
-        Returns `synced_until` if this node must tell the peer what it missed. That is the case if
-        `synced_until` is not an estimate and some member started during the outage. That member
-        does not know of the outage, and may be the one that supplied the baseline.
+        Returns `synced_until` if this node must tell the peer what it missed, and None otherwise.
+        It must if `synced_until` is not an estimate and another member started during the outage.
+        That member is unaware of the outage, so a baseline from it would skip the missed messages.
         """
         outage = self._outages.get(peer)
         synced_until = self.on_returned(peer, now)

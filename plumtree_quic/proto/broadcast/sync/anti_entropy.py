@@ -3,11 +3,11 @@
 In a sync round, one end of a link sends hashes of the messages it has **seen** (hashes.py). Nodes
 that have seen the same messages agree, whatever their caches have evicted, so an idle cluster
 exchanges only hashes. For each hash bucket that differs, the peer replies with a digest that has
-one entry per stream (one run of one publisher). Entries list what the peer **holds** in its cache
-or store, because only that can be pulled (pull.py).
+one entry per stream (the messages of one publisher between restarts). Entries list what the peer
+**holds** in its cache or store, because only that can be pulled (pull.py).
 
-A joining node sets `is_joining` in its first request. The reply then also lists messages that
-the peer has seen but no longer holds. Together they form the joiner's baseline: the messages that
+A joining node sets `is_joining` in its first request. The reply then also lists messages that the
+peer has seen but no longer holds. Both lists together form the joiner's baseline: the messages that
 predate its join and are not delivered (join/baseline.py).
 """
 
@@ -46,7 +46,8 @@ PAGE_INTERVAL_S = 0.02
 DIGEST_BYTES_PER_S = 4_000_000.0
 DIGEST_BYTES_BURST = 2_000_000.0
 # A node that is still joining delays its empty reply to another joiner by this long. If the reply
-# overtook this node's own join request, the peer would treat all old messages as new. Not tuned.
+# overtook this node's own `is_joining` request, the peer would take this node for an established
+# member with no messages, and then treat all old messages as new. Not tuned.
 JOINER_REPLY_DELAY_S = 0.25
 # The first sync on a link normally takes one round trip. Stop waiting for it after this long.
 REPLY_TIMEOUT_S = 10.0
@@ -80,18 +81,18 @@ class _SyncLink:
     """Sync state for one link.
 
     Attributes:
-        supports_cutoff: whether the peer understands the `oldest_ms` cutoff (see `SeenHashes`).
-        oldest_ms: the cutoff in the peer's last request.
+        supports_cutoff: whether the peer can exclude long-idle origins (see `SeenHashes`).
+        oldest_ms: the signing-time cutoff for such origins in the peer's last request.
         round: number of our last request (1 to 31, wrapping), sent at `requested_at`.
         backoff_s: minimum delay between that request and the next.
         made_progress: whether our last request yielded a new message.
         wants_peer_hashes: whether our next request asks the peer to send its hashes in return.
         reply_round: number of the peer's last request, handled at `compared_at`.
-        buckets, cursor: the buckets left to send, and the position within the first one.
+        unsent_buckets: the buckets left to send. `cursor` is the last stream sent from the first.
         include_seen_only: whether to also list messages that were seen but are no longer held.
-        deferred: the latest request that arrived too early.
-        joined_at: when the peer joined with no saved state, or -inf.
-        synced_until: the time up to which the peer's previous run had received everything, or inf.
+        deferred_request: the peer's latest request, if it arrived too early to be answered.
+        joined_at: when the peer joined with no saved state; -inf if it did not.
+        synced_until: for a restarted peer, the time up to which it had all messages; otherwise inf.
     """
 
     peer: NodeId
@@ -119,10 +120,10 @@ class _SyncLink:
 
 @attrs.define(eq=False)
 class AntiEntropy:
-    """Starts sync rounds, and replies to those of peers.
+    """Starts sync rounds, and replies to peers' sync requests.
 
     Attributes:
-        oldest_ms: the cutoff, as a Unix time; this node accepts no messages signed earlier.
+        oldest_ms: this node's cutoff, as a Unix time; it accepts no messages signed earlier.
         has_baseline: whether this node knows which messages predate its join.
     """
 
@@ -137,7 +138,6 @@ class AntiEntropy:
     _scheduled: dict[NodeId, float] = attrs.field(factory=dict, init=False)
     # Peers with digest pages left to send, in round-robin order.
     _replying: dict[NodeId, None] = attrs.field(factory=dict, init=False)
-    # Peers with a deferred request.
     _deferred: dict[NodeId, None] = attrs.field(factory=dict, init=False)
     _digest_limiter: TokenBucket = attrs.field(
         factory=lambda: TokenBucket(DIGEST_BYTES_PER_S, DIGEST_BYTES_BURST), init=False
@@ -198,9 +198,9 @@ class AntiEntropy:
         return sum(link.joined_at >= since for link in self._links.values())
 
     def on_peer_restarted(self, peer: NodeId, synced_until: float | None) -> None:
-        """Record that the previous run of a joining `peer` had all messages up to `synced_until`.
+        """Record that `peer` had all messages up to time `synced_until` before it restarted.
 
-        Later messages are left out of its baseline, so that it pulls them afterward.
+        Messages received since are left out of its baseline, so that it pulls them afterward.
         """
         self._links[peer].synced_until = inf if synced_until is None else synced_until
 
@@ -213,11 +213,11 @@ class AntiEntropy:
         if not self.supports_outage_digest(peer):
             return
         entries: list[DigestEntry] = []
-        budget = DIGEST_PAGE_BYTES
+        bytes_left = DIGEST_PAGE_BYTES
         for (origin, epoch), stream in self._streams.items():
             ranges = stream.cached_since(since)[-MAX_DIGEST_RANGES_PER_ENTRY:]
-            budget -= _entry_bytes(ranges)
-            if budget < 0 or len(entries) == MAX_DIGEST_ENTRIES:
+            bytes_left -= _entry_bytes(ranges)
+            if bytes_left < 0 or len(entries) == MAX_DIGEST_ENTRIES:
                 break
             if ranges and origin != member_key(peer):
                 entries.append(DigestEntry(origin, epoch, tuple(ranges)))
@@ -246,7 +246,7 @@ class AntiEntropy:
     ) -> None:
         link.deferred = None
         self._deferred.pop(link.peer, None)
-        # A joiner gets no cutoff, because its baseline must include idle origins.
+        # Ignore the cutoff for a joiner, because its baseline must include idle origins.
         link.oldest_ms, link.compared_at = 0 if frame.is_joining else frame.oldest_ms, now
         differing = self._hashes.differing_buckets(frame.hashes, link.oldest_ms)
         if frame.wants_reply and differing:
@@ -282,16 +282,16 @@ class AntiEntropy:
     def _send_page(self, link: _SyncLink, effects: list[Effect]) -> int:
         held: list[DigestEntry] = []
         seen_only: list[DigestEntry] = []
-        budget = DIGEST_PAGE_BYTES
+        bytes_left = DIGEST_PAGE_BYTES
         is_full = False
         while link.buckets and not is_full:
             for key in self._hashes.streams_in_bucket(link.buckets[0], link.cursor, link.oldest_ms):
                 entries = self._entries_for(key, link)
                 size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
-                if size > budget or len(held) + len(seen_only) + 2 > MAX_DIGEST_ENTRIES:
+                if size > bytes_left or len(held) + len(seen_only) + 2 > MAX_DIGEST_ENTRIES:
                     is_full = True
                     break
-                budget -= size
+                bytes_left -= size
                 link.cursor = key
                 for entry, page in zip(entries, (held, seen_only), strict=True):
                     if entry is not None:
@@ -312,7 +312,7 @@ class AntiEntropy:
         if held or not seen_only:
             digest = Digest(tuple(held), is_last=is_last, round=link.reply_round)
             self._send_digest(link.peer, digest, effects)
-        return DIGEST_PAGE_BYTES - budget + FRAME_OVERHEAD_BYTES
+        return DIGEST_PAGE_BYTES - bytes_left + FRAME_OVERHEAD_BYTES
 
     def _send_digest(self, peer: NodeId, digest: Digest, effects: list[Effect]) -> None:
         self._counters.digests_sent += 1
@@ -322,25 +322,23 @@ class AntiEntropy:
     def _entries_for(
         self, key: StreamKey, link: _SyncLink
     ) -> tuple[DigestEntry | None, DigestEntry | None]:
-        """Return a stream's entries: ranges held and, for a joiner, ranges seen but not held.
+        """Return a stream's two entries: ranges held and, for a joiner, ranges seen but not held.
 
-        If the ranges do not fit in one entry, successive rounds rotate through them. The lowest go
-        first, because a peer with too many sequence gaps abandons its lowest ones.
-
-        The second entry omits the messages below the first held one, because a joiner adds them to
-        its baseline anyway.
+        If the held ranges do not fit in one entry, successive rounds rotate through them. The
+        lowest go first, because a peer with too many sequence gaps abandons its lowest gaps. The
+        second entry omits messages below the first held range, which a joiner skips anyway.
         """
         stream = self._streams[key]
         held = offered = stream.available_ranges()
         if link.synced_until < inf and key[0] != member_key(link.peer):
             offered = _subtract(held, stream.cached_since(link.synced_until))
-        parts = max(1, ceil(len(offered) / MAX_DIGEST_RANGES_PER_ENTRY))
-        start = (link.reply_round - 1) % parts * MAX_DIGEST_RANGES_PER_ENTRY
+        round_count = max(1, ceil(len(offered) / MAX_DIGEST_RANGES_PER_ENTRY))
+        start = (link.reply_round - 1) % round_count * MAX_DIGEST_RANGES_PER_ENTRY
         listed = offered[start : start + MAX_DIGEST_RANGES_PER_ENTRY]
         entry = DigestEntry(key[0], key[1], tuple(listed)) if listed else None
         if not link.include_seen_only:
             return entry, None
-        # `history` is older than this node's join, and so also older than the peer's.
+        # Messages in `history` predate this node's join, and so also predate the peer's.
         known = Intervals.of(stream.seen.ranges() + stream.history.ranges())
         unavailable = _subtract(known.ranges(), held)
         if listed and unavailable and unavailable[0] == (1, listed[0][0] - 1):
@@ -384,8 +382,8 @@ class AntiEntropy:
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
         if link.supports_cutoff and not is_joining:
-            # A peer with a shorter retention may have expired more origins, so use its cutoff,
-            # advanced by the elapsed time, if that is later than ours.
+            # A peer with a shorter retention may have expired more origins. Advance its cutoff by
+            # the time since its request, and use the later of that cutoff and ours.
             elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
             oldest_ms = max(self.oldest_ms, floor_to_minute(link.oldest_ms + elapsed_ms))
         hashes = self._hashes.encode(oldest_ms)
@@ -393,8 +391,8 @@ class AntiEntropy:
         effects.append(Send(link.peer, frame))
 
     def _start_scheduled(self, now: float, delay_s: float, effects: list[Effect]) -> None:
-        for peer, due in list(self._scheduled.items()):
-            if due > now:
+        for peer, start_at in list(self._scheduled.items()):
+            if start_at > now:
                 continue
             if self._missing.announced_id_count(peer) > MAX_ANNOUNCED_IDS // 2:
                 self._scheduled[peer] = now + delay_s
@@ -427,24 +425,24 @@ class AntiEntropy:
             if not link.is_replying:
                 deadline = min(deadline, link.compared_at + REPLY_INTERVAL_S)
         if self._replying:
-            soonest = min(self._links[peer].next_page_at for peer in self._replying)
+            send_at = min(self._links[peer].next_page_at for peer in self._replying)
             limiter = self._digest_limiter
             if limiter.updated_at is not None and limiter.level <= 0:
                 # Wait until the level reaches one token rather than zero, to allow for rounding.
-                soonest = max(soonest, limiter.updated_at + (1.0 - limiter.level) / limiter.rate)
-            deadline = min(deadline, soonest)
+                send_at = max(send_at, limiter.updated_at + (1.0 - limiter.level) / limiter.rate)
+            deadline = min(deadline, send_at)
         return deadline
 
     def advance(self, now: float, delay_s: float, effects: list[Effect]) -> None:
         """Run the timers that are due at `now`.
 
-        Syncs with a peer that has many announced messages outstanding are postponed by `delay_s`.
+        A sync is postponed by `delay_s` while many messages that the peer announced are missing.
         """
         if self._deferred:
             for peer in tuple(self._deferred):
                 link = self._links[peer]
-                due = link.compared_at + REPLY_INTERVAL_S
-                if link.deferred is not None and not link.is_replying and now >= due:
+                reply_at = link.compared_at + REPLY_INTERVAL_S
+                if link.deferred is not None and not link.is_replying and now >= reply_at:
                     self._compare(link, link.deferred, now, effects)
         if self._replying:
             self._send_pages(now, effects)

@@ -1,9 +1,9 @@
 """Bucketed hashes of the messages a node has seen, for cheap comparison with peers.
 
-A stream is the messages from one run of one origin (publisher). Streams fall into 256 buckets by
-the first byte of the origin's key, so a busy origin changes only one hash. Each hash is a keyed
-BLAKE2b over the sorted streams. A sum or XOR of per-stream hashes would let an attacker craft
-collisions.
+A stream is the messages of one origin (publisher) between restarts. Streams fall into 256 buckets
+by the first byte of the origin's ID, so a busy origin changes only one hash. Each hash is a keyed
+BLAKE2b over the bucket's sorted streams, because a sum or XOR of per-stream hashes would let an
+attacker craft collisions.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
-# Domain separation only; the key is not secret and must be the same on all nodes.
+# Domain separation only; this BLAKE2b key is not secret and must be the same on all nodes.
 _HASH_KEY = b"plumtree-quic/1 stream rows"
 # Hashes are cached for this many `oldest_ms` cutoffs (see `SeenHashes`), which can differ by peer.
 MAX_CUTOFFS = 16
@@ -94,27 +94,27 @@ class SeenHashes:
     def _hash_bucket(self, bucket: int, oldest_ms: int) -> bytes:
         if not self._buckets[bucket]:
             return _EMPTY_BUCKET_HASH
-        digest = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
+        hasher = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
         for key in self.streams_in_bucket(bucket, None, oldest_ms):
             ranges = self._streams[key].seen.ranges()
             if ranges:
                 numbers = (key[1], len(ranges), *(number for span in ranges for number in span))
-                digest.update(key[0])
-                digest.update(b"".join([number.to_bytes(8, "big") for number in numbers]))
-        return digest.digest()
+                hasher.update(key[0])
+                hasher.update(b"".join([number.to_bytes(8, "big") for number in numbers]))
+        return hasher.digest()
 
     def differing_buckets(self, hashes: bytes, oldest_ms: int = 0) -> list[int]:
         """Return the buckets that differ from a peer's `hashes`."""
-        local = self.encode(oldest_ms)
-        if local == hashes:
+        ours = self.encode(oldest_ms)
+        if ours == hashes:
             return []
-        slices = (slice(start, start + HASH_BYTES) for start in range(0, len(local), HASH_BYTES))
-        return [bucket for bucket, part in enumerate(slices) if local[part] != hashes[part]]
+        slices = (slice(start, start + HASH_BYTES) for start in range(0, len(ours), HASH_BYTES))
+        return [bucket for bucket, part in enumerate(slices) if ours[part] != hashes[part]]
 
     def streams_in_bucket(
         self, bucket: int, after: StreamKey | None, oldest_ms: int = 0
     ) -> Iterator[StreamKey]:
-        """Yield a bucket's streams in key order, starting after `after`."""
+        """Yield a bucket's streams in sorted order, resuming past the stream `after`."""
         for key in sorted(self._buckets[bucket]):
             is_next = after is None or key > after
             if is_next and self._streams[key].origin.last_signed_ms >= oldest_ms:

@@ -1,19 +1,19 @@
 """The pull side of anti-entropy: turns peers' digests into paced retransmission requests.
 
-A digest has one entry per stream (one run of one publisher), listing the ranges of sequence numbers
-(IDs) that the peer holds. These are requested in pages of about PAGE_BYTES, or a few chunks of a
-large message. Two pages are kept in flight per link to hide the round trip. Pages are paced across
-all links by their measured processing cost, and links are served round-robin.
+A digest has one entry per stream (the messages of one publisher between restarts), listing the
+ranges of sequence numbers (IDs) that the peer holds. These are requested in pages. A page is about
+PAGE_BYTES of messages, or a few chunks of a large message. Two pages are kept in flight per link to
+hide the round trip. Links take turns, and pages are paced by their measured processing cost.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
 publisher can raise it. Measuring from the lowest gap instead would let one permanently lost message
 stall catch-up.
 
-Digest entries are only hints. A range that the peer reports as gone is excluded for the lifetime of
-the link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential
-backoff. If it still serves other streams, only the failing entry is skipped. A peer that is
-malicious or slow, or has lost its messages, thus costs only an occasional request.
+Digest entries are only hints. A range that the peer reports as gone is not requested again on that
+link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential backoff.
+If the peer still serves other streams, only the failing stream is skipped. A malicious or slow
+peer, or one that has lost its messages, thus costs only an occasional request.
 """
 
 from collections.abc import Mapping
@@ -41,15 +41,15 @@ MAX_BACKLOG_RANGES = 16_384
 MAX_ENTRY_STATES = 4_096
 # Target page size.
 PAGE_BYTES = 28_672
-# Limits on messages per page. The minimum applies to chunks (32 KiB each): requesting them singly
-# costs 25% more, and eight at a time are no faster than four (measured).
+# Limits on messages per page. The minimum matters for chunks (32 KiB each): requesting them one at
+# a time costs 25% more than four at a time, and eight are no faster than four (measured).
 MIN_PAGE_IDS, MAX_PAGE_IDS = 4, 4_096
 # Messages per page until their size is known. If `max_message_size` exceeds MAX_UNCHUNKED_BYTES,
-# they may be chunks, so MIN_PAGE_IDS is used instead; two such pages queue 256 KiB at the peer.
+# messages may be chunks, so MIN_PAGE_IDS is used instead; two such pages queue 256 KiB at the peer.
 INITIAL_PAGE_IDS = 64
 MAX_UNCHUNKED_BYTES = 65_536
 # After each page, the node pauses for this multiple of the page's processing time, so that catch-up
-# hogs neither a shared CPU nor the peers. The multiple decays to zero over PAUSE_DECAY_S.
+# does not hog a shared CPU or the peers. The multiple decays to zero over PAUSE_DECAY_S.
 PAUSE_FACTOR = 19.0
 PAUSE_DECAY_S = 20.0
 # Cap on each pause, because catching up on 100,000 individually signed messages is already slow: it
@@ -99,7 +99,7 @@ class _Backoff:
 
 @attrs.define(eq=False)
 class _EntryState:
-    """Request history for one digest entry. `gone` lists what the peer no longer holds."""
+    """Past requests for one stream on one link. `gone` lists what the peer no longer holds."""
 
     backoff: _Backoff = attrs.field(factory=_Backoff)
     gone: Intervals = attrs.field(factory=Intervals)
@@ -110,8 +110,8 @@ class _PullLink:
     """Pull state for one link.
 
     Attributes:
-        page_ids: messages per request. It grows beyond the normal size, `full_page_ids`, while the
-            peer keeps replying that the ranges are gone.
+        page_ids: the number of messages per request. It is normally `full_page_ids`, but grows
+            while the peer keeps replying that the ranges are gone.
         backlog: per stream, the ranges to request and the arrival time of their digest entry.
         truncated: whether the digests offered more than fits in the backlog.
         requested_at, served_at: time of the last request and of the last reply.
@@ -137,7 +137,7 @@ class PullPacer:
     Cost is tracked per page because one chunk costs as much as many small messages.
 
     Attributes:
-        cost_s: time per page, the ratio of the decaying sums `spent_s` and `spent_pages`.
+        cost_s: average processing time per page, `spent_s / spent_pages` (both decaying sums).
         catch_up_started_at: start of the current series of pages.
         last_page_ids: messages in the last page; each delays the next page by `delay_per_id_s`.
     """
@@ -159,25 +159,24 @@ class PullPacer:
     def record_work(self, spent_s: float) -> None:
         """Record the time spent processing the retransmissions received since the last call."""
         if self.received_pages:
-            # Weight by pages rather than by calls, because calls differ in cost: the one that
-            # completes a page costs more.
+            # Weight by pages rather than by calls, because a call that completes a page costs more.
             decay = max(0.0, 1 - self.received_pages / COST_AVERAGE_PAGES)
             self.spent_s = decay * self.spent_s + spent_s
             self.spent_pages = decay * self.spent_pages + self.received_pages
             self.cost_s = self.spent_s / self.spent_pages
             self.received_pages = 0.0
 
-    def record_request(self, ids: int, full_page_ids: int, now: float) -> float:
-        """Record a request for `ids` messages, and return when the next one is allowed."""
+    def record_request(self, id_count: int, full_page_ids: int, now: float) -> float:
+        """Record a request for `id_count` messages, and return the earliest time for the next."""
         if now - self.requested_at > PAGE_TIMEOUT_S:
             self.catch_up_started_at = now
         pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.catch_up_started_at) / PAUSE_DECAY_S)
         self.requested_at = now
-        self.last_page_ids = ids
+        self.last_page_ids = id_count
         # An enlarged page (see `_PullLink.page_ids`) costs no more than a normal one.
-        cost_s = self.cost_s * min(1.0, ids / full_page_ids)
+        cost_s = self.cost_s * min(1.0, id_count / full_page_ids)
         interval_s = cost_s + min(pause_factor * cost_s, MAX_PAUSE_S)
-        self.delay_per_id_s = interval_s / ids
+        self.delay_per_id_s = interval_s / id_count
         return now + interval_s
 
 
@@ -186,7 +185,7 @@ class Puller:
     """Selects the ranges to request from peers' digests.
 
     Attributes:
-        pull_at: when to call `next_requests` for the `pending_peers` again, or inf.
+        pull_at: when to call `next_requests` again for each pending peer; inf if not needed.
     """
 
     _local_key: StreamKey
@@ -243,13 +242,13 @@ class Puller:
         return bool(link.backlog) or link.truncated
 
     def pending_peers(self) -> list[NodeId]:
-        """Return the peers with pending work, least recently requested first."""
+        """Return the peers with pending work, starting with the one asked least recently."""
         links = [link for link in self._links.values() if link.backlog or link.truncated]
         links.sort(key=lambda link: link.requested_at)
         return [link.peer for link in links]
 
     def pending_streams(self) -> set[StreamKey] | None:
-        """Return the streams with a backlog, or None if truncation makes that unknown."""
+        """Return the streams with a backlog, or None (unknown) if a backlog was truncated."""
         if any(link.truncated for link in self._links.values()):
             return None
         return {key for link in self._links.values() for key in link.backlog}
@@ -315,11 +314,11 @@ class Puller:
     ) -> list[Range]:
         """Return the parts of `ranges` that are unseen, still held and within MAX_AHEAD_IDS."""
         stream, state = self._streams.get(key), link.entries.get(key)
-        end = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
+        max_seq = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
         result: list[Range] = []
-        for first, highest in ranges:
-            last = min(highest, end)
-            link.truncated = link.truncated or last < highest
+        for first, offered_last in ranges:
+            last = min(offered_last, max_seq)
+            link.truncated = link.truncated or last < offered_last
             if first > last:
                 break
             unseen = [(first, last)] if stream is None else stream.seen.missing(first, last)
@@ -340,7 +339,7 @@ class Puller:
             link.backoff.reset()
 
     def on_deferred(self, peer: NodeId, key: StreamKey, now: float) -> None:
-        """Schedule another sync, because `peer` sent a bundle that cannot be accepted yet."""
+        """Schedule another sync, because `peer` sent messages that cannot be accepted yet."""
         self.on_reply(peer, now)
         self._entry_state(self._links[peer], key).backoff.reset()
         self._sync.schedule(peer, now, self._config.graft_timeout)
@@ -350,8 +349,10 @@ class Puller:
         self.on_reply(peer, now)
         self._sync.record_progress(peer)
         link = self._links[peer]
-        per_id = size / count
-        link.bytes_per_id += (per_id - link.bytes_per_id) / (8 if link.bytes_per_id else 1)
+        bytes_per_message = size / count
+        link.bytes_per_id += (bytes_per_message - link.bytes_per_id) / (
+            8 if link.bytes_per_id else 1
+        )
         page_ids = min(MAX_PAGE_IDS, int(PAGE_BYTES / link.bytes_per_id))
         link.page_ids = link.full_page_ids = max(MIN_PAGE_IDS, page_ids)
         self.pacer.received_pages += count / link.full_page_ids
@@ -363,7 +364,7 @@ class Puller:
         """Record that `peer` no longer holds `span`."""
         self.on_reply(peer, now)
         link = self._links[peer]
-        # Such replies are cheap, so do not pause for them, and enlarge pages until messages arrive.
+        # "Gone" replies are cheap, so skip their pause, and enlarge pages until messages arrive.
         self.pacer.last_page_ids = max(0, self.pacer.last_page_ids - (span[1] - span[0] + 1))
         link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
         state = self._entry_state(link, key)
@@ -378,7 +379,7 @@ class Puller:
             self._drop_backlog(link, now)
 
     def on_timeout(self, peer: NodeId, key: StreamKey, requested_at: float, now: float) -> None:
-        """Count a timeout against the peer, or only against this stream if others were served."""
+        """Count a timeout against the peer, or only against this stream if it served others."""
         link = self._links[peer]
         debounce_s = max(PAGE_TIMEOUT_S, self._config.graft_timeout)
         if link.served_at < requested_at:
