@@ -1,9 +1,9 @@
 """Certificate validation rules, and extraction of the SPIFFE identity (NodeId).
 
 Both sides of a handshake (net/engine/aioquic/tls.py) and the node's own credentials
-(credentials.py) go through these checks. CHECKS lists the numbered steps; those that are not in
-this file are part of the handshake. The order of the steps and their alerts are part of the
-security design. A peer learns only the alert and a fixed reason, never any detail.
+(credentials.py) go through these checks. CHECKS lists the numbered steps; the handshake code
+performs those that are not in this file. The order of the steps and their alerts are part of the
+security design. A peer learns only the TLS alert and a fixed reason, never any detail.
 """
 
 import datetime
@@ -31,10 +31,10 @@ MAX_RSA_BITS = 4096
 MAX_RSA_EXPONENT = 1 << 32
 """Keys normally use 65537 or 3. A modulus-sized exponent makes verification 60 times slower."""
 OWN_IDENTITY = "that is our own identity"
-"""The failure reason if the peer has our NodeId: this node dialed itself or its key was copied."""
+"""The failure reason if the peer has our NodeId: we dialed ourselves, or our key was copied."""
 
 UNSUPPORTED_KEY = "it cannot check our kind of key"
-"""The failure reason if the server runs release 0.1.0, which does not support our P-521 key."""
+"""The failure reason if our key is P-521 and the server runs release 0.1.0, which lacks P-521."""
 
 CLOCK_IS_WRONG = "our own clock is wrong"
 """The failure reason if the local clock is earlier than EARLIEST_VALID_TIME."""
@@ -111,7 +111,7 @@ class CheckFailed(Exception):
     """A validation step failed.
 
     Attributes:
-        step: Its number in CHECKS.
+        step: The step's number in CHECKS.
         alert: The TLS alert to send to the peer.
         reason: A fixed ASCII string of at most 32 bytes that is safe to send.
         detail: Extra information for the local log. Escape it: it may contain the peer's input.
@@ -155,7 +155,7 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
 def check_key(public_key: object) -> None:
     """Step 5: raise CheckFailed unless the key is P-256/384/521, Ed25519 or 2048-4096-bit RSA.
 
-    This precedes any signature verification, which a huge RSA key would make very expensive.
+    Call this before verifying any signature, which a huge RSA key would make very expensive.
     """
     if not _is_supported_key(public_key):
         detail = _describe_key(public_key)
@@ -178,7 +178,7 @@ def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
 
 
 def check_clock(now: datetime.datetime) -> None:
-    """Step 8, first part: reject a clock that was reset, which would revive expired certificates.
+    """Step 8, first part: reject a reset clock, under which expired certificates look valid.
 
     Raises:
         CheckFailed: `now` is before EARLIEST_VALID_TIME. The reason is CLOCK_IS_WRONG.
@@ -195,7 +195,7 @@ def check_chain(
 ) -> list[x509.Certificate]:
     """Steps 5 (for intermediates), 8 and 9: validate dates, key usages and the path.
 
-    `chain` holds the intermediates that the peer sent. The leaf's key must already be checked.
+    `chain` holds the intermediates that the peer sent. Call `check_key` on the leaf first.
 
     Returns:
         The path from the leaf to a trust anchor.
@@ -225,9 +225,9 @@ def check_chain(
 
 
 def _path_problem(path: Sequence[x509.Certificate]) -> str:
-    """Check key strength and CA purpose, which OpenSSL does not. Return the problem, or ""."""
-    *signed, anchor = path
-    for cert in signed:
+    """Return a problem that OpenSSL misses (weak hash, weak CA key, wrong CA purpose), or ""."""
+    *issued_certs, anchor = path
+    for cert in issued_certs:
         # Ed25519 has a built-in hash.
         if not isinstance(cert.signature_hash_algorithm, (*_ALLOWED_HASHES, NoneType)):
             return f"signed with {cert.signature_hash_algorithm.name}"
@@ -293,8 +293,8 @@ def _check_usages(leaf: x509.Certificate) -> None:
 def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     """Step 10: return the single URI in the subjectAltName as a NodeId.
 
-    If `trust_domain` is None, any domain is accepted. This is for the node's own certificate, which
-    defines the domain.
+    If `trust_domain` is None, any domain is accepted. Pass None for the node's own certificate,
+    which defines the trust domain.
 
     Raises:
         CheckFailed: There is not exactly one URI, or it is malformed or in another trust domain.
@@ -324,9 +324,9 @@ def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
 def check_expected_peer(node_id: NodeId, local_id: NodeId | None, dialed_id: NodeId | None) -> None:
     """Step 12, first part: check that the peer is the node we dialed, and not this node itself.
 
-    `local_id` is None if other processes (instances) may share our identity. `dialed_id` is None to
-    accept any peer. Any instance name in `dialed_id` is checked after the handshake, against the
-    peer's Hello frame.
+    `local_id` is None if other processes (instances) may share our identity. Pass None as
+    `dialed_id` to accept any peer. An instance name in `dialed_id` is checked after the handshake,
+    against the peer's Hello frame.
 
     Raises:
         CheckFailed: The peer is unexpected. If it has our NodeId, the reason is OWN_IDENTITY.

@@ -23,8 +23,8 @@ MAX_CACHED_RESULTS = 1_024
 class Signature:
     """The signature on a certificate or CRL, with the verification result cached per CA.
 
-    The signed bytes are hashed once, in the constructor, so verification cost is independent of
-    their size. Ed25519 is the exception, because it has no separate hash step.
+    The signed bytes are hashed once, in the constructor, so the cost of each verification does not
+    depend on their size. Ed25519 is the exception, because it has no separate hash step.
     """
 
     def __init__(self, signed: x509.Certificate | x509.CertificateRevocationList) -> None:
@@ -54,14 +54,14 @@ class Signature:
             match ca.public_key(), self._hash, self._parameters:
                 case ed25519.Ed25519PublicKey() as key, None, _:
                     key.verify(signature, data)
-                case ec.EllipticCurvePublicKey() as key, hashes.HashAlgorithm() as digest, _:
-                    key.verify(signature, data, ec.ECDSA(Prehashed(digest)))
+                case ec.EllipticCurvePublicKey() as key, hashes.HashAlgorithm() as algorithm, _:
+                    key.verify(signature, data, ec.ECDSA(Prehashed(algorithm)))
                 case (
                     rsa.RSAPublicKey() as key,
-                    hashes.HashAlgorithm() as digest,
+                    hashes.HashAlgorithm() as algorithm,
                     padding.AsymmetricPadding() as scheme,
                 ):
-                    key.verify(signature, data, scheme, Prehashed(digest))
+                    key.verify(signature, data, scheme, Prehashed(algorithm))
                 case _:
                     return False
         except (InvalidSignature, UnsupportedAlgorithm, ValueError):
@@ -81,7 +81,7 @@ def complete_path(
     """Extend `path` (leaf first) up to the topmost trust anchor above it.
 
     Path validation stops at the first trust anchor. If that anchor is an intermediate CA, a CRL or
-    deny list may still reject it or one of the CAs above it.
+    deny list may still reject that CA or one of the CAs above it.
     """
     chain = list(path)
     while (issuer := _issuer_of(chain[-1], tuple(anchors))) is not None and issuer not in chain:
@@ -96,7 +96,7 @@ def _issuer_of(
     """Return the trust anchor that issued `certificate`. A trusted root is its own issuer."""
     name = normalize_name(certificate.issuer)
     candidates = [ca for ca in anchors if normalize_name(ca.subject) == name]
-    # Prefer a root to a cross-certificate with the same key, which only adds an alternative path.
+    # Prefer a root to a cross-signed certificate for the same key, which is just another path.
     candidates.sort(key=lambda ca: (ca != certificate, ca.subject != ca.issuer))
     with suppress(UnsupportedAlgorithm, ValueError):
         signature = Signature(certificate)

@@ -13,12 +13,12 @@ A policy file is TOML, which policy_file.py parses::
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
     may = ["publish"]
-    topics = ["invoices", "audit.*"]            # publish only; default: all topics
+    topics = ["invoices", "audit.*"]            # applies to "publish"; default: all topics
 
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
     may = ["serve"]
-    handlers = ["payments.charge"]              # call and serve only; default: all handlers
+    handlers = ["payments.charge"]              # for "call" and "serve"; default: all handlers
 
     [[deny]]
     identities = ["/node/old-*"]
@@ -31,7 +31,7 @@ A policy file is TOML, which policy_file.py parses::
 
     [[deny_certificates.serials]]
     issuer = "CN=prod CA"     # any common format; omitted attributes match any value
-    serials = ["1f:04:2b"]    # hex or decimal; plain digits match both
+    serials = ["1f:04:2b"]    # hex or decimal; digits-only values are tried both ways
 
 An action is permitted if some rule allows it and no rule denies it. Messages from an identity that
 may not join are never delivered. In patterns, ``*`` matches zero or more characters within a
@@ -111,7 +111,7 @@ class Policy:
 
     @classmethod
     def default(cls, own: NodeId) -> "Policy":
-        """Return the default policy: allow all identities that share the parent path of `own`."""
+        """Return the default policy: allow all identities with the same parent path as `own`."""
         return cls(allow=(Rule((_sibling_pattern(own),), frozenset(ACTIONS)),))
 
     @classmethod
@@ -154,7 +154,7 @@ class Policy:
         return all(self._is_allowed(node_id, "publish", topic) for topic in topics)
 
     def may_call(self, node_id: NodeId, handler: str) -> bool:
-        """Whether `node_id` may send requests to `handler` ("" for the application's delegate)."""
+        """Whether `node_id` may call `handler`. The name "" means the application's delegate."""
         return self._is_allowed(node_id, "call", handler)
 
     def may_serve(self, node_id: NodeId, handler: str) -> bool:
@@ -162,7 +162,7 @@ class Policy:
         return self._is_allowed(node_id, "serve", handler)
 
     def is_private(self, handler: str) -> bool:
-        """Whether `private_handlers` matches this name."""
+        """Whether `handler` matches `private_handlers`, and so requires permission."""
         return bool(self._private_patterns.find(handler))
 
     def explain(self, node_id: NodeId, action: str, name: str | None = None) -> tuple[bool, str]:
@@ -189,17 +189,17 @@ class Policy:
             return repr([_canonical(part) for part in parts])
 
         rules = [sorted(map(canonical_rule, group)) for group in (self.allow, self.deny)]
-        lists = (
+        other_settings = (
             self.private_handlers,
             self.denied_certificates,
             self.denied_keys,
             self.denied_identities,
             self.denied_serials,
         )
-        return hashlib.sha256(repr([rules, *map(_canonical, lists)]).encode()).digest()
+        return hashlib.sha256(repr([rules, *map(_canonical, other_settings)]).encode()).digest()
 
     def denies(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
-        """Whether `node_id`, its identity, or a key or certificate on `path` is denied."""
+        """Whether `deny_certificates` lists this node, or a key or certificate in `path`."""
         denied = self.denied_identities
         if denied and not denied.isdisjoint((node_id.lower(), node_id.identity.lower())):
             return True

@@ -131,11 +131,11 @@ def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_de
         choices = ", ".join(ALL_ACTIONS)
         raise ConfigError(f"{label}.may: {quote(min(unknown))} is not one of {choices}")
     if "topics" in table and "publish" not in actions:
-        raise ConfigError(f"{label}.topics applies only to 'publish'; add that to `may`")
+        raise ConfigError(f"{label}.topics applies only to 'publish'; add 'publish' to `may`")
     if "handlers" in table and actions.isdisjoint(RPC_ACTIONS):
         raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to `may`")
     return Rule(
-        # A stray capital letter must not defeat a deny rule.
+        # Lowercase deny patterns, so that a stray capital letter cannot defeat the rule.
         tuple(identity.lower() for identity in identities) if is_deny else identities,
         actions,
         _parse_patterns(table, "topics", f"{label}.topics", warnings),
@@ -174,12 +174,13 @@ def _warn_about_public_handlers(
     is_private = compile_patterns(private).find
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():
-            # Build sample names that the pattern matches. Each * is left in as a placeholder.
+            # Build sample names by expanding ** to 1, 2 and 8 segments. A * stands for any text.
             examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
             if pattern.strip("*") and not all(map(is_private, examples)):
                 warnings.append(
                     f"{name}: allow[{number}].handlers: {pattern!r} is not fully covered by "
-                    "private_handlers, so every member may call and serve such names; add it there"
+                    "private_handlers, so every member may call and serve the uncovered names; "
+                    "add the pattern to private_handlers"
                 )
 
 
@@ -233,7 +234,7 @@ def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[
             ) from None
         serials = table.get("serials", [])
         if serials == []:
-            warnings.append(f"{prefix} has no serials, so it denies nothing; list them in serials")
+            warnings.append(f"{prefix} has no serials, so it denies nothing; add a serials list")
         if isinstance(serials, list) and any(type(item) is int for item in serials):
             hint = 'write each serial number in quotes, like "0x1f042b"'
             raise ConfigError(f"{prefix}.serials: {hint}")

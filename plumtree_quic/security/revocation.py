@@ -32,7 +32,7 @@ class RevocationStatus(Enum):
 
 @attrs.frozen
 class RevocationResult:
-    """The revocation status of a chain. Unless it is good, `reason` has the form "problem; fix"."""
+    """The revocation status of a chain. Unless it is GOOD, `reason` reads "problem; how to fix"."""
 
     status: RevocationStatus
     reason: str = ""
@@ -58,7 +58,7 @@ class Revocation:
     unusable: tuple[str, ...] = ()
     unread: dict[str, str] = attrs.field(factory=dict)
     _is_configured: bool = False
-    # CAs that were removed from ca_path at run time. Their CRLs may be removed too.
+    # CAs that were removed from ca_path at run time. Their CRLs may then be dropped as well.
     _retired: frozenset[x509.Certificate] = frozenset()
 
     def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> RevocationResult:
@@ -120,12 +120,12 @@ class Revocation:
         return min(reasons)  # "" if any CRL is current
 
     def stale_warnings(self, now: datetime.datetime) -> tuple[str, ...]:
-        """Return a warning for each CA and scope whose CRLs are all stale or not yet valid."""
-        reasons: dict[object, list[str]] = {}
+        """Return a warning for each series (successive versions of a CRL) with no current CRL."""
+        reasons_by_series: dict[object, list[str]] = {}
         for crl in self.crls:
             series = crl.name, crl.key_id, crl.signer, crl.series
-            reasons.setdefault(series, []).append(crl.stale_reason(now))
-        return tuple(filter(None, map(min, reasons.values())))
+            reasons_by_series.setdefault(series, []).append(crl.stale_reason(now))
+        return tuple(filter(None, map(min, reasons_by_series.values())))
 
     @classmethod
     def load(
@@ -144,8 +144,8 @@ class Revocation:
             intermediates: The node's own intermediates. A CRL from any other CA is verified when a
                 peer presents that CA's certificate.
             on_stale: See `ON_STALE_CHOICES`.
-            previous: The state so far. Each of its CRLs stays in use until it is superseded, so a
-                damaged, deleted or rolled-back file never lifts a revocation.
+            previous: The state before this reload. Its CRLs stay in use until they are superseded,
+                so a damaged, deleted or rolled-back file never lifts a revocation.
         """
         previous = previous or cls()
         if not files:
@@ -177,8 +177,8 @@ class Revocation:
                 (unusable if is_error else warnings).append(
                     f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
                 )
-        covered = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
-        warnings += [_missing_crl_message(ca) for ca in issuers if ca not in covered]
+        cas_with_crl = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
+        warnings += [_missing_crl_message(ca) for ca in issuers if ca not in cas_with_crl]
         return cls(
             tuple(crls),
             tuple(anchors),
@@ -247,7 +247,7 @@ def _unsuperseded_crls(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[t
     current = set(loaded)
 
     def supersedes(new: Crl, old: Crl) -> bool:
-        # A previous CRL can also supersede another, so that CRLs do not pile up after rollbacks.
+        # An earlier CRL may supersede an even older one, so CRLs do not pile up after rollbacks.
         if new in current:
             return new.issue_order >= old.issue_order and _can_supersede(new, old)
         return new.issue_order > old.issue_order and _can_supersede(new, old)

@@ -51,7 +51,7 @@ class Rule:
     def concerns(self, node_id: NodeId, action: str, topic: str | None) -> bool:
         """Whether the rule applies when `node_id` performs `action`.
 
-        `topic` is a topic or handler name. None matches any name.
+        `topic` is the topic or handler name. If it is None, the rule's name patterns are ignored.
         """
         path = node_id.path.lower() if self.ignores_case else node_id.path
         if action not in self.may or not self._trees["identities"].find(path):

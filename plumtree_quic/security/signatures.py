@@ -37,7 +37,7 @@ class SignatureKind(Enum):
 
 
 def update_kind(state: MemberState) -> SignatureKind:
-    """Return the signature kind for a state update with this state."""
+    """Return the signature kind for a SWIM update that announces `state`."""
     return SignatureKind.SUSPICION if state is MemberState.SUSPECT else SignatureKind.STATE_UPDATE
 
 

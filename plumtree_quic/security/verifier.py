@@ -3,7 +3,7 @@
 Frames carry signed bundles (message batches), member records and SWIM state updates. The driver
 (the I/O layer) passes every decoded frame to `admit` and hands the result to the core. A frame
 signed with an unknown certificate waits in a bounded queue while the certificate is requested over
-the same link. The peer must have the certificate, because it verified the frame itself.
+the same link. The peer must have that certificate, because it verified the frame before sending it.
 
 An invalid signature earns the link a strike (a penalty point), because no honest peer forwards one.
 Other rejections (unknown, expired or revoked certificates, future timestamps) are only counted,
@@ -36,10 +36,10 @@ MAX_REQUESTED = 64
 MAX_CERTIFICATES_BYTES = 30_720
 # Minimum interval between requests for the same certificate on one link.
 REQUEST_INTERVAL_S = 2.0
-# Verified state updates are cached because each arrives over several links. The size is an
-# estimate: a large cluster may have 80,000 updates, but a miss only costs another verification.
+# Verified state updates are cached because each arrives over several links. The size is not
+# measured: a large cluster may have 80,000 updates, but a miss only costs another verification.
 MAX_VERIFIED_UPDATES = 4_096
-# Per-link rate limit for serving certificates. An honest peer requests each one only once.
+# Per-link rate limit for serving certificates. An honest peer requests a certificate only once.
 SERVED_PER_S = 64.0
 SERVED_BURST = 256.0
 
@@ -141,8 +141,8 @@ class AdmitResult:
 class VerifierCounters:
     """Counters since node start. The names are `stats()` keys, in which "gate" is the verifier.
 
-    The first three count frames that were queued to wait for a certificate, that timed out, and
-    that were dropped because the queue was full. "asked" means requested from a peer.
+    The `gate_wait*` counters are frames that were queued for a certificate (waited), timed out
+    (expired), or found the queue full (refused). "asked" means requested from a peer.
     """
 
     gate_waited: int = 0
@@ -180,8 +180,8 @@ class MessageVerifier:
         checker: Checks signatures.
         seen: Whether every message of a bundle was already delivered or rejected. Such a duplicate
             is not verified, because it can only affect the shape of its origin's broadcast tree.
-        differs: Whether a duplicate differs from the local copy. If so, it is verified: either the
-            peer forged it or the origin equivocated (reused a sequence number).
+        differs: Whether a duplicate differs from the local copy. Such a bundle is verified: either
+            the peer forged it or the origin equivocated (reused a sequence number).
     """
 
     def __init__(
@@ -218,8 +218,8 @@ class MessageVerifier:
     ) -> tuple[Hello, SignatureVerdict]:
         """Check the record in a Hello. The endpoint has already matched it to the TLS identity.
 
-        The peer may include an older record of this node. That record is removed from the
-        returned Hello unless it has a valid signature from this node.
+        The Hello may also carry the peer's copy of our own member record. That record is removed
+        from the returned Hello unless it has a valid signature from this node.
         """
         verdict = self._check(self._checker.check_record, hello.record, now)
         our_record = hello.receiver_record
@@ -235,13 +235,13 @@ class MessageVerifier:
         policy = self._policy
         result = AdmitResult()
         if policy is not None and not policy.may_relay(peer):
-            allowed = _strip_relayed(frame, member_key(peer))
-            if allowed is None:
+            filtered = _strip_relayed(frame, member_key(peer))
+            if filtered is None:
                 rejection = Rejection("relayed bundle", SignatureVerdict.NOT_ALLOWED, b"")
                 result.rejections.append(rejection)
                 self.counters.gate_refused += 1
                 return result
-            frame = allowed
+            frame = filtered
         match frame:
             case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
                 self._admit_bundle(peer, frame, bundle, now, result)
@@ -249,8 +249,8 @@ class MessageVerifier:
                 self._admit_updates(peer, frame, now, result)
             case CertificatesRequest(key_ids):
                 self._serve_certificates(peer, key_ids, now, result)
-            case Certificates(chains):
-                self._on_certificates(peer, chains, now, result)
+            case Certificates(cert_chains):
+                self._on_certificates(peer, cert_chains, now, result)
             case _:
                 result.frames.append(frame)
         if result.rejections:
@@ -273,7 +273,7 @@ class MessageVerifier:
         return min(self._links[peer].pending[0].deadline for peer in self._pending_peers)
 
     def advance(self, now: float) -> None:
-        """Drop pending frames that have timed out. Other links will deliver them again."""
+        """Drop pending frames that have timed out. Other links will deliver the same data."""
         for peer in tuple(self._pending_peers):
             link = self._links[peer]
             while link.pending and link.pending[0].deadline <= now:
@@ -294,7 +294,7 @@ class MessageVerifier:
     def _check(
         self, check: Callable[[_Signed, float], SignatureVerdict], item: _Signed, now: float
     ) -> SignatureVerdict:
-        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies this instance."""
+        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the signer."""
         verdict, policy = check(item, now), self._policy
         if verdict is SignatureVerdict.GOOD and item.instance and policy is not None:
             # A record carries its NodeId, so this also works with signing disabled.
@@ -356,15 +356,15 @@ class MessageVerifier:
             result.frames.append(attrs.evolve(frame, updates=tuple(valid)))
         if pending:
             size = sum(len(update.raw) for update in pending)
-            keys = {update.key_id for update in pending}
-            self._defer(peer, StateUpdates(tuple(pending)), keys, size, now, result)
+            key_ids = {update.key_id for update in pending}
+            self._defer(peer, StateUpdates(tuple(pending)), key_ids, size, now, result)
 
     def _valid_records(
         self, records: tuple[Record, ...], now: float, result: AdmitResult
     ) -> tuple[Record, ...]:
         valid: list[Record] = []
         for record in records:
-            # One check for the record and one for its chain.
+            # One check for the record's signature and one for its certificate chain.
             result.checked += 2
             verdict = self._check(self._checker.check_record, record, now)
             is_good, policy = verdict is SignatureVerdict.GOOD, self._policy
@@ -426,21 +426,21 @@ class MessageVerifier:
         link = self._links.get(peer)
         if link is None:
             return
-        chains: list[tuple[bytes, ...]] = []
-        remaining = MAX_CERTIFICATES_BYTES - 16  # leaves space for the frame's own encoding
+        cert_chains: list[tuple[bytes, ...]] = []
+        remaining_bytes = MAX_CERTIFICATES_BYTES - 16  # leaves space for the frame's own encoding
         for key_id in dict.fromkeys(key_ids):
             chain = self._checker.chain(key_id)
             if chain is None or not link.serve_limit.take(now):
                 continue
             size = 4 + sum(len(der) + 4 for der in chain)
-            if size > remaining:
-                result.replies.append(Certificates(tuple(chains)))
-                chains, remaining = [], MAX_CERTIFICATES_BYTES - 16
-            chains.append(chain)
-            remaining -= size
+            if size > remaining_bytes:
+                result.replies.append(Certificates(tuple(cert_chains)))
+                cert_chains, remaining_bytes = [], MAX_CERTIFICATES_BYTES - 16
+            cert_chains.append(chain)
+            remaining_bytes -= size
             self.counters.gate_certificates_served += 1
-        if chains:
-            result.replies.append(Certificates(tuple(chains)))
+        if cert_chains:
+            result.replies.append(Certificates(tuple(cert_chains)))
 
     def _on_certificates(
         self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, result: AdmitResult
@@ -448,17 +448,17 @@ class MessageVerifier:
         link = self._links.get(peer)
         if link is None or not link.retry_at_by_key:
             return
-        added = False
+        has_new_certificate = False
         for chain in chains:
             # Ignore unsolicited chains, because each would cost a validation.
             if link.retry_at_by_key.pop(key_id_of(chain[0]), None) is None:
                 continue
             result.checked += 2
             if self._checker.add_chain(chain, now):
-                added = True
+                has_new_certificate = True
             else:
                 self.counters.gate_certificates_refused += 1
-        if not added:
+        if not has_new_certificate:
             return
         pending, link.pending = link.pending, []
         link.pending_bytes = 0

@@ -1,7 +1,7 @@
 """A simulated cluster: nodes on a virtual network with a shared clock, and fault injection.
 
-Each node is a `Host`. Messages are broadcast in batches called bundles. The journal (journal.py)
-gives each bundle an index, and checks invariants.
+Each node is a `Host`. Messages are broadcast in batches called bundles. The journal (journal.py) is
+an observer that gives each bundle an index and checks invariants.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -27,12 +27,12 @@ CHECK_INTERVAL_S = 1.0
 # The overlay counts as stable after this long without a link change. This outlasts the temporary
 # links that nodes open only to join.
 STABLE_AFTER_S = 6.0
-# The equivalent with preloaded membership, where the overlay just drops one extra link per second.
+# The same with preloaded membership, where the only change is one surplus link closing per second.
 PRELOADED_STABLE_AFTER_S = 2.5
 
 
 class Cluster(World[Host]):
-    """A simulated cluster. The same seed always produces the same run.
+    """A simulated cluster. The same random seed always produces the same simulation.
 
     Args:
         config: the settings of every node. Defaults to the LAN preset.
@@ -79,8 +79,8 @@ class Cluster(World[Host]):
             name: the node's name.
             seeds: locations or DNS names to join through.
             location: where it listens. Defaults to its name.
-            duplicate: keep any running process of this name, so that two share a node ID.
-            remembered: the contents of its known-peers file.
+            duplicate: leave any process with this name running, so that two share a node ID.
+            remembered: the member records in the node's known-peers file.
         """
         epoch = self.wall_ms()
         previous = self.hosts.get(name)
@@ -115,7 +115,7 @@ class Cluster(World[Host]):
         return host
 
     def start_many(self, count: int, *, seeds: int = 1, interval_s: float = 0.0) -> list[Host]:
-        """Start `count` nodes, with the first `seeds` of them as seeds."""
+        """Start `count` nodes, `interval_s` apart. The first `seeds` of them are the seed nodes."""
         names = [f"n{i:03}" for i in range(count)]
         hosts: list[Host] = []
         for name in names:
@@ -135,8 +135,7 @@ class Cluster(World[Host]):
     def start_converged(self, count: int, *others: str, timeout_s: float = 30.0) -> list[Host]:
         """Start `count` nodes with preloaded membership, and run until the overlay is stable.
 
-        The result is equivalent to `start_joined`, but much faster. `others` names additional
-        nodes.
+        The result is equivalent to `start_joined`, but much faster. `others` names extra nodes.
         """
         names = [*(f"n{i:03}" for i in range(count)), *others]
         epoch = self.wall_ms()
@@ -185,12 +184,12 @@ class Cluster(World[Host]):
         self, seconds: float, until: Callable[[], bool] | None = None, *, poll_s: float = 0.05
     ) -> bool:
         """Run for `seconds` of virtual time. Stop early and return True once `until()` holds."""
-        end = self.time.now + seconds
-        while until is not None and self.time.now < end:
+        deadline = self.time.now + seconds
+        while until is not None and self.time.now < deadline:
             if until():
                 return True
-            self.time.run(min(poll_s, end - self.time.now))
-        self.time.run(end - self.time.now)
+            self.time.run(min(poll_s, deadline - self.time.now))
+        self.time.run(deadline - self.time.now)
         return until is not None and until()
 
     def all_delivered(self, since: int = 0) -> bool:
@@ -207,28 +206,28 @@ class Cluster(World[Host]):
 
     def dial(self, host: Host, location: str, link: SimLink) -> None:
         """Attempt one handshake with the process at `location`."""
-        seconds = self.network.handshake_s(host.id, sim_id(location or "nowhere"))
-        if seconds <= self._settings.handshake_s and self._is_reachable(host, location):
-            self.time.after(seconds, self._complete_handshake, host, location, link)
+        handshake_s = self.network.handshake_s(host.id, sim_id(location or "nowhere"))
+        if handshake_s <= self._settings.handshake_s and self._is_reachable(host, location):
+            self.time.after(handshake_s, self._complete_handshake, host, location, link)
         else:
             self.time.after(self._settings.handshake_s, self._fail_dial, host, link)
 
     def _is_reachable(self, host: Host, location: str) -> bool:
-        other = self.locations.get(location)
+        target = self.locations.get(location)
         return (
-            other is not None
-            and other.is_running()
+            target is not None
+            and target.is_running()
             and host.is_running()
-            and self.network.can_reach(host.id, other.id)
-            and self.network.can_reach(other.id, host.id)
+            and self.network.can_reach(host.id, target.id)
+            and self.network.can_reach(target.id, host.id)
         )
 
     def _complete_handshake(self, host: Host, location: str, link: SimLink) -> None:
         if not host.alive:
             return
         if self._is_reachable(host, location):
-            other = self.locations[location].endpoint
-            host.endpoint.complete_handshake(link, other, self.network, self.config.lane_window)
+            remote = self.locations[location].endpoint
+            host.endpoint.complete_handshake(link, remote, self.network, self.config.lane_window)
         else:
             self.time.after(self._settings.handshake_s, self._fail_dial, host, link)
 
@@ -239,7 +238,7 @@ class Cluster(World[Host]):
     # --- faults -----------------------------------------------------------------------------------
 
     def break_link(self, a: str, b: str, *, silent: bool = False) -> None:
-        """Break the link between two nodes, if there is one."""
+        """Break any link between two nodes. If `silent`, they notice only by idle timeout."""
         host = self.hosts.get(a)
         end = host.links.get(sim_id(b)) if host is not None else None
         if end is not None:
@@ -277,8 +276,8 @@ class Cluster(World[Host]):
                 self.cut(*fault.names)
                 self.time.after(fault.seconds, self.heal_cut, *fault.names)
             case "partition":
-                rest = [name for name in self.identities if name not in fault.names]
-                self.partition(fault.names, rest)
+                other_side = [name for name in self.identities if name not in fault.names]
+                self.partition(fault.names, other_side)
                 self.time.after(fault.seconds, self.partition)
             case "conditions":
                 assert fault.conditions is not None
@@ -319,7 +318,7 @@ class Cluster(World[Host]):
     # --- results ----------------------------------------------------------------------------------
 
     def report(self, since: int = 0) -> Report:
-        """Summarize the run, counting the bundles from index `since` on."""
+        """Summarize the simulation, counting the bundles from index `since` on."""
         self._remove_stopped()
         hosts = list(self.hosts.values())
         return self.journal.report(

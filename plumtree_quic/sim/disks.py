@@ -12,16 +12,17 @@ from plumtree_quic.sim.network import VirtualClock
 from plumtree_quic.store.contract import Committed, Decode, Page, ReaderState, Recovered, StreamKey
 from plumtree_quic.store.memory import MemoryStore
 
-# Latency ranges of a commit and a read.
+# The (minimum, maximum) latency of a commit and of a read.
 COMMIT_S = (0.0005, 0.02)
 READ_S = (0.0001, 0.005)
 
 
 class Disk:
-    """The store of one process run. See `MessageStore` for the interface.
+    """The message store of one process, from start to exit. See `MessageStore` for the interface.
 
-    `saved` holds the committed data, including that of previous runs. Each write returns a ticket,
-    an increasing number.
+    `saved` holds the committed data, including that from before a restart. Each write returns a
+    ticket, an increasing number. `head` is the offset that the next message will get. A stream is
+    the messages of one origin and epoch, and a bundle is a batch of them.
     """
 
     durable = True
@@ -46,7 +47,7 @@ class Disk:
     # --- lifecycle --------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:
-        """Return the state that previous runs left behind."""
+        """Return the state that earlier processes left behind."""
         self._saved.attach(lambda callback: callback(), self._on_evicted)
         recovered = self._saved.open(decode, now_ms)
         self._evicted.clear()
@@ -68,7 +69,7 @@ class Disk:
     def fill(self, seconds: float, waiting_bytes: int = 0) -> None:
         """Simulate a full disk, which commits nothing for `seconds`.
 
-        `waiting_bytes` is added to the write backlog, as a burst of messages would be.
+        `waiting_bytes` is added to the write backlog, to simulate a burst of messages.
         """
         self._full_until = max(self._full_until, self._time.now + seconds)
         if waiting_bytes:
@@ -91,7 +92,7 @@ class Disk:
         chain: Sequence[bytes] = (),
         history: bool = False,
     ) -> tuple[int, int]:
-        """Queue a bundle for the next commit."""
+        """Queue a bundle for the next commit. Return the ticket and its first message's offset."""
         offset, self.head = self.head, self.head + bundle.count
         self.waiting_bytes += len(bundle.raw)
         self._queued_bytes += len(bundle.raw)
@@ -109,7 +110,7 @@ class Disk:
         return self._queue(lambda: self._saved.see(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
-        """Queue a new low-water mark for the next commit."""
+        """Queue a write of the stream's floor: the messages that predate this node's join."""
         return self._queue(lambda: self._saved.set_floor(key, floor))
 
     def forget(self, key: StreamKey) -> int:
@@ -128,30 +129,30 @@ class Disk:
         """Queue the expiry of old bundles for the next commit."""
         self._queue(lambda: self._saved.expire(now_ms))
 
-    def _queue(self, call: Callable[[], object]) -> int:
+    def _queue(self, write: Callable[[], object]) -> int:
         self._last_ticket += 1
-        self._writes.append(call)
+        self._writes.append(write)
         self._start_commit()
         return self._last_ticket
 
     def _start_commit(self) -> None:
         if not self._is_committing and self._writes:
             self._is_committing = True
-            calls, self._writes = self._writes, []
+            writes, self._writes = self._writes, []
             size, self._queued_bytes = self._queued_bytes, 0
             wait_s = self._rng.uniform(*COMMIT_S)
             start_at = max(self._time.now, self._full_until)
-            self._time.at(start_at + wait_s, self._commit, calls, size, self._last_ticket)
+            self._time.at(start_at + wait_s, self._commit, writes, size, self._last_ticket)
 
-    def _commit(self, calls: list[Callable[[], object]], size: int, through: int) -> None:
+    def _commit(self, writes: list[Callable[[], object]], size: int, last_ticket: int) -> None:
         if not self._is_open:
             return
-        for call in calls:
-            call()
+        for write in writes:
+            write()
         self.waiting_bytes -= size
         evicted, self._evicted = tuple(self._evicted), []
         if self._on_commit is not None:
-            self._on_commit(Committed(through, evicted))
+            self._on_commit(Committed(last_ticket, evicted))
         self._is_committing = False
         self._start_commit()
 
@@ -164,7 +165,7 @@ class Disk:
         self._later(lambda: self._saved.read(key, first, last, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
-        """Read bundles in arrival order, and call `done` after a delay."""
+        """Read bundles in arrival order from offset `at`, and call `done` after a delay."""
         self._later(lambda: self._saved.read_from(at, bytes_max, done))
 
     def _later(self, read: Callable[[], None]) -> None:

@@ -1,8 +1,8 @@
 """A simulated endpoint and its links, with the same interfaces as the real ones.
 
-A dial takes as long as a handshake would, then succeeds or fails. Only the QUIC behavior that a
-driver can observe is modeled: one link per peer, reconnects, and the draining of a replaced link. A
-lane is one QUIC stream, and a turn is one iteration of the driver.
+A dial takes as long as a handshake would, then succeeds or fails. Only the QUIC behavior that the
+driver (the node's I/O layer) can observe is modeled: one link per peer, reconnects, and the
+draining of a replaced link. A lane is one QUIC stream, and a turn is one iteration of the driver.
 """
 
 from collections.abc import Callable, Sequence
@@ -63,7 +63,7 @@ class Process(Protocol):
         """Send a frame on a link."""
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
-        """Report a received frame to the journal."""
+        """Report a received frame to the journal, the observer that checks invariants."""
 
     def apply_slowdown(self) -> None:
         """If the process is slowed down, pause it for the time it takes to handle one frame."""
@@ -99,7 +99,7 @@ class _SimEngine:
 
 @attrs.frozen
 class _DialPolicy:
-    """The peer that a dial expects, or None to accept any."""
+    """Holds the peer that a dial expects. None accepts any peer."""
 
     expected_peer: NodeId | None
 
@@ -156,7 +156,7 @@ class SimLink:
             self.end.send_datagram(message, expires_at - self.endpoint.now())
 
     def send_capacity(self, lane: Lane) -> int:
-        """Return how many bytes may be queued without waiting for credit."""
+        """Return how many bytes may be queued without waiting for flow-control credit."""
         return self.end.capacity(lane)
 
     def backlog(self, lane: Lane) -> int:
@@ -245,8 +245,8 @@ class SimLink:
 class SimEndpoint:
     """Owns the links of one simulated process.
 
-    `process` is the owner, `address` its listen address, and `now` its monotonic clock. The other
-    arguments are the same as for `net.endpoint.Endpoint`.
+    `process` is the endpoint's owner, `address` is the listen address, and `now` is the process's
+    monotonic clock. The other arguments are the same as for `net.endpoint.Endpoint`.
     """
 
     def __init__(
@@ -317,7 +317,7 @@ class SimEndpoint:
         self._reconnector.start_due_dials(self.dial, self._links, now)
 
     def dial(self, address: Address, peer: NodeId | None, now: float) -> SimLink:  # noqa: ARG002
-        """Dial `address` once, and accept only `peer` there, or any peer if it is None."""
+        """Dial `address` once. Unless `peer` is None, reject any other node that answers."""
         link = SimLink(self, address, _DialPolicy(peer))
         self.process.dial(link)
         return link
@@ -333,9 +333,9 @@ class SimEndpoint:
 
     def release_link(self, peer: NodeId, now: float) -> None:  # noqa: ARG002
         """Stop maintaining the link to `peer`, and close it unless the peer still wants it."""
-        pending = self._reconnector.remove(peer)
-        if pending is not None:
-            pending.ended = True
+        pending_dial = self._reconnector.remove(peer)
+        if pending_dial is not None:
+            pending_dial.ended = True
         link = self._links.get(peer)
         if link is None:
             return
@@ -345,7 +345,7 @@ class SimEndpoint:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
     def replace(self, peer: NodeId, now: float) -> bool:
-        """Dial a new link to `peer` that replaces the current one."""
+        """Dial a link to replace the current one to `peer`. Return whether a dial was started."""
         link = self._links.get(peer)
         if link is None or self._closing:
             return False
@@ -371,7 +371,7 @@ class SimEndpoint:
         return self._closing
 
     def stats(self) -> dict[str, int]:
-        """Return no counters."""
+        """Return an empty dict: a simulated endpoint has no counters."""
         return {}
 
     # --- events ---------------------------------------------------------------------------------
@@ -401,7 +401,7 @@ class SimEndpoint:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
     def on_down(self, link: SimLink, reason: str, *, by_peer: bool) -> None:
-        """Report a closed link to the driver, and schedule a reconnect if it is still needed."""
+        """Report a closed link to the driver, and schedule a reconnect if the peer is wanted."""
         peer = link.peer
         if self._links.get(peer) is not link:
             self._reconnector.on_dial_failed(link, self.now())
@@ -447,22 +447,22 @@ class SimEndpoint:
             and remote_link is not None
             and local_link.end.other is remote_link.end
         )
-        is_up = is_same_link and local_link is not None and local_link.end.link.is_up()
+        is_connected = is_same_link and local_link is not None and local_link.end.link.is_up()
         link.peer, link.key_id, link.was_established = peer, their_key_id, True
-        if is_up and link.replaces is not local_link:
+        if is_connected and link.replaces is not local_link:
             # A simultaneous dial, or a seed address led to a peer that is already connected.
             self._reconnector.on_link_up(link)
             link.ended = True
             self.emit()
             return
-        accepted = SimLink(other, self.address, _DialPolicy(None))
-        accepted.peer, accepted.key_id, accepted.was_established = local_id, our_key_id, True
-        connection = Connection(network, link, accepted, window)
-        link.end, accepted.end = connection.dialer, connection.acceptor
+        inbound = SimLink(other, self.address, _DialPolicy(None))
+        inbound.peer, inbound.key_id, inbound.was_established = local_id, our_key_id, True
+        connection = Connection(network, link, inbound, window)
+        link.end, inbound.end = connection.dialer, connection.acceptor
         hello, reply = self._make_hello(peer), other._make_hello(local_id)
-        other._establish(accepted, hello, None, is_replacement=is_up)
+        other._establish(inbound, hello, None, is_replacement=is_connected)
         if link.end.up:
-            self._establish(link, reply, link.address, is_replacement=is_up)
+            self._establish(link, reply, link.address, is_replacement=is_connected)
 
     def _make_hello(self, peer: NodeId) -> Hello:
         hello = Hello(
@@ -489,8 +489,8 @@ class SimEndpoint:
         if rejection:
             link.end.close(f"record is {rejection}", CloseCode.IDENTITY_MISMATCH)
             return
-        old = self._links.get(peer)
-        if old is not None and epoch < old.epoch:
+        old_link = self._links.get(peer)
+        if old_link is not None and epoch < old_link.epoch:
             link.end.close("older epoch", CloseCode.DUPLICATE_LINK)
             return
         link.epoch, link.features = epoch, hello.features
@@ -498,14 +498,14 @@ class SimEndpoint:
         self._links[peer], self.ends[peer] = link, link.end
         self._reconnector.on_link_up(link)
         self.process.links_changed()
-        if old is not None and is_replacement:
-            link.end.journal_state = old.end.journal_state
-            link.end.network.time.after(self._settings.drain_s, old.end.close, "replaced")
+        if old_link is not None and is_replacement:
+            link.end.journal_state = old_link.end.journal_state
+            link.end.network.time.after(self._settings.drain_s, old_link.end.close, "replaced")
             self.emit(LinkReplaced(link, peer, hello))
             return
-        if old is not None:
+        if old_link is not None:
             # The peer has restarted, or has already closed its end of the old link.
-            old.end.up = False
-            reason = "peer restarted" if epoch > old.epoch else "silent"
-            self.emit(LinkDown(old, peer, CloseCode.DUPLICATE_LINK, reason, by_peer=False))
+            old_link.end.up = False
+            reason = "peer restarted" if epoch > old_link.epoch else "silent"
+            self.emit(LinkDown(old_link, peer, CloseCode.DUPLICATE_LINK, reason, by_peer=False))
         self.emit(LinkUp(link, peer, hello, dialed_address))

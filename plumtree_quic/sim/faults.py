@@ -16,7 +16,7 @@ class NetworkConditions:
         jitter_s: the maximum random delay added to a packet.
         loss: the fraction of packets lost. Frames are retransmitted, but datagrams are not.
         duplicate: the fraction of datagrams that arrive twice.
-        replay: the fraction of datagrams and pushed bundles that arrive again up to 5 s later.
+        replay: the fraction of datagrams and pushed broadcasts that arrive again up to 5 s later.
         bandwidth: bytes per second in each direction of a link, or None for no limit.
         inter_zone_bandwidth: overrides `bandwidth` for links between zones.
     """
@@ -44,7 +44,7 @@ NodeFaultKind = Literal[
 NetworkFaultKind = Literal["partition", "conditions"]
 """Faults that affect the whole network."""
 ChaosFaultKind = Literal["full_disk", "busy_disk", "flood", "debt"]
-"""Faults that only the chaos scenario injects, where nodes have stores."""
+"""Faults that only the chaos scenario injects. Its nodes have simulated disks."""
 FaultKind = NodeFaultKind | NetworkFaultKind | ChaosFaultKind
 
 
@@ -64,8 +64,8 @@ class Fault:
 
     Attributes:
         at: seconds from the start of the schedule.
-        names: the affected nodes: sender and receiver for a cut, one side for a partition.
-        seconds: the duration. For a crash, the time until the restart, or 0 for none.
+        names: the affected nodes. For a partition, the nodes on one side of it.
+        seconds: the duration. For a crash, the time until the restart, or 0 for no restart.
         amount_s: the processing time per frame for "slow", or the clock offset for "clock".
     """
 
@@ -79,7 +79,7 @@ class Fault:
 
 @attrs.frozen
 class FaultSchedule:
-    """The faults of one run, in chronological order."""
+    """The faults of one simulation, in chronological order. `seconds` is the schedule's length."""
 
     seconds: float
     faults: tuple[Fault, ...]
@@ -98,8 +98,8 @@ class FaultSchedule:
             while rate and (at := at + rng.expovariate(rate)) < seconds:
                 faults.append(_random_fault(rng, at, kind, names))
         crashes = [fault for fault in faults if fault.kind == "crash"]
-        excess = crashes[len(names) // 3 :]
-        faults = [fault for fault in faults if fault not in excess]
+        excess_crashes = crashes[len(names) // 3 :]
+        faults = [fault for fault in faults if fault not in excess_crashes]
         return cls(seconds, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
@@ -131,7 +131,7 @@ def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...
 
 
 def _random_duration(rng: Random) -> float:
-    """Pick a duration that probes miss, that raises a suspicion, or that outlasts a suspicion."""
+    """Pick a duration: too short for probes to notice, enough for a suspicion, or far longer."""
     return rng.choice((rng.uniform(0.05, 0.5), rng.uniform(0.5, 5.0), rng.uniform(5.0, 60.0)))
 
 

@@ -1,6 +1,6 @@
-"""Checks FIFO delivery in a simulation, using one ordered subscriber for each run of a node.
+"""Checks FIFO delivery in a simulation, using one ordered subscriber per process (`ProcessRun`).
 
-Like the journal (journal.py), the checker only observes. It enforces these invariants:
+The checker only observes, and never affects the nodes. It enforces these invariants:
 
 - A subscriber receives each origin's messages, and the gaps between them, in ascending order.
 - Every delivered message is released to the subscriber, held back, or part of a reported gap.
@@ -19,7 +19,7 @@ from plumtree_quic.sim.journal import ProcessRun, Violation
 
 HOLD_S = 60.0
 """How long to wait for a missing message. Longer than most generated partitions."""
-QUIET_S = 0.5
+QUIET_S = 0.5  # the `quiet_s` of `HoldBackQueue`
 MAX_ITEMS = 100_000
 FLUSH_INTERVAL_S = 0.25
 
@@ -55,13 +55,13 @@ class FifoChecker:
             )
             subscriber = self._subscribers[run] = _OrderedSubscriber(queue)
         bundle = effect.bundle
-        key, epoch, first, last = bundle.origin, bundle.epoch, bundle.first, bundle.last
-        items = [(key, epoch, seq) for seq in range(first, last + 1)]
+        origin, epoch, first, last = bundle.origin, bundle.epoch, bundle.first, bundle.last
+        items = [(origin, epoch, seq) for seq in range(first, last + 1)]
         subscriber.delivered += len(items)
         late_before = subscriber.queue.late
-        ready = subscriber.queue.put(key, epoch, first, last, items, now, bundle.previous)
+        ready = subscriber.queue.put(origin, epoch, first, last, items, now, bundle.previous)
         if subscriber.queue.late > late_before:
-            # The bundle arrived after it had already been reported as a gap.
+            # The bundle (message batch) arrived after its messages had been reported as a gap.
             ready = []
         self._release(run, subscriber, ready)
 
@@ -114,6 +114,6 @@ class FifoChecker:
         )
 
     def released(self, run: ProcessRun) -> tuple[int, tuple[MissingRange, ...]]:
-        """Return the number of messages released during `run`, and the gaps reported."""
+        """Return how many messages were released to this process's subscriber, and its gaps."""
         subscriber = self._subscribers.get(run)
         return (subscriber.released, tuple(subscriber.gaps)) if subscriber is not None else (0, ())

@@ -25,7 +25,7 @@ class Flood:
 
 @attrs.frozen
 class Graph:
-    """An overlay graph. `links` maps each node to its neighbors and their latencies in seconds."""
+    """An overlay graph. `links[node][neighbor]` is the latency of that link, in seconds."""
 
     links: Mapping[str, Mapping[str, float]]
 
@@ -55,21 +55,21 @@ class Graph:
 
     def flood(self, origin: str) -> Flood:
         """Flood a message from `origin`. It reaches each node by the shortest path (Dijkstra)."""
-        best: dict[str, tuple[float, int]] = {origin: (0.0, 0)}
+        shortest: dict[str, tuple[float, int]] = {origin: (0.0, 0)}
         queue = [(0.0, 0, origin)]
         while queue:
             seconds, hops, name = heapq.heappop(queue)
-            if best[name] < (seconds, hops):
+            if shortest[name] < (seconds, hops):
                 continue
             for peer, latency_s in self.links[name].items():
                 cost = (seconds + latency_s, hops + 1)
-                if peer not in best or cost < best[peer]:
-                    best[peer] = cost
+                if peer not in shortest or cost < shortest[peer]:
+                    shortest[peer] = cost
                     heapq.heappush(queue, (*cost, peer))
         return Flood(
-            max(seconds for seconds, _ in best.values()),
-            max(hops for _, hops in best.values()),
-            len(best),
+            max(seconds for seconds, _ in shortest.values()),
+            max(hops for _, hops in shortest.values()),
+            len(shortest),
         )
 
     def is_connected(self) -> bool:

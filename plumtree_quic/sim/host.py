@@ -1,8 +1,8 @@
 """One simulated process: a node's real driver on a simulated machine.
 
-The machine can be paused, suspended or slowed down, and its clock can be set. `_SimDriver`
-overrides two methods of the driver: `perform`, so that the journal (journal.py) can check the
-core's effects, and `report_error`, so that any exception in the driver aborts the simulation.
+The machine can be paused, suspended or slowed down, and its clock can be set. The driver (the I/O
+layer around the protocol core) reports to the journal (journal.py), an observer that checks
+invariants. Any exception in the driver aborts the simulation. A bundle is a batch of messages.
 """
 
 import sys
@@ -65,7 +65,7 @@ class _SimCore(Core):
 
 
 class _SimDriver(Driver):
-    """A driver that reports effects to the journal, and raises its internal errors."""
+    """A driver that reports effects to the journal, and raises errors instead of logging them."""
 
     def __init__(self, host: "Host", *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -82,7 +82,7 @@ class _SimDriver(Driver):
 
 
 class _SimClocks(Clocks):
-    """Skips the clock comparison unless a jump was injected, for speed."""
+    """Clocks that check for a jump only after one was injected, which is faster."""
 
     has_jumped = False
 
@@ -130,15 +130,15 @@ class Host:
     """One simulated process, and the `DriverListener` of its driver.
 
     Attributes:
-        location: the name of the address at which it listens.
-        run: the journal's record of this process.
-        strikes, rejections: the protocol violations and bad signatures that it has detected.
-        superseded_by_epoch: set if a newer process with the same ID made this one stop.
-        peak_overlay_links, peak_join_links: the peak numbers of links to neighbors and to joining
-            nodes.
+        location: the name of the address at which the node listens.
+        run: the journal's record of this process's lifetime.
+        strikes: the protocol violations by peers that this node has detected.
+        rejections: the signed messages that this node has rejected, each with its sender.
+        superseded_by_epoch: the epoch of the newer process with the same ID that stopped this one.
+        peak_overlay_links, peak_join_links: the most links at once to neighbors, and for joining.
         consumer: called with each bundle that the node delivers.
         direct_handler: called with the sender and the message, for each direct message.
-        slept_s: the total time spent suspended, during which the monotonic clock was stopped.
+        suspended_s: the total time spent suspended, during which the monotonic clock was stopped.
     """
 
     def __init__(
@@ -245,12 +245,12 @@ class Host:
 
     @property
     def core(self) -> Core:
-        """The driver's core."""
+        """The driver's protocol core."""
         return self.driver.core
 
     @property
     def epoch(self) -> int:
-        """The node's epoch."""
+        """The node's epoch, which increases with each restart."""
         return self.driver.signer.epoch
 
     @property
@@ -274,7 +274,7 @@ class Host:
             remaining = remaining[accepted:]
 
     def publish_large(self, payload: bytes) -> None:
-        """Broadcast a message that is split into chunks, unless one is already in progress."""
+        """Broadcast a large message in chunks. Does nothing while another is being sent."""
         publisher = self.driver.publisher
         if not publisher.is_sending_large:
             publisher.accept_large("", payload)
@@ -309,7 +309,7 @@ class Host:
     # --- lifecycle --------------------------------------------------------------------------------
 
     def start(self, seeds: Iterable[str], remembered: Iterable[Record] = ()) -> None:
-        """Start the node, and dial its seeds and the peers `remembered` from a previous run."""
+        """Start the node, and dial its seeds and the peers `remembered` from before a restart."""
         self.driver.bind()
         self.driver.start()
         peers = [(record.node_id, record.addresses) for record in remembered]
@@ -336,7 +336,7 @@ class Host:
         self.kill()
 
     def on_superseded(self, other: Superseded) -> None:
-        """Stop this process, because a newer one has its ID."""
+        """Stop this process, because a newer process has the same node ID."""
         if self.superseded_by_epoch is None:
             self.superseded_by_epoch = other.epoch
             self.on_core_event(other)
@@ -356,19 +356,19 @@ class Host:
     def _wake(self, seconds: float) -> None:
         self.slept_s += seconds
         self._clocks.has_jumped = True
-        self.run.due = deque((at + seconds, index, ends) for at, index, ends in self.run.due)
+        self.run.due = deque((due + seconds, index, ends) for due, index, ends in self.run.due)
 
     def set_clock(self, ahead_s: float) -> None:
         """Offset the wall clock by `ahead_s` from true time. Negative values set it back."""
         self._clock_ahead_s = ahead_s
         self._clocks.has_jumped = True
 
-    def slow_down(self, frame_s: float, seconds: float) -> None:
-        """For `seconds`, make each frame and each timer take `frame_s` to process."""
-        self._slowdown_per_frame_s, self._slow_until = frame_s, self._time.now + seconds
+    def slow_down(self, per_frame_s: float, seconds: float) -> None:
+        """For `seconds`, make each frame and each timer take `per_frame_s` to process."""
+        self._slowdown_per_frame_s, self._slow_until = per_frame_s, self._time.now + seconds
 
     def flood(self, peer: NodeId, seconds: float) -> None:
-        """For `seconds`, send `peer` frames of one type at four times their rate limit."""
+        """For `seconds`, send `peer` Undialable frames at four times their rate limit."""
         end = self.links.get(peer)
         if end is not None:
             end.send(Undialable("10.255.0.1:1"))
@@ -377,7 +377,7 @@ class Host:
             self.loop.call_later(wait_s, self.flood, peer, seconds - wait_s)
 
     def exhaust_signature_quota(self, peer: NodeId, seconds: float) -> None:
-        """Overdraw the signature quota of `peer`, so that it is throttled for about `seconds`."""
+        """Use up the signature verification quota of `peer`, to throttle it for about `seconds`."""
         quota = self.driver.penalties.accounts.quota(peer)
         if quota is not None:
             rate, burst = SIGNATURES_PER_S
@@ -402,8 +402,8 @@ class Host:
         """Send a frame on a link. Tests override this to make a node malicious."""
         self._journal.on_exchanged(end, message)
         end.send(message)
-        replay = end.network.conditions.replay
-        if replay and isinstance(message, Gossip | Chunk) and self._rng.random() < replay:
+        replay_rate = end.network.conditions.replay
+        if replay_rate and isinstance(message, Gossip | Chunk) and self._rng.random() < replay_rate:
             wait_s = self._rng.uniform(*REPLAY_DELAY_S)
             self._time.after(wait_s, self._replay, end, message)
 
@@ -440,9 +440,9 @@ class Host:
         self._on_datagrams([])
         if self._links_dirty:
             self._links_dirty = False
-            overlay, joining = self.core.link_counts()
-            self.peak_overlay_links = max(self.peak_overlay_links, overlay)
-            self.peak_join_links = max(self.peak_join_links, joining)
+            overlay_links, join_links = self.core.link_counts()
+            self.peak_overlay_links = max(self.peak_overlay_links, overlay_links)
+            self.peak_join_links = max(self.peak_join_links, join_links)
 
     def links_changed(self) -> None:
         """Record that a link came up or went down."""
@@ -476,7 +476,7 @@ class Host:
         self.world.journal.on_event(self.run, effect, self._time.now)
 
     def on_security_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Collect rejected signatures."""
+        """Record each rejected signature in `rejections`."""
         if kind == "signature.refused":
             key_id = bytes.fromhex(fields["key_id"])
             rejection = Rejection(fields["what"], SignatureVerdict(fields["reason"]), key_id)

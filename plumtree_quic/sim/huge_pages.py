@@ -1,8 +1,8 @@
 """Moves the heap into transparent huge pages, which speeds up large simulations on Linux.
 
-Consecutive events belong to different nodes, so memory access is scattered, and with 4 KiB pages
-TLB misses cost more than the reads themselves. One 2 MiB page holds the state of about a dozen
-nodes. Without this module, Python's heap uses huge pages only if they are enabled system-wide.
+Consecutive simulated events belong to different nodes, so memory access is scattered. With 4 KiB
+pages, TLB misses cost more than the reads themselves; one 2 MiB page holds about a dozen nodes.
+Without this module, Python's heap uses huge pages only if they are enabled system-wide.
 """
 
 import ctypes
@@ -23,16 +23,16 @@ def use_huge_pages() -> int:
     """
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    moved = 0
+    moved_bytes = 0
     for start, end in regions(system.memory_map()):
         size = end - start
         if not madvise(start, size, mmap.MADV_HUGEPAGE) and not madvise(start, size, MADV_COLLAPSE):
-            moved += size
-    return moved
+            moved_bytes += size
+    return moved_bytes
 
 
 def regions(maps: str) -> list[tuple[int, int]]:
-    """Return the huge-page-aligned (start, end) heap ranges in `maps`, from /proc/pid/maps.
+    """Return the (start, end) heap ranges in the text of /proc/PID/maps, aligned to huge pages.
 
     Stacks, mapped files and shared memory are excluded.
     """

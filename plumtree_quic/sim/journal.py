@@ -1,7 +1,8 @@
-"""The journal, which checks invariants while a simulation runs and produces the final report.
+"""The journal: an observer that checks invariants during a simulation and reports the results.
 
-The journal only observes: no node can see its state. It tracks bundles, the batches in which
-messages are broadcast, and raises `Violation` as soon as one of these invariants is broken:
+No node can see the journal's state. It numbers the bundles (message batches) in broadcast order; a
+`since` argument is the index of the first bundle to include. A "run" is one lifetime of a node's
+process. `Violation` is raised as soon as one of these invariants is broken:
 
 - A node delivers each bundle at most once per process run.
 - Nodes deliver and announce only bundles that their origin has broadcast.
@@ -10,7 +11,7 @@ messages are broadcast, and raises `Violation` as soon as one of these invariant
   delivered bundle on every open link, unless the peer has announced it first.
 - Tables stay within their size limits.
 
-At the end, `missing` lists the messages from live origins that live nodes have not received.
+At the end, `Journal.missing` lists the bundles from live origins that live nodes never received.
 """
 
 import hashlib
@@ -55,9 +56,9 @@ class ProcessRun:
     """One run of a node's process, from start to exit.
 
     Attributes:
-        linked_at: when its first link came up. It must receive everything published after that.
-        delivered: the indexes of the bundles that it has delivered.
-        due: (deadline, bundle index, links) for each bundle that it still has to push or announce.
+        linked_at: when its first link came up. The node must receive all later broadcasts.
+        delivered: the indexes of the bundles that the node has delivered.
+        pending_forwards: (deadline, bundle index, links) for each bundle to push or announce.
     """
 
     name: str
@@ -67,7 +68,7 @@ class ProcessRun:
     left: bool = False
     delivered: set[int] = attrs.field(factory=set)
     due: deque[tuple[float, int, tuple[LinkEnd, ...]]] = attrs.field(factory=deque)
-    incarnation: tuple[int, int] = (0, -1)
+    incarnation: tuple[int, int] = (0, -1)  # (epoch, incarnation) at the last check
 
 
 @attrs.define(eq=False)
@@ -76,8 +77,8 @@ class BundleStats:
 
     Attributes:
         copies: the copies received across all nodes, including duplicates.
-        crossings: the pushed copies that crossed a zone boundary.
-        hop: the highest hop count of a delivered copy.
+        cross_zone_copies: the pushed copies that crossed a zone boundary.
+        max_hops: the highest hop count of a delivered copy.
         latencies: the latency of each delivery, in seconds.
     """
 
@@ -92,33 +93,28 @@ class BundleStats:
 
 @attrs.frozen
 class Detection:
-    """Seconds from a crash until the survivors detected it, or None if they did not.
-
-    `first_suspected_s` is until any survivor suspected the node, `suspected_s` until all did, and
-    `failed_s` until all declared it dead.
-    """
+    """Seconds from a crash until the survivors detected it, or None if they did not."""
 
     name: str
-    first_suspected_s: float | None
-    suspected_s: float | None
-    failed_s: float | None
+    first_suspected_s: float | None  # until the first survivor suspected the node
+    suspected_s: float | None  # until every survivor suspected it
+    failed_s: float | None  # until every survivor declared it dead
 
 
 @attrs.frozen
 class Report:
-    """The results of a run. Counts are in messages, and times in virtual seconds.
+    """The results of a simulation. Deliveries are counted in messages, and time is virtual.
 
     Attributes:
         expected: the required deliveries: each message from a live origin, at each live node that
-            had joined when it was published.
-        rmr_total: relative message redundancy, the redundant copies per delivery (Leitao et al.,
-            section 4.1).
+            had joined when the message was published.
+        rmr_total: relative message redundancy (redundant copies per delivery; Leitao et al., 4.1).
         rmr: the same, excluding each origin's first bundle, which is flooded.
-        hop_flooded, hop_last: the highest hop count among origins' first bundles, and among all
-            later bundles (the last delivery hop of Leitao et al.).
+        max_hops_flooded: the highest hop count of any origin's first bundle.
+        max_hops: the highest hop count of any later bundle (Leitao's "last delivery hop").
         latency_s: the p50, p99 and maximum delivery latency.
-        strikes: the protocol violations that nodes detected.
-        trace: a hash of all events, for checking that a run is deterministic.
+        strikes: the number of protocol violations that nodes detected.
+        trace: a hash of all events, for checking that a simulation is deterministic.
     """
 
     nodes: int
@@ -152,22 +148,23 @@ class Report:
             f"{self.nodes} nodes, {self.published} messages, {self.virtual_s:.1f} s of virtual "
             f"time, {self.frames} frames",
             f"delivered {self.delivered} of {self.expected}, lost {self.lost}",
-            f"RMR {self.rmr:.4f} after each origin's first bundle, {self.rmr_total:.4f} overall",
-            f"last hop {self.hop_last} ({self.hop_flooded} for first bundles)",
+            f"RMR {self.rmr:.4f} without each origin's first bundle, {self.rmr_total:.4f} overall",
+            f"max hops {self.hop_last} ({self.hop_flooded} for each origin's first bundle)",
             f"latency p50 {p50} ms, p99 {p99} ms, max {p100} ms",
             f"{self.grafts} grafts, {self.repairs} repairs, {self.prunes} prunes, "
-            f"{self.strikes} strikes",
+            f"{self.strikes} protocol violations",
             *crashes,
             f"trace {self.trace}",
         ]
 
 
 class Journal:
-    """Observes one run of a cluster."""
+    """Observes one simulation of a cluster."""
 
     def __init__(self, announce_timeout_s: float) -> None:
         self._announce_timeout_s = announce_timeout_s + DEADLINE_SLACK_S
         self._published: list[BundleStats] = []
+        # Maps a stream (origin, epoch) and a bundle's first sequence number to the bundle's index.
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
         # Event data waiting to be added to the trace hash. Hashing in batches is faster.
@@ -175,13 +172,12 @@ class Journal:
         self.frames = 0
         self.counts: Counter[str] = Counter()
         self.member_events: list[tuple[float, ProcessRun, Effect]] = []
-        # Flow-control events about lagging members, with the run that reported each one.
+        # Flow-control events about lagging members, each with the process that reported it.
         self.lag_events: list[tuple[ProcessRun, MemberLagging | CaughtUp | FellBehind]] = []
         self.runs: list[ProcessRun] = []
         self.crashes: list[tuple[float, ProcessRun]] = []
         # Deliberately malicious nodes, which are exempt from the invariants.
         self.malicious: set[NodeId] = set()
-        # Called for each delivery. Used by the FIFO checker.
         self.delivery_hook: Callable[[ProcessRun, Deliver, float], None] | None = None
         # Called with a line of text for each broadcast, delivery and event.
         self.log: Callable[[str], None] | None = None
@@ -193,39 +189,39 @@ class Journal:
     ) -> None:
         """Add an arriving frame or datagram to the trace hash."""
         self.frames += 1
-        head = pack("!dbI", now, -1 if lane is None else lane, len(body))
+        header = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed
-        unhashed += (head, source.trace_id, target.trace_id, body)
+        unhashed += (header, source.trace_id, target.trace_id, body)
         if len(unhashed) > MAX_UNHASHED_ITEMS:
             self._flush_hash()
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Record a frame that a node received."""
         if isinstance(message, _BUNDLES):
-            item = self._find_bundle(message.bundle, "arrives")
-            item.copies += 1
+            stats = self._find_bundle(message.bundle, "arrives")
+            stats.copies += 1
             zones = end.network.zones
             if isinstance(message, Gossip | Chunk) and zones[end.peer] != zones[end.owner.id]:
-                item.crossings += 1
+                stats.crossings += 1
         elif isinstance(message, Digest):
             end.journal_state.digests.append(message)
         self.on_exchanged(end, message)
 
     def on_exchanged(self, end: LinkEnd, message: Frame) -> None:
-        """Record the bundles that a sent or received frame pushes or announces."""
+        """Set a bit in the link's bitmask for each bundle that this frame pushes or announces."""
         if isinstance(message, IHave):
             for entry in message.announcements:
-                stream = self._streams.get((entry.origin, entry.epoch))
-                if stream is None or entry.first not in stream:
+                index_by_seq = self._streams.get((entry.origin, entry.epoch))
+                if index_by_seq is None or entry.first not in index_by_seq:
                     raise Violation(
                         f"{end.owner.id.name} or {end.peer.name} announces {entry}, "
                         "which was never broadcast"
                     )
                 if entry.first == entry.last:
-                    end.journal_state.shared |= 1 << stream[entry.first]
+                    end.journal_state.shared |= 1 << index_by_seq[entry.first]
                     continue
                 for seq in range(entry.first, entry.last + 1):
-                    index = stream.get(seq)
+                    index = index_by_seq.get(seq)
                     if index is not None:
                         end.journal_state.shared |= 1 << index
         elif isinstance(message, _BUNDLES):
@@ -250,30 +246,30 @@ class Journal:
         self, run: ProcessRun, effect: Deliver, links: tuple[LinkEnd, ...], now: float
     ) -> None:
         """Record and check a delivery to a node's application."""
-        item = self._find_bundle(effect.bundle, "is delivered")
-        index = self._streams[item.bundle.origin, item.bundle.epoch][item.bundle.first]
+        stats = self._find_bundle(effect.bundle, "is delivered")
+        index = self._streams[stats.bundle.origin, stats.bundle.epoch][stats.bundle.first]
         if index in run.delivered:
             raise Violation(
-                f"{run.name} delivered {_format_bundle(item)} a second time at {now:.6f}"
+                f"{run.name} delivered {_format_bundle(stats)} a second time at {now:.6f}"
             )
-        if item.run is run:
-            raise Violation(f"{run.name} delivered its own {_format_bundle(item)}")
+        if stats.run is run:
+            raise Violation(f"{run.name} delivered its own {_format_bundle(stats)}")
         run.delivered.add(index)
         if not effect.history:
             run.due.append((now + self._announce_timeout_s, index, links))
-        item.hop = max(item.hop, effect.hop)
-        item.latencies.append(now - item.published_at)
+        stats.hop = max(stats.hop, effect.hop)
+        stats.latencies.append(now - stats.published_at)
         if self.delivery_hook is not None:
             self.delivery_hook(run, effect, now)
         self._unhashed.append(pack("!dIB", now, index, effect.hop))
         if self.log is not None:
             self.log(
-                f"{now:.6f} {run.name} received {_format_bundle(item)} from {effect.peer.name}, "
-                f"hop {effect.hop}, after {1e3 * (now - item.published_at):.3f} ms"
+                f"{now:.6f} {run.name} received {_format_bundle(stats)} from {effect.peer.name}, "
+                f"hop {effect.hop}, after {1e3 * (now - stats.published_at):.3f} ms"
             )
 
     def on_event(self, run: ProcessRun, effect: Effect, now: float) -> None:
-        """Record an event that a core reported."""
+        """Record an event that a node's protocol core reported."""
         self.counts[type(effect).__name__] += 1
         if self.log is not None:
             self.log(f"{now:.6f} {run.name} {format_event(effect)}")
@@ -292,10 +288,10 @@ class Journal:
                     continue
                 if end.peer in self.malicious or end.owner.id in self.malicious:
                     continue
-                item = self._published[index]
-                if not _is_in_digests(end.journal_state.digests, item.bundle):
+                stats = self._published[index]
+                if not _is_in_digests(end.journal_state.digests, stats.bundle):
                     raise Violation(
-                        f"{run.name} has {_format_bundle(item)} but neither pushed nor announced "
+                        f"{run.name} has {_format_bundle(stats)} but neither pushed nor announced "
                         f"it to {end.peer.name}, which never announced it either (at {now:.6f})"
                     )
 
@@ -323,19 +319,19 @@ class Journal:
 
     def latencies(self, since: int = 0) -> list[float]:
         """Return the latency of each delivery of the bundles from index `since` on."""
-        return [latency for item in self._published[since:] for latency in item.latencies]
+        return [latency for stats in self._published[since:] for latency in stats.latencies]
 
     def crossings(self, since: int = 0) -> list[int]:
-        """Return the zone crossings of each bundle from index `since` on."""
-        return [item.crossings for item in self._published[since:]]
+        """Return the number of cross-zone copies of each bundle from index `since` on."""
+        return [stats.crossings for stats in self._published[since:]]
 
     def missing(self, since: int = 0) -> list[tuple[ProcessRun, Bundle]]:
         """Return the missing deliveries of the bundles from index `since` on."""
         return [
-            (run, item.bundle)
+            (run, stats.bundle)
             for run in self.runs
             if run.alive and not run.left
-            for index, item in self._expected(run, since)
+            for index, stats in self._expected(run, since)
             if index not in run.delivered
         ]
 
@@ -343,38 +339,40 @@ class Journal:
         if run.linked_at is None:
             return
         for index in range(since, len(self._published)):
-            item = self._published[index]
-            if item.run.alive and item.run is not run and item.published_at >= run.linked_at:
-                yield index, item
+            stats = self._published[index]
+            if stats.run.alive and stats.run is not run and stats.published_at >= run.linked_at:
+                yield index, stats
 
     def report(
-        self, stats: Sequence[dict[str, int]], strikes: int, virtual_s: float, since: int = 0
+        self, node_stats: Sequence[dict[str, int]], strikes: int, virtual_s: float, since: int = 0
     ) -> Report:
-        """Summarize the bundles from index `since` on. Other counts cover the whole run.
+        """Summarize the bundles from index `since` on. Other counts cover the whole simulation.
 
-        `stats` holds the broadcast counters of each live node.
+        `node_stats` holds the broadcast counters of each live node.
         """
         live = [run for run in self.runs if run.alive and not run.left]
-        expected = sum(item.bundle.count for run in live for _, item in self._expected(run, since))
+        expected = sum(
+            stats.bundle.count for run in live for _, stats in self._expected(run, since)
+        )
         lost = sum(bundle.count for _, bundle in self.missing(since))
         bundles = self._published[since:]
-        first = [item for item in bundles if item.bundle.first == 1]
-        later = [item for item in bundles if item.bundle.first > 1]
+        first_bundles = [stats for stats in bundles if stats.bundle.first == 1]
+        later_bundles = [stats for stats in bundles if stats.bundle.first > 1]
         latencies = self.latencies(since)
         return Report(
             nodes=len(live),
-            published=sum(item.bundle.count for item in bundles),
+            published=sum(stats.bundle.count for stats in bundles),
             expected=expected,
             delivered=expected - lost,
             lost=lost,
             rmr_total=_rmr(bundles),
-            rmr=_rmr(later),
-            hop_flooded=max((item.hop for item in first), default=0),
-            hop_last=max((item.hop for item in later), default=0),
+            rmr=_rmr(later_bundles),
+            hop_flooded=max((stats.hop for stats in first_bundles), default=0),
+            hop_last=max((stats.hop for stats in later_bundles), default=0),
             latency_s=(quantile(latencies, 0.5), quantile(latencies, 0.99), quantile(latencies, 1)),
-            grafts=sum(counters["grafts_sent"] for counters in stats),
-            prunes=sum(counters["prunes_sent"] for counters in stats),
-            repairs=sum(counters["repairs_sent"] for counters in stats),
+            grafts=sum(counters["grafts_sent"] for counters in node_stats),
+            prunes=sum(counters["prunes_sent"] for counters in node_stats),
+            repairs=sum(counters["repairs_sent"] for counters in node_stats),
             strikes=strikes,
             frames=self.frames,
             virtual_s=virtual_s,
@@ -391,42 +389,42 @@ class Journal:
         self._flush_hash()
         return self._hash.hexdigest()
 
-    def _detection(self, at: float, crashed: ProcessRun) -> Detection:
-        witnesses = [
+    def _detection(self, crashed_at: float, crashed: ProcessRun) -> Detection:
+        survivors = [
             run
             for run in self.runs
-            if run.alive and run.linked_at is not None and run.linked_at < at
+            if run.alive and run.linked_at is not None and run.linked_at < crashed_at
         ]
-        suspected = self._detection_delays(MemberSuspected, crashed.name, at)
-        failed = self._detection_delays(MemberFailed, crashed.name, at)
+        suspected = self._detection_delays(MemberSuspected, crashed.name, crashed_at)
+        failed = self._detection_delays(MemberFailed, crashed.name, crashed_at)
         return Detection(
             crashed.name,
             min(suspected.values(), default=None),
-            _slowest(suspected, witnesses),
-            _slowest(failed, witnesses),
+            _slowest(suspected, survivors),
+            _slowest(failed, survivors),
         )
 
     def _detection_delays(
-        self, kind: type[MemberSuspected | MemberFailed], name: str, since: float
+        self, kind: type[MemberSuspected | MemberFailed], name: str, crashed_at: float
     ) -> dict[int, float]:
-        """For each run, the seconds from `since` to its first `kind` event about `name`."""
+        """Map `id(run)` to the delay from the crash to that run's first `kind` event on `name`."""
         delays: dict[int, float] = {}
         for now, run, effect in self.member_events:
-            if now >= since and isinstance(effect, kind) and effect.node_id.name == name:
-                delays.setdefault(id(run), now - since)
+            if now >= crashed_at and isinstance(effect, kind) and effect.node_id.name == name:
+                delays.setdefault(id(run), now - crashed_at)
         return delays
 
 
-def _slowest(delays: dict[int, float], witnesses: list[ProcessRun]) -> float | None:
-    if any(id(run) not in delays for run in witnesses):
+def _slowest(delays: dict[int, float], survivors: list[ProcessRun]) -> float | None:
+    if any(id(run) not in delays for run in survivors):
         return None
-    return max((delays[id(run)] for run in witnesses), default=None)
+    return max((delays[id(run)] for run in survivors), default=None)
 
 
-def _rmr(items: Sequence[BundleStats]) -> float:
-    needed = sum(len(item.latencies) * item.bundle.count for item in items)
-    copies = sum(item.copies * item.bundle.count for item in items)
-    return copies / needed - 1 if needed else 0.0
+def _rmr(bundles: Sequence[BundleStats]) -> float:
+    deliveries = sum(len(stats.latencies) * stats.bundle.count for stats in bundles)
+    copies = sum(stats.copies * stats.bundle.count for stats in bundles)
+    return copies / deliveries - 1 if deliveries else 0.0
 
 
 def quantile(values: Sequence[float], fraction: float) -> float:
@@ -446,15 +444,15 @@ def _is_in_digests(digests: Iterable[Digest], bundle: Bundle) -> bool:
 
 def format_event(effect: Effect) -> str:
     """Return an event's type and the name of the node that it concerns."""
-    source = getattr(effect, "record", effect)
-    node_id = getattr(source, "node_id", None) or getattr(effect, "peer", None)
+    subject = getattr(effect, "record", effect)
+    node_id = getattr(subject, "node_id", None) or getattr(effect, "peer", None)
     return type(effect).__name__ + (f" {node_id.name}" if isinstance(node_id, NodeId) else "")
 
 
-def _format_bundle(item: BundleStats) -> str:
-    bundle = item.bundle
-    return f"{item.run.name}/{bundle.epoch}/{bundle.first}..{bundle.last}"
+def _format_bundle(stats: BundleStats) -> str:
+    bundle = stats.bundle
+    return f"{stats.run.name}/{bundle.epoch}/{bundle.first}..{bundle.last}"
 
 
 def _format_delay(seconds: float | None) -> str:
-    return "(not reached)" if seconds is None else f"after {seconds:.2f} s"
+    return "(did not happen)" if seconds is None else f"after {seconds:.2f} s"
