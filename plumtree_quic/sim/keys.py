@@ -1,8 +1,8 @@
-"""Simulated signatures, which simulated nodes cannot forge. They cost 1% as much as real ones.
+"""Simulated signatures: unforgeable within a simulation, at 1% of the CPU cost of real ones.
 
-An authority issues each node a secret and a "certificate" that contains only its name. A signature
-is a keyed hash, and verifiers get the secret from the authority. This provides no security outside
-a simulation.
+A simulated certificate authority issues each node a secret and a "certificate" that only names the
+node. A signature is a keyed hash, and verifiers get the secret from the authority. This provides no
+security outside a simulation.
 """
 
 import hashlib
@@ -22,7 +22,7 @@ CLOCK_SKEW_MS = 60_000
 
 @attrs.frozen
 class SimKey:
-    """The key of one node."""
+    """One node's signing key and certificate chain."""
 
     node_id: NodeId
     secret: bytes = attrs.field(repr=False)
@@ -46,15 +46,15 @@ class Authority:
     def issue(self, node_id: NodeId) -> SimKey:
         """Return a new key for `node_id`. Its earlier keys stay valid until they are revoked."""
         self._serial += 1
-        name = f"{self._seed} {self._serial} {node_id}".encode()
-        leaf = name.ljust(CERTIFICATE_BYTES, b".")
-        secret = hashlib.blake2b(name, digest_size=32, key=b"simulated secrets").digest()
-        key = SimKey(node_id, secret, (leaf,), key_id_of(leaf))
+        subject = f"{self._seed} {self._serial} {node_id}".encode()
+        certificate = subject.ljust(CERTIFICATE_BYTES, b".")
+        secret = hashlib.blake2b(subject, digest_size=32, key=b"simulated secrets").digest()
+        key = SimKey(node_id, secret, (certificate,), key_id_of(certificate))
         self._issued[key.key_id] = key
         return key
 
     def issued(self) -> dict[bytes, SimKey]:
-        """Return all keys, by key_id."""
+        """Return all issued keys, by key ID."""
         return dict(self._issued)
 
     def find(self, key_id: bytes) -> SimKey | None:
@@ -76,7 +76,7 @@ class SimCertificateCache:
         self._wall_ms = wall_ms
         self._max_age_ms = int(accepted_age_s * 1000) + CLOCK_SKEW_MS
         self._known: dict[bytes, None] = {own_key.key_id: None}
-        # The keys of all members, if preloaded. The mapping is shared between nodes.
+        # The keys of all members, if `preload` was called. All nodes share this mapping.
         self._preloaded: Mapping[bytes, SimKey] = {}
         self.revoked: set[bytes] = set()
 
@@ -89,16 +89,16 @@ class SimCertificateCache:
         return self._authority.find(key_id) if is_known else None
 
     def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
-        """Verify a bundle's signature and age."""
-        oldest_ms = self._wall_ms() - self._max_age_ms
-        return self._check(bundle, SignatureKind.BUNDLE, bundle.origin, oldest_ms)
+        """Verify the signature and age of a bundle (a batch of messages)."""
+        min_signed_at_ms = self._wall_ms() - self._max_age_ms
+        return self._check(bundle, SignatureKind.BUNDLE, bundle.origin, min_signed_at_ms)
 
     def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Verify a state update's signature."""
         return self._check(update, update_kind(update.state), update.signer)
 
     def check_record(self, record: Record, now: float) -> SignatureVerdict:
-        """Verify a record's certificate, expiry and signature."""
+        """Verify a member record's certificate, expiry and signature."""
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
             return SignatureVerdict.UNTRUSTED
         if self._known_key(record.key_id) is None and not self.add_chain(record.chain, now):
@@ -108,7 +108,7 @@ class SimCertificateCache:
         return self._check(record, SignatureKind.RECORD, member_key(record.node_id))
 
     def add_chain(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
-        """Cache `chain` if the authority issued it, and return whether it did."""
+        """Cache `chain` and return True, or return False if the authority did not issue it."""
         key = self._authority.find(key_id_of(chain[0]))
         if key is None or key.chain != tuple(chain):
             return False
@@ -130,11 +130,11 @@ class SimCertificateCache:
         signed: Bundle | StateUpdate | Record,
         kind: SignatureKind,
         signer: bytes,
-        oldest_ms: int = 0,
+        min_signed_at_ms: int = 0,
     ) -> SignatureVerdict:
         if signed.algorithm is SignatureAlgorithm.NONE:
             return SignatureVerdict.UNSIGNED
-        if signed.signed_at < oldest_ms:
+        if signed.signed_at < min_signed_at_ms:
             return SignatureVerdict.TOO_OLD
         key = self._known_key(signed.key_id)
         if key is None:

@@ -7,7 +7,7 @@ from plumtree_quic.sim.host import Host
 
 
 class LoadGenerator:
-    """Broadcasts `size`-byte messages, at most `rate` per second, until the time `until`."""
+    """Broadcasts up to `rate` messages of `size` bytes per second. Stops at time `until`."""
 
     def __init__(self, host: Host, *, rate: float, until: float, size: int = 1_024) -> None:
         self.host = host
@@ -23,17 +23,17 @@ class LoadGenerator:
 
     @property
     def last_wait_s(self) -> float:
-        """How long the latest broadcast waited for backpressure, or has waited so far."""
+        """How long backpressure delayed the latest broadcast, including a wait in progress."""
         if self._waiting_since is not None:
             return self.host.world.time.now - self._waiting_since
         return self._waited_s
 
     async def _publish(self) -> None:
-        time, publisher = self.host.world.time, self.host.driver.publisher
-        while time.now < self._until:
-            self._waiting_since = time.now
+        clock, publisher = self.host.world.time, self.host.driver.publisher
+        while clock.now < self._until:
+            self._waiting_since = clock.now
             await publisher.wait_writable()
-            self._waited_s, self._waiting_since = time.now - self._waiting_since, None
+            self._waited_s, self._waiting_since = clock.now - self._waiting_since, None
             self.longest_wait_s = max(self.longest_wait_s, self._waited_s)
             self.host.publish(self._rng.randbytes(self._size))
             self.sent += 1

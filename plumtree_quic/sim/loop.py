@@ -21,13 +21,13 @@ class LoopOwner(Protocol):
 
     name: str
     alive: bool
-    slept_s: float
+    slept_s: float  # total time that the machine has been suspended
 
     def pause_remaining_s(self) -> float:
         """Return how much longer the process stays paused."""
 
     def apply_slowdown(self) -> None:
-        """If the process is slowed down, pause it for the time it takes to handle one timer."""
+        """If the process is simulating a slow CPU, pause it for the cost of one timer callback."""
 
 
 class Handle:
@@ -62,10 +62,10 @@ class Handle:
 
 
 class SimLoop:
-    """The subset of the asyncio event loop that a driver and its coroutines use.
+    """The subset of the asyncio event loop that a node's I/O driver and its coroutines use.
 
-    All loops in a simulation share one clock. Each keeps its own timer heap and registers only the
-    earliest timer with the clock, because a driver reschedules its timer on almost every packet.
+    All loops in a simulation share one clock. Each loop keeps its own timer heap and registers only
+    its earliest timer with the clock, because a driver reschedules on almost every packet.
     """
 
     def __init__(self, clock: VirtualClock, process: LoopOwner) -> None:
@@ -78,13 +78,13 @@ class SimLoop:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def time(self) -> float:
-        """Return the monotonic time of this machine."""
+        """Return this machine's monotonic time, which stops while it is suspended."""
         return self._clock.now - self._process.slept_s
 
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        """Run a callback at the same virtual time, after the current one."""
+        """Run a callback after the current callback returns, without advancing virtual time."""
         handle = Handle(callback, args, context)
         if not self._ready:
             self._clock.at(self._clock.now, self._run_soon)
@@ -134,7 +134,7 @@ class SimLoop:
             raise error
 
     def get_debug(self) -> bool:
-        """Return False. Futures call this."""
+        """Return False. `asyncio.Future` requires this method."""
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
@@ -160,19 +160,19 @@ class SimLoop:
             self._armed_at = when
             self._clock.at(when + ROUNDING_S, self._fire, when)
 
-    def _fire(self, armed_at: float) -> None:
-        if armed_at != self._armed_at:
-            # This wakeup is obsolete: the loop was rearmed for a different time.
+    def _fire(self, wakeup_at: float) -> None:
+        if wakeup_at != self._armed_at:
+            # This wakeup is obsolete: it has been rescheduled for a different time.
             return
         self._armed_at = _NEVER
         process, timers = self._process, self._timers
         if not process.alive:
             timers.clear()
             return
-        now, fired = self.time(), 0
+        now, timers_fired = self.time(), 0
         while timers and timers[0][0] <= now:
-            fired += 1
-            if fired > MAX_TIMERS_PER_INSTANT:
+            timers_fired += 1
+            if timers_fired > MAX_TIMERS_PER_INSTANT:
                 raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
             if paused_s := process.pause_remaining_s():
                 # Fire just after the pause ends, so that buffered packets are read first.

@@ -1,9 +1,9 @@
 """The simulator's virtual clock and network.
 
-A simulated connection behaves like QUIC. Its lanes (one QUIC stream per priority) are ordered and
-reliable: a lost packet delays only its own lane. Datagrams can be lost. They can also be duplicated
-or replayed much later, because not every QUIC implementation drops duplicates. A broken connection
-loses everything in flight. A crashed peer is detectable only by its silence.
+A simulated connection (link) behaves like QUIC. Its lanes (one QUIC stream per priority) are
+ordered and reliable: a lost packet delays only its own lane. Datagrams can be lost. They can also
+be duplicated or replayed much later, because not every QUIC implementation drops duplicates. A
+broken connection loses everything in flight. A crashed peer is detectable only by its silence.
 """
 
 import heapq
@@ -23,7 +23,6 @@ from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 
 IDLE_S = 15.0
-"""The idle timeout of a link."""
 MAX_DATAGRAM_BYTES = 1_100
 FRAME_OVERHEAD_BYTES = 4
 # Maximum backoff for retransmissions to an unreachable receiver.
@@ -32,10 +31,10 @@ MAX_CONSECUTIVE_LOSSES = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
 REPLAY_DELAY_S = (0.05, 5.0)
-# A small frame that reaches many nodes is decoded only once. These limit the size of that cache.
+# A small frame that reaches many nodes is decoded only once. These bound the decode cache.
 MAX_CACHED_FRAMES = 20_000
 MAX_CACHED_FRAME_BYTES = 2_048
-SLOTS_PER_S = 1_000
+SLOTS_PER_S = 1_000  # `VirtualClock` groups events into time slots
 
 
 _Event = tuple[float, int, Callable[..., None], tuple[Any, ...]]
@@ -93,13 +92,13 @@ class VirtualClock:
     def run(self, seconds: float) -> None:
         """Advance the clock by `seconds`, running the events that come due."""
         end = self.now + seconds
-        last, pop = int(end * SLOTS_PER_S), heapq.heappop
+        last_slot, pop = int(end * SLOTS_PER_S), heapq.heappop
         while True:
-            due = self._due
-            while due and due[0][0] <= end:
-                self.now, _, action, args = pop(due)
+            events = self._due
+            while events and events[0][0] <= end:
+                self.now, _, action, args = pop(events)
                 action(*args)
-            if due or not self._slots or self._slots[0] > last:
+            if events or not self._slots or self._slots[0] > last_slot:
                 break
             self._slot = pop(self._slots)
             self._due = self._later.pop(self._slot)
@@ -119,19 +118,19 @@ class LinkOwner(Protocol):
         """Return how much longer the process stays paused, or 0 if it is running or dead."""
 
     def on_frame(self, end: "LinkEnd", message: Frame) -> None:
-        """Receive a frame. One call to `read` follows each batch of frames."""
+        """Receive a frame. `read` is called once after each batch of frames."""
 
     def on_datagram(self, end: "LinkEnd", message: Ping | Ack) -> None:
         """Receive a datagram. A call to `read` follows."""
 
     def read(self) -> None:
-        """Have the driver process what has arrived."""
+        """Make the node's I/O driver process the frames and datagrams that have arrived."""
 
     def on_ack(self, end: "LinkEnd") -> None:
         """Handle a new acknowledgment from the peer."""
 
     def on_writable(self, end: "LinkEnd", lane: Lane) -> None:
-        """Handle a full lane that has regained half of its window."""
+        """Handle a lane that was full and now has at least half of its window free."""
 
     def on_down(self, end: "LinkEnd", reason: str) -> None:
         """Handle the link closing at this end."""
@@ -142,7 +141,7 @@ class _Lane:
     """One lane in one direction. Byte counts are cumulative over the life of the link.
 
     Attributes:
-        queue: frames waiting for credit or bandwidth. Allocated on first use.
+        queue: frames waiting for flow control credit or bandwidth. Allocated lazily.
         in_flight: frames in transit, as (arrival time, body).
     """
 
@@ -161,11 +160,11 @@ _ZERO_PER_LANE = (0,) * len(Lane)
 
 @attrs.define(eq=False)
 class JournalState:
-    """The journal's state for one link end. A replacement link inherits it.
+    """Per-link state of the journal (the simulation's event log). A replacement link inherits it.
 
     Attributes:
-        shared: a bitmap of the bundles that either end has pushed or announced.
-        digests: the digests received on this link.
+        exchanged_bundles: a bitmap of the message batches that either end has pushed or announced.
+        digests: the anti-entropy digests received on this link.
     """
 
     shared: int = 0
@@ -183,9 +182,9 @@ class LinkEnd:
         peer: the ID of the node at the other end.
         up: whether this end still considers the link open.
         base_rtt_s: the round-trip time without jitter.
-        trace_id: the owner's ID as bytes, for the journal's hash of the run.
+        trace_id: the owner's ID as bytes, for the hash of the simulation's event log.
         acknowledged_at: when the last acknowledgment arrived, or 0 if none has.
-        packets, lost: the number of packets sent, and the number lost.
+        wanted_by_peer: whether the peer wants this node as an overlay neighbor.
     """
 
     link: "Connection"
@@ -209,11 +208,11 @@ class LinkEnd:
     _decoder: wire.LinkDecoder = attrs.field(factory=wire.LinkDecoder)
     # Created on first use, because most links use only a few lanes.
     _lanes: list[_Lane | None] = attrs.field(factory=lambda: [None] * len(_ZERO_PER_LANE))
-    # Per lane, the bytes that the other end has received, acknowledged, and returned credit for.
+    # Cumulative byte counts, indexed by lane. "Credited" bytes no longer occupy the send window.
     _arrived: list[int] = attrs.field(factory=lambda: list(_ZERO_PER_LANE))
     _acked: tuple[int, ...] = _ZERO_PER_LANE
     _credited: tuple[int, ...] = _ZERO_PER_LANE
-    # For each lane whose credit is withheld, the bytes that had arrived when the hold began.
+    # For each lane on which the peer withholds credit, the bytes it had received at that point.
     _held: dict[Lane, int] = attrs.field(factory=dict)
     _queued_frames: int = 0
     _busy_until: float = 0.0
@@ -237,7 +236,7 @@ class LinkEnd:
 
     @property
     def pto_s(self) -> float:
-        """The probe timeout (PTO), after which a packet is considered lost."""
+        """The probe timeout (PTO), after which an unacknowledged packet is considered lost."""
         return 1.5 * self.rtt_s + ACK_DELAY_S
 
     def timing(self) -> tuple[float, float]:
@@ -305,7 +304,7 @@ class LinkEnd:
         return self._acked[lane_id]
 
     def hold(self, lane_id: Lane, held: bool) -> None:
-        """Withhold credit from the other end on this lane while `held` is true."""
+        """Start withholding flow control credit on this lane if `held`; otherwise release it."""
         other = self.other
         if held:
             other._held.setdefault(lane_id, other._arrived[lane_id])
@@ -364,19 +363,19 @@ class LinkEnd:
         other, network = self.other, self.network
         if self.link.broken or not other.up:
             return
-        time, owner = network.time, other.owner
+        time, receiver = network.time, other.owner
         if self.peer in network.stalled and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
             time.after(MAX_RETRANSMIT_BACKOFF_S, self._arrive, lane)
             return
         reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
-        if not reachable or not owner.is_running():
-            if reachable and (paused_s := owner.pause_remaining_s()):
+        if not reachable or not receiver.is_running():
+            if reachable and (paused_s := receiver.pause_remaining_s()):
                 # The frame waits in the socket buffer.
                 time.after(paused_s, self._arrive, lane)
                 return
-            wait = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
+            backoff_s = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
             lane.attempts += 1
-            time.after(wait, self._arrive, lane)
+            time.after(backoff_s, self._arrive, lane)
             return
         lane.attempts = 0
         in_flight, now = lane.in_flight, time.now
@@ -386,11 +385,11 @@ class LinkEnd:
             other.received_at = now
             message = network.decode(other._decoder, lane.lane, body)
             network.on_frame(now, self, other, lane.lane, body)
-            owner.on_frame(other, message)
-            if in_flight and not owner.is_running():
-                # A slow process handles one frame at a time.
+            receiver.on_frame(other, message)
+            if in_flight and not receiver.is_running():
+                # A process with a simulated slow CPU handles one frame at a time.
                 break
-        owner.read()
+        receiver.read()
         if other.up:
             if not self._is_acking:
                 self._is_acking = True
@@ -413,9 +412,9 @@ class LinkEnd:
             time.after(min(self.pto_s, MAX_RETRANSMIT_BACKOFF_S), self._on_ack, arrived)
             return
         self._acked = arrived
-        newest = tuple(self._arrived)
-        if newest != arrived:
-            time.after(self.other.latency_s, self._on_ack, newest)
+        latest_arrived = tuple(self._arrived)
+        if latest_arrived != arrived:
+            time.after(self.other.latency_s, self._on_ack, latest_arrived)
         else:
             self._is_acking = False
         self.received_at = self.acknowledged_at = time.now
@@ -455,17 +454,17 @@ class LinkEnd:
         body = wire.encode(message)
         if len(body) > MAX_DATAGRAM_BYTES:
             raise AssertionError(f"datagram too large: {len(body)} bytes")
-        wait = 0.0
+        queue_delay_s = 0.0
         if self.bandwidth is not None:
-            wait = max(0.0, self._busy_until - time.now)
-            if wait > expires_s:
+            queue_delay_s = max(0.0, self._busy_until - time.now)
+            if queue_delay_s > expires_s:
                 return
         self.packets += 1
         if conditions.loss and network.random() < conditions.loss:
             self.lost += 1
             self._probe_later(0)
             return
-        delay = wait + self.latency_s + conditions.jitter_s * network.random()
+        delay = queue_delay_s + self.latency_s + conditions.jitter_s * network.random()
         time.after(delay, self._arrive_datagram, body)
         if conditions.duplicate and network.random() < conditions.duplicate:
             time.after(delay + conditions.jitter_s, self._arrive_datagram, body)
@@ -492,7 +491,7 @@ class LinkEnd:
         other.owner.read()
 
     def _on_probe_ack(self, attempts: int) -> None:
-        """Receive or lose the acknowledgment of a datagram or PTO probe."""
+        """Handle the acknowledgment of a datagram or PTO probe, unless it is lost in transit."""
         network = self.network
         if self.link.broken or not self.up:
             return
@@ -552,7 +551,7 @@ class LinkEnd:
         self.owner.on_down(self, reason)
 
     def check_idle(self) -> None:
-        """Close the link if nothing has arrived for IDLE_S."""
+        """Close the link if nothing has arrived for IDLE_TIMEOUT_S."""
         if not self.up:
             return
         idle_at = self.received_at + IDLE_S
@@ -560,7 +559,7 @@ class LinkEnd:
         if idle_at > now:
             self.network.time.at(idle_at, self.check_idle)
         elif self.owner.is_running():
-            # If the other end closed the link, its close frame never arrived.
+            # Even if the peer closed the link, its close frame never arrived.
             self.link.closed_by, self.link.close_code = None, 0
             self._mark_down("idle")
         else:
@@ -576,7 +575,7 @@ class Connection:
         self.network = network
         self.window = window
         self.broken = False
-        # The close code and the end that closed the link, or 0 and None if it broke.
+        # The close code and the end that closed the link. They are unset if the link broke.
         self.close_code = 0
         self.closed_by: LinkEnd | None = None
         forward_s, reverse_s = network.latencies(dialer.id, acceptor.id)
@@ -609,7 +608,7 @@ class Network:
 
     Attributes:
         stalled: nodes that are alive but do not read their gossip, sync and bulk lanes.
-        is_intact: whether there are no cuts or partitions, so that path checks can be skipped.
+        is_intact: whether every path works, so that reachability checks can be skipped.
     """
 
     def __init__(
@@ -667,7 +666,7 @@ class Network:
 
     def partition(self, *sides: tuple[NodeId, ...]) -> None:
         """Partition the network into these groups. With no arguments, heal the partition."""
-        self._partition_of = {node: number for number, side in enumerate(sides) for node in side}
+        self._partition_of = {node: index for index, side in enumerate(sides) for node in side}
         self._update_intact()
 
     def heal(self) -> None:
@@ -680,10 +679,10 @@ class Network:
         self.is_intact = not (self._cut_paths or self._partition_of)
 
     def handshake_s(self, source: NodeId, target: NodeId) -> float:
-        """Return how long a handshake takes: two round trips (with QUIC Retry), plus any losses."""
+        """Return how long a handshake takes: two round trips (QUIC Retry), plus retransmissions."""
         forward_s, reverse_s = self.latencies(source, target)
         conditions = self.conditions
-        total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
+        total_s = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
         for _ in range(4):
             losses = 0
             while (
@@ -692,14 +691,14 @@ class Network:
                 and self.random() < conditions.loss
             ):
                 # The initial probe timeout (RFC 9002, section 6.2.2).
-                total += 0.333 * (1 << losses)
+                total_s += 0.333 * (1 << losses)
                 losses += 1
-        return total
+        return total_s
 
     def decode(self, decoder: wire.LinkDecoder, lane: Lane, body: bytes) -> Frame:
         """Decode a frame, caching those whose encoding does not depend on the link."""
         if lane is Lane.IHAVE:
-            # IHAVE frames refer to origins by per-link indexes.
+            # IHAVE frames identify publishers by per-link indexes.
             return decoder.decode(lane, body)
         message = self._decoded.get(body)
         if message is None:

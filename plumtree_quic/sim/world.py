@@ -1,4 +1,4 @@
-"""The state that all simulated processes share: the clock, network, journal, CA and DNS."""
+"""What all simulated processes share: the clock, network, journal (event log), CA and DNS."""
 
 from abc import ABC, abstractmethod
 from typing import Generic, TypeVar
@@ -28,11 +28,11 @@ def sim_id(name: str) -> NodeId:
 
 
 class World(ABC, Generic[_Host]):
-    """The environment that all `Host` processes share. A location is a name for an address."""
+    """The environment of all `Host` processes. A location is a symbolic name for an address."""
 
     def __init__(self, config: PlumtreeConfig, conditions: NetworkConditions, seed: int) -> None:
         self.seed = seed
-        # The bundles (batches of messages) that are durable in their origin's store.
+        # The bundles (batches of messages) that are durable in their publisher's store.
         self.accepted: list[Bundle] = []
         self.journal = Journal(max_ihave_delay_s(config))
         self.time = VirtualClock(START_S)
@@ -53,7 +53,7 @@ class World(ABC, Generic[_Host]):
         return self.network.conditions
 
     def wall_ms(self) -> int:
-        """Return the true wall clock time, in milliseconds."""
+        """Return the wall clock time in milliseconds, without any node's clock skew."""
         return WALL_MS + int(self.time.now * 1000)
 
     def address_of(self, location: str) -> Address:
@@ -71,7 +71,7 @@ class World(ABC, Generic[_Host]):
         return self._location_at.get(address, "")
 
     def seed_address(self, seed: str) -> str:
-        """Return a seed's address as it would appear in the configuration."""
+        """Return the "host:port" setting for a seed node, given its DNS name or location."""
         return f"{seed}:{PORT}" if seed in self.dns else join_address(*self.address_of(seed))
 
     def resolve(self, name: str) -> list[Address]:

@@ -1,14 +1,12 @@
 """The interface between a node and its message store, and the value types it uses.
 
-A stream is the messages from one epoch (run) of one origin (publisher), and a bundle is a batch of
-consecutive messages. For each stream, a store tracks:
+An origin is a node that publishes, and an epoch is one lifetime of its process. A stream (not a
+QUIC stream) is the messages of one origin and epoch. A bundle is a batch of consecutive messages.
 
-- the bundles it holds;
-- the sequence numbers seen, meaning delivered (even if since evicted), rejected or abandoned;
-- the floor: the sequence numbers that predate this node's join.
-
-It also holds the bundles' signing certificates and the position of each reader (durable
-subscription).
+For each stream, a store tracks the bundles it holds and two sets of sequence numbers. "Seen"
+messages were delivered (even if since evicted), rejected or abandoned. The "floor" is the messages
+published before this node joined. A store also holds the bundles' signing certificates and the
+position of each reader (durable subscription).
 
 Messages get consecutive offsets in arrival order, and reader positions are offsets. Writes are
 applied in call order. After a crash, the store reflects a prefix of the calls that includes every
@@ -48,10 +46,10 @@ StreamKey = tuple[MemberKey, int]
 READERS_MAX = 64
 """Maximum readers (durable subscriptions) per user."""
 ACKED_RUNS_MAX = 4_096
-"""Maximum disjoint ranges in a reader's acknowledgments.
+"""Maximum number of disjoint ranges in a reader's acknowledgments.
 
-Beyond this limit, the store automatically acknowledges the offsets that can no longer be read
-(those below the oldest stored bundle), up to the reader's highest acknowledgment.
+Beyond this limit, the store merges ranges by acknowledging the offsets of evicted messages (those
+below the oldest stored bundle). It never goes past the reader's highest acknowledgment.
 """
 READER_NAME_BYTES_MAX = 255
 # Longer retention periods, including infinity, are clamped to 100 years.
@@ -63,11 +61,11 @@ class StoredBundle:
     """A stored bundle and its delivery metadata.
 
     Attributes:
-        at: offset of its first message; 0 if the node has no store.
-        hop: number of hops to this node; 0 for local bundles.
+        at: offset of the bundle's first message; 0 if the node has no store.
+        hop: number of hops it took to reach this node; 0 for local bundles.
         origin: the node that published it.
-        history: whether it predates this node's join, and so goes only to subscriptions that
-            requested history.
+        history: whether it was published before this node joined. If so, it is delivered only to
+            subscriptions that requested history.
         link: the peer it arrived from; None if it is local or was read from a store.
     """
 
@@ -103,8 +101,8 @@ class Page:
 
     Attributes:
         kept: the bundles, in ascending order.
-        more: whether the read stopped at its byte limit. If true with no bundles, the read failed:
-            the reason is logged, and the caller should retry later.
+        more: whether the read stopped at its byte limit. If `more` is true and `kept` is empty, the
+            read failed: the reason is logged, and the caller should retry later.
     """
 
     kept: tuple[StoredBundle, ...]
@@ -118,7 +116,7 @@ class StoredStream:
     Attributes:
         seen: messages that must not be redelivered, excluding those in `floor`.
         floor: messages that predate this node's join.
-        held: messages that can be read.
+        held: messages that are still stored.
     """
 
     key: StreamKey
@@ -129,7 +127,7 @@ class StoredStream:
 
 @attrs.frozen
 class Recovered:
-    """The state recovered from a previous run.
+    """The state recovered when a store is opened.
 
     Attributes:
         joined: whether the node had joined a cluster. If so, it resumes by fetching every message
@@ -155,7 +153,7 @@ class ReaderState:
     """The position of a reader (durable subscription), in offsets.
 
     Attributes:
-        start: the reader's first offset.
+        start: the offset at which the reader started.
         acked: the acknowledged ranges at or after `start`.
         is_new: whether the reader was just created.
     """
@@ -169,8 +167,8 @@ class ReaderState:
 class Committed:
     """A commit notification.
 
-    All writes up to ticket `through` (see `MessageStore`) are committed, and the `evicted` ranges
-    are no longer readable.
+    All writes up to and including the ticket `through` (a write's serial number) are committed. The
+    messages in the `evicted` ranges have been deleted.
     """
 
     through: int
@@ -195,16 +193,16 @@ class MessageStore(Protocol):
     """
 
     # Methods are called on the event loop thread, except that `open`, `close` and `stats` may be
-    # called from any thread. Only `open` and `close` may block. Writes return a ticket: an
-    # increasing number that `Committed` later reports. A write that returns no ticket is committed
-    # no later than the next write that does.
+    # called from any thread. Only `open` and `close` may block. Most writes return a ticket: a
+    # serial number that `Committed.through` later reaches. A write without a ticket is committed no
+    # later than the next write with one.
 
     # A store that is not durable commits synchronously in each call.
     durable: bool
     retention_s: float
     # While `failing` is set, the store buffers writes and retries them.
     failing: str
-    # Offset of the next message.
+    # The offset that the next stored message will get.
     head: int
     # Bytes queued but not yet committed.
     waiting_bytes: int
@@ -212,7 +210,7 @@ class MessageStore(Protocol):
     def open(self, decode: Decode, now_ms: int) -> Recovered:
         """Open the store and recover its state, if any. This call blocks.
 
-        It must precede all other calls, including after `close`. Data older than `retention_s` at
+        Call it first, and again to reuse a closed store. Data older than `retention_s` at
         `now_ms` (Unix time in milliseconds) is deleted.
 
         Raises:
@@ -226,7 +224,7 @@ class MessageStore(Protocol):
 
         Args:
             post: schedules a function on the event loop thread; must be thread-safe.
-            on_commit: called on that thread after each commit. A non-durable store calls it only
+            on_commit: called on the event loop after each commit. A non-durable store calls it only
                 after an eviction.
         """
 
@@ -273,10 +271,9 @@ class MessageStore(Protocol):
         If that bundle was deleted, the page starts at the next available offset.
         """
 
-    # Other local users can create readers only if the store sets `isolates_users = True`
-    # (names.py).
+    # Other local users can create readers only if the store sets `isolates_users`; see names.py.
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
-        """Return a reader's position, creating it at `begin` (default: `head`) if it is new.
+        """Return a reader's position. A new reader starts at offset `begin`, by default `head`.
 
         Raises:
             StoreError: the name is invalid, or READERS_MAX readers already exist.
@@ -307,7 +304,7 @@ def check_retention(value: object) -> float:
 
 
 def check_reader(name: str, others: int) -> None:
-    """Raise StoreError if a new reader's name is invalid, or its user is at the limit.
+    """Raise StoreError if a new reader's name is invalid, or its user has too many readers.
 
     `others` is the number of readers that the user already has.
     """

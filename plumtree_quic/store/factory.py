@@ -13,8 +13,8 @@ from plumtree_quic.store.memory import MemoryStore
 
 logger = logging.getLogger("plumtree_quic")
 
-# How long a canceled open waits for the store to be released. If the disk hangs for longer, the
-# worker thread closes the store later.
+# How long a canceled `open_store` waits for the store to close again. If the disk hangs for longer,
+# the worker thread closes the store later.
 CANCEL_TIMEOUT_S = 5.0
 STORE_FILE = "messages.db"
 """Name of the SQLite file in the state directory."""
@@ -40,7 +40,7 @@ def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
 
 
 def max_message_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:
-    """Return the age beyond which messages are rejected: the longest retention period."""
+    """Return the age beyond which messages are rejected: the longest cache or store retention."""
     retention_s = store.retention_s if store is not None else 0.0
     return max(config.message_cache_ttl, config.storage.retention, retention_s)
 
@@ -54,13 +54,13 @@ async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recove
     if not store.durable:
         return store.open(decode, now_ms)
     lock = threading.Lock()
-    keep_open, is_open = True, False
+    is_wanted, is_open = True, False
 
     def open_blocking() -> Recovered:
         nonlocal is_open
         recovered = store.open(decode, now_ms)
         with lock:
-            is_open = keep_open
+            is_open = is_wanted
         if not is_open:
             store.close()
         return recovered
@@ -70,7 +70,7 @@ async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recove
         return await asyncio.shield(open_future)
     except asyncio.CancelledError:
         with lock:
-            keep_open = False
+            is_wanted = False
         if is_open:
             await wait_shielded(in_thread(store.close, "store-close"), CANCEL_TIMEOUT_S)
         else:
@@ -86,9 +86,9 @@ async def close_store(store: MessageStore, timeout_s: float) -> None:
     if not store.durable:
         store.close()
         return
-    closing = in_thread(store.close, "store-close")
-    if await wait_shielded(closing, timeout_s):
-        closing.result()
+    close_future = in_thread(store.close, "store-close")
+    if await wait_shielded(close_future, timeout_s):
+        close_future.result()
         return
     logger.error(
         "timed out closing the store; the most recent messages may not have been written",

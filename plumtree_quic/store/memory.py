@@ -2,7 +2,8 @@
 
 It retains more than the retransmission cache, so that members can fetch what they missed while
 offline and slow subscribers can catch up. contract.py documents the methods and their terms:
-bundles, offsets (`at`), streams, tickets and readers (durable subscriptions).
+bundles (message batches), streams (the messages of one publisher process), tickets (serial numbers
+of writes), readers (durable subscriptions) and offsets (`at`, `next_at` and `head`).
 """
 
 from bisect import bisect_right
@@ -37,7 +38,7 @@ class MemoryStore:
     """An in-memory message store. Its contents are lost when the process exits.
 
     Args:
-        retention_s: see `SqliteStore`.
+        retention_s: seconds from a message's publication until it expires; see `SqliteStore`.
         messages_max, bytes_max: limits above which the oldest bundles are evicted early.
     """
 
@@ -50,15 +51,15 @@ class MemoryStore:
         self, *, retention_s: float = 300.0, messages_max: int = 100_000, bytes_max: int = 256 << 20
     ) -> None:
         self.retention_s = check_retention(retention_s)
-        self.head = 1
+        self.head = 1  # the offset of the next message
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._fifo: deque[StoredBundle] = deque()
-        # Sorted offsets, for bisection. The first `_evicted_prefix` belong to evicted bundles, and
-        # the rest to the bundles in `_fifo`.
+        # Sorted bundle offsets, for bisection. The first `_evicted_prefix` entries belong to
+        # evicted bundles, and the rest to the bundles in `_fifo`.
         self._offsets: list[int] = []
         self._evicted_prefix = 0
-        # Offsets of bundles from expired streams that are still in `_fifo`.
+        # Offsets of bundles that are still in `_fifo` although their stream was deleted.
         self._tombstones: dict[int, None] = {}
         self._indexes: defaultdict[StreamKey, BundleIndex[StoredBundle]] = defaultdict(BundleIndex)
         self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
@@ -112,9 +113,9 @@ class MemoryStore:
         key = (bundle.origin, bundle.epoch)
         offset, self.head = self.head, self.head + bundle.count
         self._seen[key].add(bundle.first, bundle.last)
-        floor = self._floors.get(key)
-        if floor is not None:
-            floor.remove(bundle.first, bundle.last)
+        pre_join_ranges = self._floors.get(key)
+        if pre_join_ranges is not None:
+            pre_join_ranges.remove(bundle.first, bundle.last)
         stored = StoredBundle(offset, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
@@ -150,8 +151,8 @@ class MemoryStore:
         index = self._indexes.pop(key, None)
         if index is not None:
             for stored in index.between(1, index.held.highest):
-                # Remove it from `_fifo` lazily. Removing it now would take a scan, and a member
-                # that keeps restarting makes streams expire very often.
+                # Remove the bundle from `_fifo` lazily. Removing it now would take a scan, and
+                # streams expire very often if a member keeps restarting.
                 self._tombstones[stored.at] = None
                 self._release(stored)
         self._seen.pop(key, None)
@@ -165,10 +166,11 @@ class MemoryStore:
             acked.add(max(first, start), last)
         if len(acked) > ACKED_RUNS_MAX:
             oldest_offset = self._fifo[0].at if self._fifo else self.head
-            # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
-            end = min(oldest_offset - 1, acked.highest)
-            if end >= start:
-                acked.add(start, end)
+            # Merge ranges by acknowledging evicted offsets. Stop at the highest acknowledgment, so
+            # that the reader is still told about evicted messages beyond it.
+            merge_through = min(oldest_offset - 1, acked.highest)
+            if merge_through >= start:
+                acked.add(start, merge_through)
         return self._next_ticket()
 
     def forget_reader(self, name: str) -> int:
@@ -189,8 +191,8 @@ class MemoryStore:
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
-        skipped = self._evicted_prefix
-        position = max(bisect_right(self._offsets, at, skipped) - 1 - skipped, 0)
+        evicted_count = self._evicted_prefix
+        position = max(bisect_right(self._offsets, at, evicted_count) - 1 - evicted_count, 0)
         if position < len(self._fifo) and self._fifo[position].next_at <= at:
             position += 1
         # Indexing a deque is slow in the middle, but most readers are near one end.
@@ -223,7 +225,7 @@ class MemoryStore:
         return self._last_ticket
 
     def _enforce_limits(self, now_ms: int) -> None:
-        oldest_ms = now_ms - int(self.retention_s * 1000)
+        min_signed_at_ms = now_ms - int(self.retention_s * 1000)
         evicted: list[tuple[StreamKey, Range]] = []
         while self._fifo:
             stored = self._fifo[0]
@@ -236,7 +238,7 @@ class MemoryStore:
             if (
                 self._messages <= self.messages_max
                 and self._bytes <= self.bytes_max
-                and bundle.signed_at >= oldest_ms
+                and bundle.signed_at >= min_signed_at_ms
             ):
                 break
             key = (bundle.origin, bundle.epoch)

@@ -1,10 +1,10 @@
 """Gives each local user a separate namespace and quota for durable subscription names.
 
-A store identifies a subscription by its key. For the user who runs the node (the owner), the key is
-the name itself. For a guest, meaning another user admitted by the `socket_group` setting, the key
-is the uid, a NUL and the name. Names cannot contain a NUL, so keys never collide.
+A store identifies a subscription by a string key. For the owner (the user who runs the node), the
+key is the subscription's name. For a guest (another user, admitted by the `socket_group` setting),
+the key is "<uid><NUL><name>". Names cannot contain a NUL, so keys never collide.
 
-A store with `isolates_users = True` accepts such keys and enforces the limits of `check_new_key`.
+A store with `isolates_users = True` accepts guest keys and enforces the limits of `check_new_key`.
 """
 
 from collections import Counter
@@ -38,18 +38,18 @@ def subscription_key(store: MessageStore, name: str, uid: int | None) -> str:
 
 
 def split_key(key: str) -> tuple[int | None, str]:
-    """Split a key into (uid, name)."""
+    """Split a key into (uid, name). The uid is None for the owner."""
     uid, separator, name = key.partition(_SEPARATOR)
     return (int(uid), name) if separator and uid.isdecimal() else (None, key)
 
 
 def check_new_key(key: str, existing: Iterable[str]) -> None:
-    """Raise StoreError if the name in `key` is invalid, or would exceed a limit."""
+    """Raise StoreError if the name in `key` is invalid, or adding `key` would exceed a limit."""
     uid, name = split_key(key)
-    counts = Counter(split_key(other)[0] for other in existing)
-    check_reader(name, counts[uid])
-    guests = counts.keys() - {None}
-    if uid is not None and uid not in guests and len(guests) >= MAX_GUEST_USERS:
+    count_by_uid = Counter(split_key(existing_key)[0] for existing_key in existing)
+    check_reader(name, count_by_uid[uid])
+    guest_uids = count_by_uid.keys() - {None}
+    if uid is not None and uid not in guest_uids and len(guest_uids) >= MAX_GUEST_USERS:
         raise StoreError(
             f"uid {uid} cannot create a durable subscription: the limit is {MAX_GUEST_USERS} users "
             "besides the node's owner; delete one user's subscriptions with Node.forget_reader"

@@ -4,8 +4,9 @@ The writer thread uses group commit: it writes everything queued in one transact
 leads to larger transactions rather than a longer queue. The reader thread has its own connection.
 The event loop thread only enqueues work.
 
-contract.py documents the methods and their terms: bundles, streams, tickets and readers (durable
-subscriptions, unrelated to the reader thread).
+contract.py documents the methods and their terms: bundles (message batches), streams (the messages
+of one publisher process), offsets (`at` and `head`), tickets (serial numbers of writes) and readers
+(durable subscriptions, unrelated to the reader thread).
 """
 
 import logging
@@ -92,7 +93,7 @@ _Post = Callable[[Callable[[], None]], object]
 
 @attrs.define
 class _Batch:
-    """Queued operations, oldest first."""
+    """Queued operations, oldest first. `ticket` belongs to the newest."""
 
     operations: list[Operation] = attrs.field(factory=list)
     ticket: int = 0
@@ -102,8 +103,6 @@ class _Batch:
 
 @attrs.frozen
 class _ReadRequest:
-    """A queued read and its callback."""
-
     statement: str
     arguments: dict[str, object]
     max_bytes: int
@@ -134,13 +133,13 @@ class SqliteStore:
         path: the database file. Missing directories are created. SQLite adds ``-wal`` and ``-shm``
             files next to it, and a ``.lock`` file keeps other nodes out.
         retention_s: seconds from a message's publication until it expires. A message may be deleted
-            sooner if its publisher has stopped, and about 1,000 more instances with the same
-            certificate identity have started and stopped since.
+            sooner if its publisher has stopped, and about 1,000 other processes with the same
+            certificate identity have since started and stopped.
         messages_max, bytes_max: limits above which the oldest bundles are evicted early.
         synchronous: with "full", each commit waits for the disk and survives a power failure. With
             "normal", commits survive kill -9, but a power failure may lose the latest ones. The
             file stays consistent in both modes.
-        connect: opens the write connection.
+        connect: the function that opens the write connection, like `sqlite3.connect`.
     """
 
     durable = True
@@ -158,8 +157,8 @@ class SqliteStore:
     ) -> None:
         check_choice("synchronous", synchronous, ("full", "normal"))
         self.retention_s = check_retention(retention_s)
-        self.failing = ""
-        self.head = 1
+        self.failing = ""  # an error message while writes are failing
+        self.head = 1  # the offset of the next message
         self.waiting_bytes = 0
         self._path = Path(check_path("path", path))
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
@@ -172,18 +171,18 @@ class SqliteStore:
         self._inode = (0, 0)
         # A permanent error, which stays in `failing` even after a successful write.
         self._fatal_error = ""
-        # Reader positions as callers see them. The writer's copy lags by one commit.
+        # Each reader's (start offset, acknowledged offsets). The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
-        # Readers stored by an older release, which belong to no user yet.
+        # Readers created before 0.3.0, which did not record users. See `_claim_reader`.
         self._unowned: set[str] = set()
         self._callbacks: tuple[_Post, Callable[[Committed], None]] | None = None
-        # Guards the next four fields and `waiting_bytes`, which all three threads modify.
+        # Guards the next four fields and `waiting_bytes`. All three threads modify this state.
         self._condition = threading.Condition()
         self._batch = _Batch()
         self._last_ticket = 0
         self._queued_operations = 0
         self._close_deadline: float | None = None
-        # Each of these is written by one thread and read by `stats`.
+        # Each of these statistics is written by only one thread, so `stats` needs no lock.
         self._sizes = Sizes()
         self._evicted = self._unacked_evicted = self._corrupt = 0
         self._commits = self._commit_errors = self._read_errors = 0
@@ -215,24 +214,24 @@ class SqliteStore:
             problem = "the file was open when this process was forked, so SQLite could corrupt it"
             hint = "use another file, or start this process with `spawn` instead of `fork`"
             raise store_error(self._path, problem, hint)
-        lock = acquire_lock(self._path, self.bytes_max)
-        opened: list[sqlite3.Connection] = []
+        lock_fd = acquire_lock(self._path, self.bytes_max)
+        connections: list[sqlite3.Connection] = []
         try:
             db = connect_writer(self._path, self._synchronous, self._connect)
-            opened.append(db)
+            connections.append(db)
             verify_and_migrate(db, self._path)
             writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
             self._unowned, self._inode = writer.unowned_readers(), _inode(self._path)
-            opened.append(connect_reader(self._path))
+            connections.append(connect_reader(self._path))
         except BaseException as error:
-            for connection in reversed(opened):
+            for connection in reversed(connections):
                 connection.close()
-            os.close(lock)
+            os.close(lock_fd)
             if isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
                 raise open_error(self._path, error) from None
             raise
-        self._lock_fd = lock
+        self._lock_fd = lock_fd
         self._reset()
         self.head = writer.head
         self._readers = {
@@ -241,7 +240,9 @@ class SqliteStore:
         }
         self._update_stats(result)
         self._writer_thread = self._make_thread("store-writer", self._write_loop, writer, db)
-        self._reader_thread = self._make_thread("store-reader", self._read_loop, opened[1], decode)
+        self._reader_thread = self._make_thread(
+            "store-reader", self._read_loop, connections[1], decode
+        )
         try:
             self._reader_thread.start()
             self._writer_thread.start()
@@ -249,12 +250,12 @@ class SqliteStore:
             # The process cannot start another thread. Nothing is queued yet.
             self._reads.put(None)
             if self._reader_thread.ident is None:
-                opened[1].close()
+                connections[1].close()
             else:
                 self._reader_thread.join()
             db.close()
             self._lock_fd = None
-            os.close(lock)
+            os.close(lock_fd)
             problem = f"cannot start its two threads: {error}"
             raise store_error(self._path, problem, "raise the thread limit")
         return recovered
@@ -275,7 +276,7 @@ class SqliteStore:
         """Flush pending writes, retrying for up to CLOSE_TIMEOUT_S, and release the file."""
         if self._lock_fd is None:
             return
-        lock, self._lock_fd = self._lock_fd, None
+        lock_fd, self._lock_fd = self._lock_fd, None
         with self._condition:
             self._close_deadline = time.monotonic() + CLOSE_TIMEOUT_S
             self._condition.notify_all()
@@ -290,7 +291,7 @@ class SqliteStore:
                 extra={"event": "store.stuck"},
             )
             return
-        os.close(lock)
+        os.close(lock_fd)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -375,7 +376,7 @@ class SqliteStore:
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
     def _claim_reader(self, key: str) -> None:
-        """Assign an unowned reader to the first user who asks for its name."""
+        """If the name in `key` belongs to no user yet, give that reader to the user in `key`."""
         _, name = split_key(key)
         if name in self._unowned:
             check_new_key(key, self._readers.keys() - self._unowned)
@@ -449,7 +450,7 @@ class SqliteStore:
         while (batch := self._next_batch()) is not None:
             if not self._commit(writer, batch):
                 break
-        # SQLite can truncate the write-ahead log only when there are no readers.
+        # SQLite can truncate the write-ahead log only when no other connection is reading it.
         self._reader_thread.join(JOIN_TIMEOUT_S)
         try:
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -459,7 +460,7 @@ class SqliteStore:
         db.close()
 
     def _next_batch(self) -> _Batch | None:
-        """Wait for queued operations and return them all, or None once the store is closing."""
+        """Wait for queued operations and take them all. Return None once closed and drained."""
         with self._condition:
             self._condition.wait_for(
                 lambda: self._batch.operations or self._close_deadline is not None
@@ -508,11 +509,11 @@ class SqliteStore:
         committed: Committed,
         auto_acked: tuple[tuple[str, int], ...],
     ) -> None:
-        """Apply automatic acknowledgments and report a commit, on the event loop thread."""
-        for name, last in auto_acked:
-            if name in self._readers and last >= self._readers[name][0]:
+        """On the event loop thread, apply the writer's automatic acknowledgments, then notify."""
+        for name, last_offset in auto_acked:
+            if name in self._readers and last_offset >= self._readers[name][0]:
                 start, acked = self._readers[name]
-                acked.add(start, last)
+                acked.add(start, last_offset)
         on_commit(committed)
 
     def _update_stats(self, result: BatchResult) -> None:
@@ -530,9 +531,9 @@ class SqliteStore:
 
     def _on_commit_error(self, error: Exception) -> None:
         self._commit_errors += 1
-        waiting, reason = self._queued_operations, redacted_message(error)
+        queued, reason = self._queued_operations, redacted_message(error)
         self.failing = (
-            f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and "
+            f"store {self._path} cannot be written: {reason}; {queued} changes are queued and "
             "retried every second; check whether the disk is full or failing"
         )
         if self._failing_throttle.allow():
@@ -542,7 +543,7 @@ class SqliteStore:
                 "%s",
                 self.failing,
                 exc_info=error if is_bug else None,
-                extra={"event": "store.failing", "reason": reason, "waiting": waiting},
+                extra={"event": "store.failing", "reason": reason, "waiting": queued},
             )
 
     def _wait_to_retry(self, is_closing: bool) -> bool:
@@ -564,13 +565,13 @@ class SqliteStore:
 
     def _log_unwritten(self, batch: _Batch) -> None:
         with self._condition:
-            puts = batch.puts + self._batch.puts
+            bundle_count = batch.puts + self._batch.puts
         logger.error(
             "store %s: closed with %d bundles that were not written: %s",
             self._path,
-            puts,
+            bundle_count,
             self.failing,
-            extra={"event": "store.unwritten", "bundles": puts},
+            extra={"event": "store.unwritten", "bundles": bundle_count},
         )
 
     # --- reader thread --------------------------------------------------------------------------
@@ -583,7 +584,7 @@ class SqliteStore:
                 self._read_errors += 1
                 page, reason = Page((), more=True), redacted_message(error)
                 if is_corruption(error):
-                    # The next start would reject the file, so new writes would be lost too.
+                    # The node would reject this file on restart, so new writes would be lost too.
                     self.failing = self._fatal_error = str(damaged_error(self._path, reason))
                 if self._unreadable_throttle.allow():
                     logger.error(

@@ -36,12 +36,11 @@ MIN_PAGE_BYTES = 512
 BUSY_TIMEOUT_S = 1.0
 # Size to which the write-ahead log is truncated when it resets.
 MAX_WAL_BYTES = 16 << 20
-# Each file is limited to MAX_FILE_BYTES or FILE_BYTES_FACTOR times the store's `bytes_max` option,
-# whichever is larger. MAX_FILE_BYTES is generous because files do not shrink if `bytes_max` is
-# lowered.
+# Each file's size limit is the larger of MAX_FILE_BYTES and FILE_BYTES_FACTOR * `bytes_max` (the
+# store's option). MAX_FILE_BYTES is generous because files do not shrink if `bytes_max` is lowered.
 MAX_FILE_BYTES = 64 << 30
 FILE_BYTES_FACTOR = 4
-# SQLite opens the files with these suffixes if they exist.
+# SQLite opens the database path with each of these suffixes, if such a file exists.
 _SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
@@ -49,7 +48,7 @@ _SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
 def _create_schema(db: sqlite3.Connection) -> None:
-    """Create schema version 1 in an empty database."""
+    """Create schema version 1 in an empty database. contract.py defines the terms used here."""
     for statement in (
         "CREATE TABLE bundles (at INTEGER PRIMARY KEY, origin BLOB NOT NULL, epoch INTEGER NOT NULL"
         ", first INTEGER NOT NULL, last INTEGER NOT NULL, hop INTEGER NOT NULL"
@@ -63,8 +62,8 @@ def _create_schema(db: sqlite3.Connection) -> None:
         "CREATE TABLE chains (key_id BLOB PRIMARY KEY, chain BLOB NOT NULL, crc INTEGER NOT NULL)",
         "CREATE TABLE readers (name BLOB PRIMARY KEY, start INTEGER NOT NULL, acked BLOB NOT NULL"
         ", crc INTEGER NOT NULL)",
-        # `head` is the next message offset, and `applied` is the ticket (serial number) of this
-        # run's last committed write. `joined` is whether the node has joined a cluster.
+        # `head` is the next message offset. `applied` is the serial number of the last write
+        # committed since the store was opened. `joined` is whether the node has joined a cluster.
         "CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), head INTEGER NOT NULL"
         ", applied INTEGER NOT NULL, joined INTEGER NOT NULL, crc INTEGER NOT NULL)",
     ):
@@ -73,17 +72,17 @@ def _create_schema(db: sqlite3.Connection) -> None:
 
 
 MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create_schema]
-"""Entry n migrates version n to n + 1 in a transaction. The length is the current version."""
+"""Entry n migrates schema version n to n + 1. The list's length is the current version."""
 
 
 def _mark_unowned_readers(db: sqlite3.Connection) -> None:
-    """Record which readers (durable subscriptions) predate 0.3.0, and so belong to no user.
+    """Record which readers (durable subscriptions) predate 0.3.0, which added per-user readers.
 
     This does not bump the schema version, so older releases can still open the file.
     """
     db.execute("CREATE TABLE IF NOT EXISTS unowned_readers AS SELECT name FROM readers")
-    # An older release may have deleted readers since. Remove their marks, so that a new reader with
-    # the same name does not count as unowned.
+    # An older release may have opened the file since, and deleted readers without updating this
+    # table. Remove those names, so that a new reader that reuses one does not count as unowned.
     db.execute("DELETE FROM unowned_readers WHERE name NOT IN (SELECT name FROM readers)")
 
 
@@ -138,22 +137,24 @@ def acquire_lock(path: Path, max_bytes: int) -> int:
     """
     directory = path.parent
     try:
-        missing = [folder for folder in (directory, *directory.parents) if not folder.exists()]
-        if missing:
+        missing_directories = [
+            folder for folder in (directory, *directory.parents) if not folder.exists()
+        ]
+        if missing_directories:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             # Set the mode again, because the umask may have changed it.
             directory.chmod(0o700)
-            for ancestor in missing:
+            for ancestor in missing_directories:
                 _sync_directory(ancestor.parent)
-        lock = _open_private(path.with_name(path.name + ".lock"))
+        lock_fd = _open_private(path.with_name(path.name + ".lock"))
     except OSError as error:
         problem = f"the directory {directory} cannot be used: {error.strerror or error}"
         hint = "make it writable by this user, or choose another directory"
         raise store_error(path, problem, hint)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # Open the file only after locking: closing any descriptor for it releases all of SQLite's
-        # locks on it in this process.
+        fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # Open the database only after locking, because closing any descriptor for a file releases
+        # all of this process's POSIX locks on it, including SQLite's.
         _check_files(path, max_bytes)
         os.close(_open_private(path))
         # Set mode 0600 on leftover sidecar files. New ones inherit the database's mode.
@@ -162,17 +163,17 @@ def acquire_lock(path: Path, max_bytes: int) -> int:
                 os.close(_open_private(sidecar))
         _sync_directory(directory)
     except BlockingIOError:
-        os.close(lock)
+        os.close(lock_fd)
         hint = "stop that process, or give each node its own path"
         raise store_error(path, "the file is in use by another process", hint)
     except OSError as error:
-        os.close(lock)
+        os.close(lock_fd)
         hint = "make it a regular file that this user can read and write, or " + MOVE_AWAY_HINT
         raise store_error(path, f"the file cannot be used: {error.strerror or error}", hint)
     except StoreError:
-        os.close(lock)
+        os.close(lock_fd)
         raise
-    return lock
+    return lock_fd
 
 
 def _check_files(path: Path, max_bytes: int) -> None:
@@ -189,7 +190,7 @@ def _check_files(path: Path, max_bytes: int) -> None:
             problem = f"{file.name} is larger than the limit of {limit >> 30} GiB"
             raise store_error(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY_HINT)
         if file == path and 0 < info.st_size < MIN_PAGE_BYTES:
-            # SQLite would treat it as empty and overwrite it.
+            # SQLite would treat such a short file as empty and overwrite it.
             raise StoreDamaged(f"store {path}: the file is not a database; {MOVE_AWAY_HINT}")
 
 
@@ -230,7 +231,8 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
             problem = f"write-ahead logging is not available here (SQLite chose {mode!r})"
             raise store_error(path, problem, "put the file on a local file system")
         db.execute(f"PRAGMA synchronous = {synchronous}")
-        db.execute("PRAGMA fullfsync = ON")  # SQLite's equivalent of `system.sync`
+        # On macOS, flush the disk's cache too, as `system.sync` does.
+        db.execute("PRAGMA fullfsync = ON")
         db.execute(f"PRAGMA journal_size_limit = {MAX_WAL_BYTES}")
         db.execute("PRAGMA cell_size_check = ON")
         db.execute("PRAGMA trusted_schema = OFF")
@@ -271,9 +273,9 @@ def verify_file(path: Path, max_bytes: int = 0) -> None:
     Raises:
         StoreError: a node would refuse to start with this store.
     """
-    # After a crash, some data is in the write-ahead log. If there is no log, avoid creating one.
-    has_log = path.with_name(path.name + "-wal").exists()
-    mode = "mode=ro" if has_log else "immutable=1"
+    # After a crash, the write-ahead log holds data and must be read. Otherwise, do not create one.
+    has_wal = path.with_name(path.name + "-wal").exists()
+    mode = "mode=ro" if has_wal else "immutable=1"
     try:
         _check_files(path, max_bytes)
         uri = f"{path.absolute().as_uri()}?{mode}"
@@ -286,7 +288,7 @@ def verify_file(path: Path, max_bytes: int = 0) -> None:
 def _check_integrity(db: sqlite3.Connection, path: Path) -> int:
     """Check the file's integrity, and return its schema version."""
     version = _check_version(db, path)
-    # Unlike quick_check, this verifies the index, which reads rely on.
+    # Unlike quick_check, integrity_check verifies the index, which reads rely on.
     result = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if result != "ok":
         raise damaged_error(path, result)
@@ -345,7 +347,8 @@ def checksum(*fields: int | bytes) -> int:
 class BundleRow:
     """A row of `bundles` (message batches), in column order and without `crc`.
 
-    The `offset` field is stored in the column `at`.
+    `offset` is stored in the column `at`. `StoredBundle` in contract.py explains `hop` and
+    `history`.
     """
 
     offset: int
@@ -372,7 +375,7 @@ class BundleRow:
         Raises:
             TypeError, ValueError, struct.error: a column has the wrong type.
         """
-        head = _BUNDLE_HEADER.pack(
+        header = _BUNDLE_HEADER.pack(
             self.offset,
             self.epoch,
             self.first,
@@ -383,7 +386,7 @@ class BundleRow:
             len(self.origin),
             len(self.key_id),
         )
-        crc = zlib.crc32(self.key_id, zlib.crc32(self.origin, zlib.crc32(head)))
+        crc = zlib.crc32(self.key_id, zlib.crc32(self.origin, zlib.crc32(header)))
         return zlib.crc32(self.raw, crc)
 
     @classmethod
@@ -425,11 +428,11 @@ _INSERTS = {
 def insert_rows(db: sqlite3.Connection, rows: Sequence[BundleRow]) -> None:
     """Insert rows into the `bundles` table."""
     inserted = 0
-    for size, statement in _INSERTS.items():
-        while len(rows) - inserted >= size:
-            part = rows[inserted : inserted + size]
-            db.execute(statement, [value for row in part for value in row.values()])
-            inserted += size
+    for row_count, statement in _INSERTS.items():
+        while len(rows) - inserted >= row_count:
+            batch = rows[inserted : inserted + row_count]
+            db.execute(statement, [value for row in batch for value in row.values()])
+            inserted += row_count
 
 
 def pack_ranges(ranges: Sequence[Range]) -> bytes:

@@ -1,8 +1,8 @@
 """Cold start scenario: many nodes start at once and know only a few seeds, as after an outage.
 
 The seeds must not be overloaded, and a node's link count must not grow with the cluster size. A
-join link is a temporary connection from a new node (a joiner) to a seed. Overlay links are the
-lasting ones that carry broadcasts.
+join link is a temporary connection from a new node (a joiner) to a seed. An overlay link is a
+long-lived connection that carries broadcasts.
 """
 
 import attrs
@@ -16,7 +16,7 @@ from plumtree_quic.sim.network import LinkEnd
 POLL_INTERVAL_S = 0.01
 """The interval at which each node's member count is sampled."""
 SETTLE_S = 10.0
-"""The time after convergence for surplus links to close and any false suspicions to appear."""
+"""How long to keep running after convergence, so that surplus links close and suspicions appear."""
 
 
 @attrs.frozen(kw_only=True)
@@ -24,15 +24,15 @@ class BootstrapResult:
     """The result of `bootstrap`.
 
     Attributes:
-        seconds: Virtual time until membership converged, or None on timeout.
-        sizes: The number of distinct cluster sizes that nodes saw (Rapid paper, section 7.1).
+        convergence_s: Virtual time until membership converged, or None on timeout.
+        distinct_sizes: How many different cluster sizes nodes saw (Rapid paper, section 7.1).
         seed_bytes_per_joiner: Bytes sent by the busiest seed, divided by the number of joiners.
         max_seed_bytes: The most bytes that a seed sent to one joiner over a join link.
         bytes_per_node: Average bytes sent per node.
         max_overlay_links: The peak number of overlay links on any node.
         max_join_links: The peak number of joiners served by any node.
-        shed: The number of links that a node closed because it was at capacity.
-        suspected: The number of suspicions and failure declarations, all of them false.
+        links_shed: The number of links that a node closed because it was at capacity.
+        false_positives: The number of suspicions and failure declarations. No node really fails.
     """
 
     seconds: float | None
@@ -51,7 +51,7 @@ def bootstrap(
 ) -> BootstrapResult:
     """Start `nodes` nodes at once in an empty cluster, and run until membership converges.
 
-    Bytes are counted until convergence, and everything else until the links have stabilized.
+    Traffic is counted until convergence. Link and suspicion counts include SETTLE_S more seconds.
     """
     bytes_sent: dict[str, int] = {}
     join_link_bytes: dict[tuple[NodeId, NodeId], int] = {}
@@ -72,20 +72,20 @@ def bootstrap(
     hosts = cluster.start_many(nodes, seeds=seeds)
     seed_hosts = {host.id: host for host in hosts[:seeds]}
     cluster.network.on_frame = on_frame
-    sizes: set[int] = set()
+    cluster_sizes: set[int] = set()
     converged = False
     while not converged and cluster.time.now < started_at + timeout_s:
         cluster.run(POLL_INTERVAL_S)
-        sizes.update(host.core.table.alive_count() for host in hosts)
+        cluster_sizes.update(host.core.table.alive_count() for host in hosts)
         converged = cluster.views_agree()
-    seconds = cluster.time.now - started_at if converged else None
+    convergence_s = cluster.time.now - started_at if converged else None
     cluster.network.on_frame = original_hook
     cluster.run(SETTLE_S)
     busiest_seed_bytes = max(bytes_sent.get(host.name, 0) for host in hosts[:seeds])
     events = [event for _, _, event in cluster.journal.member_events]
     return BootstrapResult(
-        seconds=seconds,
-        sizes=len(sizes),
+        seconds=convergence_s,
+        sizes=len(cluster_sizes),
         seed_bytes_per_joiner=busiest_seed_bytes / max(1, nodes - seeds),
         max_seed_bytes=max(join_link_bytes.values(), default=0),
         bytes_per_node=sum(bytes_sent.values()) / nodes,

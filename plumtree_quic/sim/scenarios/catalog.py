@@ -1,8 +1,8 @@
 """The scenarios of `plumtree-quic sim`, and the bounds that their metrics must meet.
 
-The simulator's journal (its event history) also checks the safety invariants while a
-scenario runs. An origin is a node that publishes, and a bundle is a batch of its messages. "rmr" is
-the relative message redundancy of the Plumtree paper.
+While a scenario runs, the simulator's journal (its event log) also checks the safety invariants. An
+origin is a node that publishes, and a bundle is a batch of its messages. "rmr" is the relative
+message redundancy of the Plumtree paper.
 """
 
 import gc
@@ -31,11 +31,11 @@ PAYLOAD = bytes(64)
 GC_THRESHOLD = 200_000
 # For clusters of at least this size, huge pages cut the run time by about 5%.
 MIN_HUGE_PAGES_NODES = 500
-# An estimate of how long operators will wait for a new cluster.
+# How long we assume that an operator will wait for a new cluster to form. Not measured.
 BOOTSTRAP_TIMEOUT_S = 30.0
 
-# A metric's key in the JSON output is its label, except for these, which keep the keys of earlier
-# releases. A "border" is a zone boundary.
+# A metric's key in the JSON output is its label. The labels below are exceptions: they map to the
+# keys that earlier releases used. A "border" is a zone boundary.
 _JSON_KEY_BY_LABEL = {
     "max hops with flooding": "largest hop of flooding",
     "last delivery with flooding": "last delivery of flooding",
@@ -64,7 +64,7 @@ _JSON_KEY_BY_LABEL = {
 
 @attrs.frozen
 class Metric:
-    """A measured value. `bound` is an optional upper limit, or a lower limit if `at_least`."""
+    """A measured value. `bound`, if set, is its maximum, or its minimum if `at_least` is true."""
 
     label: str
     value: float
@@ -92,7 +92,7 @@ class ScenarioResult:
 
     Attributes:
         curves: The (x, y) points to plot, by title.
-        violation: The violated invariant, or "".
+        violation: A description of the violated invariant, or "" if all held.
     """
 
     metrics: list[Metric] = attrs.field(factory=list)
@@ -112,9 +112,9 @@ class ScenarioRun:
     Attributes:
         fraction: The fraction of nodes affected by a fault.
         rings: The number of hash rings that determine neighbors, or None for the preset's default.
-        seconds: The virtual duration of open-ended scenarios, or None for their default.
+        seconds: The virtual duration of open-ended scenarios, or None for the default.
         on_cluster: Called with the cluster before it starts.
-        origin: The name of the publisher.
+        origin: The name of the publisher whose broadcast tree is plotted.
     """
 
     nodes: int
@@ -169,12 +169,12 @@ def stable(run: ScenarioRun) -> ScenarioResult:
             run.on_progress("warm-up done")
         bundle = host.publish(PAYLOAD)
         cluster.run(1.0)
-        trace = cluster.journal.stats_of(bundle)
-        receivers = max(1, len(trace.latencies))
-        redundancy.append((number + 1, trace.copies / receivers - 1))
+        bundle_stats = cluster.journal.stats_of(bundle)
+        receivers = max(1, len(bundle_stats.latencies))
+        redundancy.append((number + 1, bundle_stats.copies / receivers - 1))
         if number >= WARM_UP_MESSAGES:
-            max_latencies.append(max(trace.latencies, default=0.0))
-    # Wait for the last announcements, and longer if deliveries are missing.
+            max_latencies.append(max(bundle_stats.latencies, default=0.0))
+    # Wait for the last IHAVE announcements, then up to 4 s more if deliveries are missing.
     cluster.run(1.0)
     cluster.run(4.0, cluster.all_delivered, poll_s=1.0)
     flood = Graph.from_cluster(cluster).flood(host.name)
@@ -232,9 +232,9 @@ def crash(run: ScenarioRun) -> ScenarioResult:
     # Leave at least two survivors: a publisher and a receiver.
     victims = rng.sample(names, min(int(run.fraction * len(names)), len(names) - 2))
     survivors = [name for name in names if name not in set(victims)]
-    senders = [cluster.hosts[name] for name in survivors[:10]]
+    publishers = [cluster.hosts[name] for name in survivors[:10]]
     for _ in range(5):
-        for host in senders:
+        for host in publishers:
             host.publish(PAYLOAD)
         cluster.run(1.0)
     run.on_progress(f"killing {len(victims)} of {len(names)} nodes")
@@ -244,30 +244,30 @@ def crash(run: ScenarioRun) -> ScenarioResult:
     first_index = cluster.journal.published_count()
     curve: list[tuple[float, float]] = []
     initial = 0.0  # the fraction delivered within the first second
-    limit_s = 30.0 if run.fraction <= 0.5 else 60.0
-    settled_s = float("inf")
-    while cluster.time.now < started_at + limit_s:
+    timeout_s = 30.0 if run.fraction <= 0.5 else 60.0
+    repair_s = float("inf")
+    while cluster.time.now < started_at + timeout_s:
         if cluster.time.now < started_at + 10.0:
-            for host in senders:
+            for host in publishers:
                 host.publish(PAYLOAD)
         cluster.run(1.0)
         elapsed = cluster.time.now - started_at
         missing = len(cluster.journal.missing(first_index))
         expected = (cluster.journal.published_count() - first_index) * (len(survivors) - 1)
-        fraction = 1 - missing / expected
-        curve.append((elapsed, fraction))
+        delivered_fraction = 1 - missing / expected
+        curve.append((elapsed, delivered_fraction))
         if not initial:
-            initial = fraction
-        run.on_progress(f"{elapsed:.0f} s: {100 * fraction:.3f} % of {expected}")
+            initial = delivered_fraction
+        run.on_progress(f"{elapsed:.0f} s: {100 * delivered_fraction:.3f} % of {expected}")
         if not missing and elapsed >= 10.0:
-            settled_s = elapsed
+            repair_s = elapsed
             break
     is_minority = run.fraction <= 0.5
     bounds = (None, 100.0) if is_minority else (97.0, 99.9)
     metrics = [
         Metric("delivered within the first second", 100 * initial, "%", bounds[0], at_least=True),
         Metric("delivered at the end", 100 * curve[-1][1], "%", bounds[1], at_least=True),
-        Metric("time until all survivors caught up", settled_s, "s", 30.0 if is_minority else None),
+        Metric("time until all survivors caught up", repair_s, "s", 30.0 if is_minority else None),
         Metric("survivors", len(survivors)),
     ]
     return ScenarioResult(metrics, {"fraction delivered, by seconds after the crash": curve})
@@ -307,13 +307,13 @@ def churn(run: ScenarioRun) -> ScenarioResult:
     cluster = run.create_converged_cluster()
     rng = Random(f"churn {run.seed}")
     names = list(cluster.hosts)
-    steady = names[: max(2, len(names) // 2)]
-    sender = cluster.hosts[steady[0]]
+    steady = names[: max(2, len(names) // 2)]  # these never crash
+    publisher = cluster.hosts[steady[0]]
     interval_s = 60.0 / max(1.0, len(names) / 10)
     end = cluster.time.now + 600.0
     next_crash_at = cluster.time.now
     while cluster.time.now < end:
-        sender.publish(PAYLOAD)
+        publisher.publish(PAYLOAD)
         cluster.run(1.0)
         while next_crash_at <= cluster.time.now:
             next_crash_at += interval_s
@@ -345,7 +345,7 @@ def losses(run: ScenarioRun) -> ScenarioResult:
 
 
 def paths(run: ScenarioRun) -> ScenarioResult:
-    """Some nodes cannot reach a node that the others can."""
+    """One node is unreachable from some of its peers, but not from the others."""
     metrics: list[Metric] = []
     for kind in detection.BAD_PATHS:
         result = detection.bad_paths(
@@ -377,11 +377,11 @@ def crashes(run: ScenarioRun) -> ScenarioResult:
 
 
 def borders(run: ScenarioRun) -> ScenarioResult:
-    """200 broadcasts across 4 zones, then one zone loses all its bridges."""
+    """200 broadcasts across 4 zones, then the nodes that relay them into one zone crash."""
     result = zones.measure_crossings(run.nodes, config=run.config(), seed=run.seed)
     recovery_s = result.recovery_s if result.recovery_s is not None else float("inf")
     metrics = [
-        # The bound is twice the minimum for four zones.
+        # The bound is twice the optimum of three copies, one for each remote zone.
         Metric("border crossings, median", median(result.crossed), bound=6.0),
         Metric("border crossings, max", max(result.crossed)),
         Metric("lost", result.lost + result.lost_after, bound=0),
@@ -488,10 +488,10 @@ def _link_metrics(cluster: Cluster) -> list[Metric]:
 
 
 def _latency_cdf(cluster: Cluster, first_index: int) -> list[tuple[float, float]]:
-    """Return the latency CDF from message `first_index` on, as (milliseconds, fraction) points."""
-    times = sorted(cluster.journal.latencies(first_index))
-    step = max(1, len(times) // 200)
-    return [(1e3 * delay, (i + 1) / len(times)) for i, delay in enumerate(times)][::step]
+    """Return the latency CDF of the messages from `first_index` on, as (ms, fraction) points."""
+    latencies = sorted(cluster.journal.latencies(first_index))
+    step = max(1, len(latencies) // 200)
+    return [(1e3 * delay, (i + 1) / len(latencies)) for i, delay in enumerate(latencies)][::step]
 
 
 def origin_of(run: ScenarioRun) -> Host | None:

@@ -1,14 +1,14 @@
 """Chaos test: nodes with durable stores are killed, partitioned, throttled and overloaded.
 
 Run it with `python -m plumtree_quic.sim --chaos --seed N`. Each node has a durable consumer that
-logs and acknowledges messages, and resumes from the store after a restart. The invariants, by the
-names that violations are reported under:
+logs and acknowledges messages, and resumes from the store after a restart. An origin is a node that
+publishes. A violation is reported under the name of the invariant that it breaks:
 
 - once: a consumer receives no message twice between restarts.
 - again: only unacknowledged messages are redelivered after a restart, and they are marked as such.
 - order: between restarts, each origin's messages arrive in ascending order.
-- same: every log ends up with all accepted messages from other nodes, and all messages in any other
-  log. A message may be missing only if its origin was killed before storing it.
+- same: every consumer eventually logs every message that another node stored when publishing it,
+  or that any consumer logged. A message may be missing only if its origin died before storing it.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ CHAOS_DURATION_S = 60.0
 PARTITION_S = (1.0, 30.0)
 DOWN_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
-# Long enough to reach every stage of quota enforcement: a peer is disconnected after 15 s.
+# Long enough to reach the last stage of quota enforcement, a disconnect after 15 s.
 QUOTA_ABUSE_S = (5.0, 40.0)
 SLOW_LINKS_S = (5.0, 20.0)
 SLOW_BYTES_PER_S = (20e3, 200e3)
@@ -58,9 +58,9 @@ BURST_BYTES, BURST_MESSAGES = 8_000, 60
 RECOVERY_S = 240.0
 CONSUMER_NAME = "log"
 CONSUMER_BUFFER = 50
-# How long a consumer waits for a message that may be lost. If a node with a full disk is killed
-# after sending only some of its messages, the rest are gone for good. RECOVERY_S must exceed two
-# such timeouts, because one can elapse for each start of the node.
+# How long a consumer waits for a missing message before it reports a gap. If a node with a full
+# disk is killed after sending only some of its messages, the rest are lost. RECOVERY_S must exceed
+# two such timeouts, because a consumer may wait once for each start of the publisher.
 GAP_TIMEOUT_S = 100.0
 QUIET_S = 2.0
 # A consumer's processing time per message, and its delay before acknowledging.
@@ -68,7 +68,7 @@ PROCESSING_S = (0.0, 0.01)
 ACK_DELAY_S = (0.0, 0.5)
 TICK_INTERVAL_S = 0.25
 
-_MessageId = tuple[MemberKey, int, int]  # origin, epoch (its start time), sequence number
+_MessageId = tuple[MemberKey, int, int]  # origin, epoch (origin's start time), sequence number
 
 
 @attrs.define(eq=False)
@@ -76,8 +76,8 @@ class _ConsumerLog:
     """What one node's consumer received, across restarts.
 
     Attributes:
-        gaps: The messages reported as lost.
-        acked: The messages whose acknowledgment is durable.
+        lost_ids: The messages reported as lost.
+        acked_ids: The messages whose acknowledgment is durable.
     """
 
     ids: dict[_MessageId, None] = attrs.field(factory=dict)
@@ -87,9 +87,9 @@ class _ConsumerLog:
 
 
 class _Consumer:
-    """The consumer for one run of a node. It logs each message and acknowledges it later.
+    """The consumer in one process of a node. It logs each message and acknowledges it later.
 
-    It also implements the callbacks of `CatchUp`, which replays stored bundles.
+    It also implements the callbacks of `CatchUp`, which replays stored bundles (message batches).
     """
 
     def __init__(self, host: Host, log: _ConsumerLog) -> None:
@@ -156,7 +156,7 @@ class _Consumer:
 
     async def _read(self) -> None:
         received: set[_MessageId] = set()
-        newest: dict[MemberKey, tuple[int, int]] = {}
+        newest: dict[MemberKey, tuple[int, int]] = {}  # each origin's last (epoch, seq)
         async for item in self._messages:
             origin = member_key(item.origin)
             if isinstance(item, Gap):
@@ -164,34 +164,34 @@ class _Consumer:
                 self._log.gaps |= {(origin, item.epoch, seq): None for seq in numbers}
                 continue
             await asyncio.sleep(self._rng.uniform(*PROCESSING_S))
-            key = (origin, item.epoch, item.seq)
-            if key in received:
+            message_id = (origin, item.epoch, item.seq)
+            if message_id in received:
                 raise Violation(f"once: {self._host.name} got {item.id} twice without a restart")
-            if key[1:] <= newest.get(origin, (0, 0)):
+            if message_id[1:] <= newest.get(origin, (0, 0)):
                 raise Violation(f"order: {self._host.name} got {item.id} after {newest[origin]}")
-            self._check_redelivery(item, key)
-            received.add(key)
-            newest[origin] = key[1:]
-            self._log.ids[key] = None
-            self._host.loop.create_task(self._acknowledge(item, key))
+            self._check_redelivery(item, message_id)
+            received.add(message_id)
+            newest[origin] = message_id[1:]
+            self._log.ids[message_id] = None
+            self._host.loop.create_task(self._acknowledge(item, message_id))
 
-    def _check_redelivery(self, message: Message, key: _MessageId) -> None:
+    def _check_redelivery(self, message: Message, message_id: _MessageId) -> None:
         name, log = self._host.name, self._log
-        if key in log.ids:
+        if message_id in log.ids:
             log.redelivered += 1
             if not message.redelivered:
                 raise Violation(f"again: {name} got {message.id} again, not marked as redelivered")
-            if key in log.acked:
+            if message_id in log.acked:
                 raise Violation(f"again: {name} got {message.id} after acknowledging it")
 
-    async def _acknowledge(self, message: Message, key: _MessageId) -> None:
+    async def _acknowledge(self, message: Message, message_id: _MessageId) -> None:
         await asyncio.sleep(self._rng.uniform(*ACK_DELAY_S))
         await message.ack()
-        self._log.acked.add(key)
+        self._log.acked.add(message_id)
 
 
 class ConsumerLogs:
-    """Attaches a consumer to every node of a cluster with disks. Create it before any node."""
+    """Attaches a consumer to each node. Create it before starting nodes, which must have disks."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -207,19 +207,19 @@ class ConsumerLogs:
         return sum(log.redelivered for log in self._logs.values())
 
     def missing(self) -> list[str]:
-        """Describe each message that is missing from a log that must contain it."""
+        """Describe each message that a consumer should have logged but has not."""
         required = dict.fromkeys(_message_ids(self._cluster.accepted), "accepted")
-        lost = {key for log in self._logs.values() for key in log.gaps if key not in required}
+        lost = {id_ for log in self._logs.values() for id_ in log.gaps if id_ not in required}
         for name, log in self._logs.items():
-            for key in log.ids:
-                if key not in lost:
-                    required.setdefault(key, f"read by {name}")
-        names = {host.core.key: name for name, host in self._cluster.hosts.items()}
+            for id_ in log.ids:
+                if id_ not in lost:
+                    required.setdefault(id_, f"read by {name}")
+        name_by_origin = {host.core.key: name for name, host in self._cluster.hosts.items()}
         return [
-            f"{name} is missing {names.get(key[0])}/{key[1]}/{key[2]}, {reason}"
+            f"{name} is missing {name_by_origin.get(id_[0])}/{id_[1]}/{id_[2]}, {reason}"
             for name, log in self._logs.items()
-            for key, reason in required.items()
-            if key not in log.ids and names.get(key[0]) != name
+            for id_, reason in required.items()
+            if id_ not in log.ids and name_by_origin.get(id_[0]) != name
         ]
 
 
@@ -240,13 +240,13 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
         faults.append(Fault(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 10)) < CHAOS_DURATION_S:
-        # Both kinds put one node over its quota at another; see `Fault`.
+        # Both kinds make one node exceed the quota that a peer grants it; see `Fault`.
         kind = rng.choice(("flood", "debt"))
         faults.append(Fault(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_ABUSE_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 20)) < CHAOS_DURATION_S:
-        slow = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
-        faults.append(Fault(time, "conditions", conditions=slow))
+        slow_conditions = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
+        faults.append(Fault(time, "conditions", conditions=slow_conditions))
         time += rng.uniform(*SLOW_LINKS_S)
         if time < CHAOS_DURATION_S:  # the network is restored at the end anyway
             faults.append(Fault(time, "conditions", conditions=CHAOS_CONDITIONS))
@@ -254,7 +254,7 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
 
 
 def run_chaos(seed: int) -> RunResult:
-    """Execute the chaos run for this seed."""
+    """Run the chaos simulation for this seed."""
     rng = Random(f"chaos {seed}")
     nodes = rng.randrange(5, 10)
     config = PlumtreeConfig.lan(
@@ -274,8 +274,8 @@ def run_chaos(seed: int) -> RunResult:
     violation = catch_violation(lambda: _run(cluster, logs, rng, nodes))
     description = (
         f"{len(cluster.identities)} nodes, {len(cluster.accepted)} bundles accepted, "
-        f"{len(cluster.journal.crashes)} kills, {logs.redelivered} redeliveries, cache of "
-        f"{config.message_cache_ttl:g} s and {config.message_cache_max_size}"
+        f"{len(cluster.journal.crashes)} crashes, {logs.redelivered} redeliveries, cache TTL "
+        f"{config.message_cache_ttl:g} s, cache size {config.message_cache_max_size}"
     )
     return RunResult(seed, description, cluster.report(), violation, chaos=True)
 
@@ -311,7 +311,7 @@ def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
 
 
 def _burst(host: Host, rng: Random) -> None:
-    """Publish until backpressure sets in, from a full link or a lagging member."""
+    """Publish a burst, stopping early if a full link or a lagging member causes backpressure."""
     for _ in range(BURST_MESSAGES):
         if not host.driver.publisher.is_writable:
             return
@@ -319,7 +319,7 @@ def _burst(host: Host, rng: Random) -> None:
 
 
 def _message_ids(bundles: Sequence[Bundle]) -> Iterator[_MessageId]:
-    """Yield message IDs. A chunked message has the ID of its first chunk, and must be complete."""
+    """Yield message IDs. A chunked message counts only if complete, under its first chunk's ID."""
     chunk_counts: Counter[_MessageId] = Counter()
     for bundle in bundles:
         if not bundle.is_chunk:

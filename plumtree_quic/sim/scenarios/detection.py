@@ -22,32 +22,32 @@ from plumtree_quic.sim.journal import Violation
 MAX_STALL_S = 5.0
 """The longest stall of a degraded node. Such a node stalls repeatedly."""
 MAX_STALL_GAP_S = 20.0
-"""The longest interval between stalls. A degraded node is stalled a fifth of the time."""
+"""The longest interval between stalls. On average, a degraded node stalls 20% of the time."""
 BAD_PATHS = ("silent", "deaf", "cut", "flapping", "lossy")
-"""Faults on the paths between one node and some of the others.
+"""The kinds of fault on the paths between one node and some of its peers.
 
-Packets are dropped outbound (silent), inbound (deaf), in both directions (cut), every other second
-(flapping) or 30% of the time (lossy).
+"silent" drops its outbound packets, "deaf" its inbound packets, and "cut" both. "flapping" drops
+both during every other second, and "lossy" drops each direction 30% of the time.
 """
 BAD_PATH_PEERS = 3
 """The number of peers affected by a bad path."""
 FLAP_INTERVAL_S = 1.0
 LOSSY_FRACTION = 0.3
-# How often a lossy path decides anew whether to drop packets. This is shorter than any timeout, so
-# that retransmissions can get through.
+# How often a lossy path switches at random between dropping and passing packets. This is shorter
+# than any timeout, so that retransmissions can get through.
 LOSSY_INTERVAL_S = 0.02
 # The deadline for all nodes to detect a crash.
 DETECTION_TIMEOUT_S = 120.0
-# The recovery time after a fault.
+# How long the cluster is given to recover after a fault.
 SETTLE_S = 5.0
 
 
 @attrs.frozen
 class DetectionStats:
-    """The result of a run in which no node crashed.
+    """The result of a simulation in which no node crashed.
 
     Attributes:
-        failed_healthy, failed_degraded: MemberFailed events about healthy and degraded members.
+        failed_healthy, failed_degraded: MemberFailed events, by the condition of the member.
         suspected_healthy, suspected_degraded: The same for MemberSuspected events.
         suspicions, probes_failed, pings, refutations: Counters, summed over all nodes.
         max_health_multiplier: The highest Lifeguard local health multiplier on any node.
@@ -66,12 +66,12 @@ class DetectionStats:
 
 @attrs.frozen
 class CrashTimes:
-    """The detection latency of each crash, in seconds.
+    """The detection latency of each crash, in seconds since the crash.
 
     Attributes:
-        suspected_s: Until the first survivor suspected the crashed node.
-        known_to_all_s: Until the last survivor declared it failed.
-        known_to_healthy_s: The same, ignoring degraded survivors.
+        suspected_s: When the first survivor suspected the crashed node.
+        known_to_all_s: When the last survivor declared it failed.
+        known_to_healthy_s: When the last healthy survivor declared it failed.
         failed_healthy: The number of times a healthy, live node was declared failed.
     """
 
@@ -117,7 +117,7 @@ def bad_paths(
 ) -> DetectionStats:
     """Break the paths between one node, which counts as degraded, and some of the others.
 
-    The remaining nodes can reach it throughout. `kind` is one of BAD_PATHS.
+    The other nodes can reach the degraded node throughout. `kind` is one of BAD_PATHS.
     """
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.start_converged(nodes)
@@ -150,13 +150,13 @@ def crashes(
     count: int = 100,
     config: PlumtreeConfig | None = None,
 ) -> CrashTimes:
-    """Crash healthy nodes one at a time, restarting each once all others have detected it."""
+    """Crash healthy nodes one at a time. Each restarts once all survivors declare it failed."""
     rng = Random(f"{seed} crashes")
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.start_converged(nodes)
     stalling = _degrade_nodes(cluster, hosts, degraded, MAX_STALL_GAP_S, Random(f"{seed} stalls"))
     healthy = [host.name for host in hosts if member_key(host.id) not in stalling]
-    suspected: list[float] = []
+    suspected_s: list[float] = []
     known_to_all: list[float] = []
     known_to_healthy: list[float] = []
     failed_healthy = 0
@@ -168,27 +168,27 @@ def crashes(
         first_event = len(cluster.journal.member_events)
         crashed_at = cluster.time.now
         cluster.crash(name)
-        survivors = {id(host.run): member_key(host.id) for host in cluster.hosts.values()}
+        key_by_process = {id(host.run): member_key(host.id) for host in cluster.hosts.values()}
         is_detected = partial(_is_detected, cluster, crashed_key, first_event, nodes - 1)
         if not cluster.run(DETECTION_TIMEOUT_S, is_detected, poll_s=0.5):
             timeout = f"{DETECTION_TIMEOUT_S:g} s"
             raise Violation(f"not all nodes detected the crash of {name} in {timeout}")
         first_suspicion_s = math.inf
-        times: dict[MemberKey, float] = {}
+        delays: dict[MemberKey, float] = {}
         for time, process, event in cluster.journal.member_events[first_event:]:
             if _is_event_about(event, MemberSuspected, crashed_key):
                 first_suspicion_s = min(first_suspicion_s, time - crashed_at)
             elif _is_event_about(event, MemberFailed, crashed_key):
-                times[survivors[id(process)]] = time - crashed_at
+                delays[key_by_process[id(process)]] = time - crashed_at
             elif isinstance(event, MemberFailed):
                 failed_healthy += member_key(event.node_id) not in stalling
-        suspected.append(first_suspicion_s)
-        known_to_all.append(max(times.values()))
-        known_to_healthy.append(max(time for key, time in times.items() if key not in stalling))
+        suspected_s.append(first_suspicion_s)
+        known_to_all.append(max(delays.values()))
+        known_to_healthy.append(max(time for key, time in delays.items() if key not in stalling))
         cluster.start(name, *[other for other in healthy if other != name][:3])
         cluster.run(60.0, cluster.views_agree, poll_s=0.5)
     return CrashTimes(
-        tuple(suspected), tuple(known_to_all), tuple(known_to_healthy), failed_healthy
+        tuple(suspected_s), tuple(known_to_all), tuple(known_to_healthy), failed_healthy
     )
 
 
@@ -207,7 +207,7 @@ def _is_event_about(
 def _degrade_nodes(
     cluster: Cluster, hosts: Sequence[Host], count: int, max_gap_s: float, rng: Random
 ) -> dict[MemberKey, None]:
-    """Make `count` of the nodes stall at random, and return their keys."""
+    """Make `count` of the nodes stall at random, and return their member keys."""
 
     def stall(host: Host) -> None:
         if not host.alive:
@@ -231,16 +231,16 @@ def _observe(
 
     def sample() -> None:
         nonlocal max_multiplier
-        worst = max(host.core.swim.health.score for host in cluster.hosts.values())
-        max_multiplier = max(max_multiplier, 1 + worst)
+        worst_score = max(host.core.swim.health.score for host in cluster.hosts.values())
+        max_multiplier = max(max_multiplier, 1 + worst_score)
         cluster.time.after(1.0, sample)
 
     sample()
-    before = _sum_counters(cluster)
+    initial_counts = _sum_counters(cluster)
     first_event = len(cluster.journal.member_events)
     cluster.run(seconds)
     counts = _sum_counters(cluster)
-    counts.subtract(before)
+    counts.subtract(initial_counts)
     about_healthy: Counter[type] = Counter()
     about_degraded: Counter[type] = Counter()
     for _, _, event in cluster.journal.member_events[first_event:]:
@@ -261,7 +261,6 @@ def _observe(
 
 
 def _sum_counters(cluster: Cluster) -> Counter[str]:
-    """Sum the SWIM counters of all nodes."""
     total: Counter[str] = Counter()
     for host in cluster.hosts.values():
         total.update(attrs.asdict(host.core.swim.counters))

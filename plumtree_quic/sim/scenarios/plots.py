@@ -1,4 +1,4 @@
-"""Plots of a run: the overlay, one origin's broadcast tree, and the scenario's curves.
+"""Plots of a simulation: the overlay, one publisher's broadcast tree and the measured curves.
 
 This is the only module that needs matplotlib (the `sim` extra).
 """
@@ -55,28 +55,28 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
     from matplotlib.collections import LineCollection
 
     graph = Graph.from_cluster(cluster)
-    position = _layout(list(graph.links), cluster)
+    positions = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
     edges = list(graph.edges())[:_MAX_LINKS_DRAWN]
-    lines = [(position[a], position[b]) for a, b in edges]
+    lines = [(positions[a], positions[b]) for a, b in edges]
     axes.add_collection(LineCollection(lines, colors=_LINK_COLOR, linewidths=0.4))
-    branches: list[tuple[str, str]] = []
+    tree_edges: list[tuple[str, str]] = []
     if origin is not None:
-        key = member_key(origin.id)
+        origin_key = member_key(origin.id)
         for name, host in cluster.hosts.items():
-            parent = host.core.broadcasts.trees.parent(key)
-            if parent is not None and parent.name in position:
-                branches.append((parent.name, name))
-        lines = [(position[a], position[b]) for a, b in branches]
+            parent = host.core.broadcasts.trees.parent(origin_key)
+            if parent is not None and parent.name in positions:
+                tree_edges.append((parent.name, name))
+        lines = [(positions[a], positions[b]) for a, b in tree_edges]
         axes.add_collection(LineCollection(lines, colors=_TREE_COLOR, linewidths=0.9))
-    size = max(1.0, min(30.0, 6_000 / max(1, len(position))))
-    xs, ys = [x for x, _ in position.values()], [y for _, y in position.values()]
-    axes.scatter(xs, ys, s=size, color="#24292f", zorder=3)
-    title = f"{len(position)} nodes, {len(list(graph.edges()))} links"
+    marker_size = max(1.0, min(30.0, 6_000 / max(1, len(positions))))
+    xs, ys = [x for x, _ in positions.values()], [y for _, y in positions.values()]
+    axes.scatter(xs, ys, s=marker_size, color="#24292f", zorder=3)
+    title = f"{len(positions)} nodes, {len(list(graph.edges()))} links"
     if origin is not None:
-        x, y = position[origin.name]
+        x, y = positions[origin.name]
         axes.scatter([x], [y], s=80, color=_ROOT_COLOR, zorder=4)
-        title += f"; tree of {origin.name} in blue ({len(branches)} edges)"
+        title += f"; tree of {origin.name} in blue ({len(tree_edges)} edges)"
     axes.set_title(title)
     axes.set_aspect("equal")
     axes.set_axis_off()

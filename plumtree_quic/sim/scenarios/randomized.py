@@ -1,8 +1,8 @@
-"""Randomized fault runs: clusters of random size and configuration under random faults.
+"""Randomized simulations: clusters of random size and configuration under random faults.
 
-A run is determined by its seed. While faults are injected, the simulator's journal checks the
-safety invariants. The faults then stop, and all live nodes must converge and receive every message
-within a deadline (as in TigerBeetle's simulator, the VOPR).
+A simulation is determined by its seed. While faults are injected, the simulator's journal (event
+log) checks the safety invariants. The faults then stop, and all live nodes must converge and
+receive every message within a deadline (as in TigerBeetle's simulator, the VOPR).
 """
 
 import traceback
@@ -19,21 +19,21 @@ from plumtree_quic.sim.fifo_check import HOLD_S, FifoChecker
 from plumtree_quic.sim.journal import Report, Violation
 
 FAULT_PHASE_S = (5.0, 60.0)
-# The time allowed for convergence after the faults stop. Within 80 s, each node redials a dead
-# member and then exchanges member tables and digests with it.
+# The time allowed for convergence after the faults stop. Within 80 s, each node redials a member
+# that it had declared dead, and exchanges member tables and message digests with it.
 RECOVERY_S = 180.0
-# A cap on messages times nodes, so that a run takes seconds rather than minutes.
+# A cap on messages times nodes, so that a simulation takes seconds rather than minutes.
 MAX_DELIVERIES = 8_000
-# Choices for the fraction of messages that are followed by a large one, and that one's size range.
+# Each simulation picks one of these as the probability that a large message follows a publish.
 LARGE_FRACTIONS = (0.0, 0.0, 0.02)
-LARGE_BYTES = (33_000, 300_000)
+LARGE_BYTES = (33_000, 300_000)  # the size range of a large message
 
 
 @attrs.frozen
 class RunResult:
-    """The result for one seed.
+    """The result of one simulation.
 
-    `options` describes the run. `violation` describes the violated invariant, or is "".
+    `options` describes its parameters. `violation` describes the violated invariant, if any.
     """
 
     seed: int
@@ -44,15 +44,15 @@ class RunResult:
 
     @property
     def replay(self) -> str:
-        """The command that reproduces this run."""
+        """The command that reproduces this simulation."""
         chaos = "--chaos " if self.chaos else ""
         return f"python -m plumtree_quic.sim {chaos}--seed {self.seed}"
 
 
-def catch_violation(run: Callable[[], None]) -> str:
-    """Call `run` and return a description of any invariant violation, or ""."""
+def catch_violation(simulate: Callable[[], None]) -> str:
+    """Call `simulate` and return a description of any invariant violation, or ""."""
     try:
-        run()
+        simulate()
     except Violation as error:
         return str(error)
     except Exception as error:
@@ -63,7 +63,7 @@ def catch_violation(run: Callable[[], None]) -> str:
 
 
 def run_randomized(seed: int) -> RunResult:
-    """Execute the randomized fault run for this seed."""
+    """Run the randomized simulation for this seed."""
     rng = Random(f"storm {seed}")
     nodes = rng.choice((2, 3, 5, 8, 12, 20, 30))
     preset = rng.choice(PRESETS)
@@ -89,12 +89,12 @@ def run_randomized(seed: int) -> RunResult:
     )
     seconds = rng.uniform(*FAULT_PHASE_S)
     rate = min(rng.choice((0.5, 5.0, 50.0)), MAX_DELIVERIES / (seconds * nodes))
-    size = rng.choice((16, 1_000, 8_000))
+    size = rng.choice((16, 1_000, 8_000))  # the upper bound on a payload, in bytes
     description = (
         f"{nodes} nodes in {zones} zones, {preset}, "
-        f"max_eager_peers {config.max_eager_peers}, batches of "
-        f"{config.ihave_batch_size}, window {config.lane_window}, {seconds:.0f} s, {rate:g}/s of "
-        f"{size} bytes, {cluster.conditions}"
+        f"max_eager_peers {config.max_eager_peers}, ihave_batch_size "
+        f"{config.ihave_batch_size}, lane_window {config.lane_window}, {seconds:.0f} s, "
+        f"{rate:g}/s of {size} bytes, {cluster.conditions}"
     )
     violation = catch_violation(lambda: _run(cluster, rng, nodes, seconds, rate, size))
     return RunResult(seed, description, cluster.report(), violation)
@@ -131,7 +131,7 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
             f"{len(missing)} deliveries are missing {RECOVERY_S:g} s after the faults, the first "
             f"at {process.name}: {bundle.first}..{bundle.last} of epoch {bundle.epoch}"
         )
-    # FIFO subscriptions give up on missing messages within this time, and release those held back.
+    # Within this time, FIFO subscriptions skip missing messages and release the ones behind them.
     cluster.run(2 * HOLD_S, lambda: not fifo_checker.held_count(), poll_s=1.0)
     if fifo_checker.held_count():
         raise Violation(

@@ -1,6 +1,6 @@
 """Measures cross-zone traffic, and how a zone recovers from losing its bridges.
 
-Ideally, one copy of each message enters each zone. A bridge is a node that receives that copy.
+Ideally, one copy of each message enters each zone. The node that receives it is a bridge.
 """
 
 from collections.abc import Callable
@@ -28,12 +28,10 @@ class Crossings:
     """The result of `measure_crossings`.
 
     Attributes:
-        crossed: For each broadcast, the number of pushed copies that crossed a zone boundary.
-        lost, lost_after: Missing deliveries before and after the bridges were killed.
-        bridges: The number of bridges killed.
-        recovery_s: The time until the broadcasts sent right after the kill arrived, or None on
-            timeout.
-        crossed_after: Like `crossed`, for later broadcasts from the same origins.
+        cross_zone_copies: For each broadcast, how many pushed copies crossed a zone boundary.
+        lost_before, lost_after: Missing deliveries before and after the bridges were killed.
+        recovery_s: How long the first broadcasts after the kill took to arrive; None on timeout.
+        cross_zone_copies_after: Like `cross_zone_copies`, for the broadcasts after the recovery.
     """
 
     crossed: tuple[int, ...]
@@ -50,7 +48,7 @@ def round_robin_zones(zones: int) -> Callable[[str], str]:
 
 
 def bridges(cluster: Cluster, zone: str, origin: MemberKey) -> list[Host]:
-    """Return the nodes in `zone` whose parent in this origin's tree is in another zone."""
+    """Return the nodes in `zone` whose parent in `origin`'s broadcast tree is outside it."""
     return [
         host
         for host in cluster.hosts.values()
@@ -70,9 +68,9 @@ def measure_crossings(
     conditions: NetworkConditions = LAN_CONDITIONS,
     seed: int = 0,
 ) -> Crossings:
-    """Count the copies that cross zones, from the first broadcast on. Then kill a zone's bridges.
+    """Count each broadcast's cross-zone copies, then kill one zone's bridges and count again.
 
-    The zones are of equal size, and `origins` nodes take turns sending the `broadcasts`.
+    The zones are of equal size. `origins` is the number of nodes that take turns publishing.
     """
     zone_of = round_robin_zones(zones)
     config = config or PlumtreeConfig.large_cluster()
@@ -81,11 +79,11 @@ def measure_crossings(
     rng = Random(f"{seed} origins")
     # Choose origins outside the zone that will lose its bridges.
     target_zone = zone_of("n000")
-    names = [name for name in cluster.hosts if zone_of(name) != target_zone]
-    publishers = rng.sample(names, origins)
+    candidates = [name for name in cluster.hosts if zone_of(name) != target_zone]
+    publishers = rng.sample(candidates, origins)
     _broadcast_round_robin(cluster, publishers, broadcasts)
-    crossed = tuple(cluster.journal.crossings())
-    lost = cluster.report().lost
+    cross_zone_copies = tuple(cluster.journal.crossings())
+    lost_before = cluster.report().lost
 
     victims: dict[str, None] = {}
     for name in publishers:
@@ -96,17 +94,17 @@ def measure_crossings(
     first_after_kill, killed_at = cluster.journal.published_count(), cluster.time.now
     for name in publishers:
         cluster.hosts[name].publish()
-    healed = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
-    healed_s = cluster.time.now - killed_at if healed else None
+    recovered = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
+    recovery_s = cluster.time.now - killed_at if recovered else None
     cluster.run(SETTLE_S)
 
     first_after_recovery = cluster.journal.published_count()
     _broadcast_round_robin(cluster, publishers, broadcasts // 2)
     return Crossings(
-        crossed=crossed,
-        lost=lost,
+        crossed=cross_zone_copies,
+        lost=lost_before,
         bridges=len(victims),
-        recovery_s=healed_s,
+        recovery_s=recovery_s,
         crossed_after=tuple(cluster.journal.crossings(first_after_recovery)),
         lost_after=cluster.report(first_after_kill).lost,
     )
