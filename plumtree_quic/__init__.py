@@ -158,7 +158,7 @@ _LAZY_EXPORTS = {name: module for module, names in _NAMES_BY_MODULE.items() for 
 
 # Maps each module of release 0.1.0 to the modules that now hold its contents. The deprecation
 # warning names only the first module in each tuple.
-_MOVED = {
+_MOVED_MODULES = {
     "delegate": ("api.delegate",),
     "losses": ("observe.losses",),
     "receipt": ("node.pubsub.receipt",),
@@ -188,14 +188,16 @@ class _MovedModuleFinder:
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
         package, _, module = name.partition(".")
-        is_moved_module = package == __name__ and module in _MOVED
+        is_moved_module = package == __name__ and module in _MOVED_MODULES
         return ModuleSpec(name, self) if is_moved_module else None  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         """Use the default module creation."""
 
     def exec_module(self, module: Any) -> None:
-        targets = [f"{__name__}.{target}" for target in _MOVED[module.__name__.partition(".")[2]]]
+        targets = [
+            f"{__name__}.{target}" for target in _MOVED_MODULES[module.__name__.partition(".")[2]]
+        ]
         for target in reversed(targets):
             namespace = vars(importlib.import_module(target))
             vars(module).update({name: namespace[name] for name in namespace if name[0] != "_"})

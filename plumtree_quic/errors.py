@@ -67,7 +67,7 @@ __all__ = [
 _MAX_QUOTED_CHARACTERS = 300
 
 # Peers control some of the input, so every pattern must run in linear time.
-_SECRETS = (
+_SECRET_PATTERNS = (
     (r"""(?is)-----BEGIN .*?(?:-----END [^-]*-----|(?=['"])|\Z)""", "***"),
     # Base64-encoded DER starts with "MC" to "MI", and base64-encoded PEM with "LS0t...".
     (r"(?:(?<![\w+/])M[C-I][A-Za-z0-9+/]{62}|LS0tLS1CRUdJTi)(?:[A-Za-z0-9+/=\s]|\\[rn])*", "***"),
@@ -82,7 +82,7 @@ _SECRETS = (
 
 def redact(text: str) -> str:
     """Replace the keys, URL credentials and password assignments in `text` with ``***``."""
-    for pattern, replacement in _SECRETS:
+    for pattern, replacement in _SECRET_PATTERNS:
         text = re.sub(pattern, replacement, text)
     return text
 

@@ -19,12 +19,14 @@ MAX_LEGACY_ID_BYTES = 128
 MAX_ZONE_BYTES = 64
 
 # Control characters, line and paragraph separators, bidirectional controls and the BOM.
-_INVISIBLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
+_INVISIBLE_CHARACTERS = re.compile(
+    "[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]"
+)
 
 _TRUST_DOMAIN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?\Z")
 _SEGMENT = re.compile(r"[A-Za-z0-9._-]+\Z")
 _INSTANCE = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?\Z")
-_TO_INSTANCE = str.maketrans({":": "-", "[": None, "]": None, "%": "-"})
+_ADDRESS_TO_INSTANCE_NAME = str.maketrans({":": "-", "[": None, "]": None, "%": "-"})
 _LEGACY_ID = re.compile(r"[a-z0-9:/._-]+\Z")
 
 MemberKey = NewType("MemberKey", bytes)
@@ -128,7 +130,7 @@ class NodeId(str):
 
 def instance_from_address(address: str) -> str:
     """Turn an advertised address into an instance name, falling back to a hash of it."""
-    name = address.lower().translate(_TO_INSTANCE).strip("-")
+    name = address.lower().translate(_ADDRESS_TO_INSTANCE_NAME).strip("-")
     if len(name) > MAX_INSTANCE_BYTES or _INSTANCE.match(name) is None:
         return hashlib.sha256(address.encode()).hexdigest()[:32]
     return name
@@ -187,6 +189,6 @@ def check_text(text: str, max_bytes: int) -> str:
         raise ConfigError("text is not valid Unicode")
     if size > max_bytes:
         raise ConfigError(f"text is {size} bytes long, the limit is {max_bytes}")
-    if _INVISIBLE.search(text):
+    if _INVISIBLE_CHARACTERS.search(text):
         raise ConfigError("text contains control characters")
     return text

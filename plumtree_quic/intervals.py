@@ -180,41 +180,41 @@ class BundleIndex(Generic[_T]):
         held: the sequence numbers of all indexed messages, which are advertised to peers.
     """
 
-    __slots__ = ("_entries", "_firsts", "_head", "held")
+    __slots__ = ("_entries", "_first_live_index", "_first_seqs", "held")
 
     def __init__(self) -> None:
-        self._firsts: list[int] = []
+        self._first_seqs: list[int] = []
         self._entries: list[_T] = []
         # Entries before this index are deleted lazily, to avoid shifting the list each time.
-        self._head = 0
+        self._first_live_index = 0
         self.held = Intervals()
 
     def find(self, seq: int) -> _T | None:
         """Return the bundle that holds message `seq`."""
-        index = bisect_right(self._firsts, seq, self._head) - 1
-        if index < self._head:
+        index = bisect_right(self._first_seqs, seq, self._first_live_index) - 1
+        if index < self._first_live_index:
             return None
         entry = self._entries[index]
         return entry if seq <= entry.last else None
 
     def between(self, first: int, last: int) -> Iterator[_T]:
         """Return the bundles that hold any of first .. last, ascending."""
-        index = bisect_right(self._firsts, first, self._head) - 1
-        if index < self._head or self._entries[index].last < first:
+        index = bisect_right(self._first_seqs, first, self._first_live_index) - 1
+        if index < self._first_live_index or self._entries[index].last < first:
             index += 1
-        while index < len(self._entries) and self._firsts[index] <= last:
+        while index < len(self._entries) and self._first_seqs[index] <= last:
             yield self._entries[index]
             index += 1
 
     def put(self, entry: _T) -> None:
         """Add `entry`, which must not overlap an existing entry."""
         first = entry.first
-        firsts = self._firsts
+        firsts = self._first_seqs
         if not firsts or first > firsts[-1]:
             firsts.append(first)
             self._entries.append(entry)
         else:
-            index = bisect_left(firsts, first, self._head)
+            index = bisect_left(firsts, first, self._first_live_index)
             firsts.insert(index, first)
             self._entries.insert(index, entry)
         self.held.add(first, entry.last)
@@ -222,18 +222,18 @@ class BundleIndex(Generic[_T]):
     def drop(self, entry: _T) -> None:
         """Remove `entry`, which must be present. Removing the first entry is fastest."""
         first = entry.first
-        index = bisect_left(self._firsts, first, self._head)
-        if index == self._head:
+        index = bisect_left(self._first_seqs, first, self._first_live_index)
+        if index == self._first_live_index:
             # Overwrite the slot so that the bundle is freed. Slots are deleted later, in batches.
             self._entries[index] = self._entries[-1]
-            self._head += 1
-            if self._head == len(self._firsts) or (
-                self._head >= 64 and self._head * 2 >= len(self._firsts)
+            self._first_live_index += 1
+            if self._first_live_index == len(self._first_seqs) or (
+                self._first_live_index >= 64 and self._first_live_index * 2 >= len(self._first_seqs)
             ):
-                del self._firsts[: self._head]
-                del self._entries[: self._head]
-                self._head = 0
+                del self._first_seqs[: self._first_live_index]
+                del self._entries[: self._first_live_index]
+                self._first_live_index = 0
         else:
-            del self._firsts[index]
+            del self._first_seqs[index]
             del self._entries[index]
         self.held.remove(first, entry.last)

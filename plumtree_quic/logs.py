@@ -96,7 +96,7 @@ class LogLines(TextLines):
         record.message = record.message.rstrip("\n")
         text = super().formatMessage(record)
         fields = "".join(
-            f" {name}={_quoted(str(value))}"
+            f" {name}={_quote_if_needed(str(value))}"
             for name, value in _extra_fields(record).items()
             if name != "suppressed" and value not in (None, "") and str(value) not in text
         )
@@ -111,7 +111,9 @@ def log_uncaught() -> None:
     def log(text: str, exc_type: type[BaseException], error: Any, traceback: Any) -> None:
         if error is not None and not issubclass(exc_type, KeyboardInterrupt):
             exc_info, extra = (exc_type, error, traceback), {"event": "uncaught"}
-            logger.critical("%s", f"{text}: {_summary(error)}", exc_info=exc_info, extra=extra)
+            logger.critical(
+                "%s", f"{text}: {_summarize_error(error)}", exc_info=exc_info, extra=extra
+            )
 
     sys.excepthook = lambda *exc_info: log("uncaught exception, exiting", *exc_info)
     threading.excepthook = lambda args: log(
@@ -122,7 +124,7 @@ def log_uncaught() -> None:
     )
 
 
-def _summary(error: BaseException) -> str:
+def _summarize_error(error: BaseException) -> str:
     # A UnicodeError's repr includes the whole input, which may be a password or a file.
     return f"{type(error).__name__}: {error}" if isinstance(error, UnicodeError) else repr(error)
 
@@ -130,8 +132,8 @@ def _summary(error: BaseException) -> str:
 @attrs.define
 class _Window:
     ends_at: float
-    logged: int = 0
-    by_peer: Counter[str] = attrs.field(factory=Counter)
+    logged_count: int = 0
+    logged_by_peer: Counter[str] = attrs.field(factory=Counter)
     suppressed: int = 0
 
 
@@ -159,15 +161,17 @@ class Limit(logging.Filter):
         window = self._windows.setdefault(event_type, _Window(now + WINDOW_S))
         if now >= window.ends_at:
             window.ends_at = now + WINDOW_S
-            window.logged = 0
-            window.by_peer.clear()
+            window.logged_count = 0
+            window.logged_by_peer.clear()
         peer = str(getattr(record, "peer", None) or "")
-        if window.logged >= MAX_LINES or (peer and window.by_peer[peer] >= MAX_LINES_PER_PEER):
+        if window.logged_count >= MAX_LINES or (
+            peer and window.logged_by_peer[peer] >= MAX_LINES_PER_PEER
+        ):
             window.suppressed += 1
             return False
-        window.logged += 1
+        window.logged_count += 1
         if peer:
-            window.by_peer[peer] += 1
+            window.logged_by_peer[peer] += 1
         if window.suppressed:
             record.suppressed, window.suppressed = window.suppressed, 0
         return True
@@ -184,14 +188,14 @@ def _event_name(record: logging.LogRecord) -> str:
 
 
 def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
-    fields: dict[str, object] = {**_current_span()}
+    fields: dict[str, object] = {**_current_span_ids()}
     for name, value in vars(record).items():
         if name not in _STANDARD_FIELDS and name not in fields:
             fields[name] = _to_json_value(value)
     return fields
 
 
-def _quoted(text: str) -> str:
+def _quote_if_needed(text: str) -> str:
     return text if text.isprintable() and " " not in text else json.dumps(text, ensure_ascii=True)
 
 
@@ -207,7 +211,7 @@ def _to_json_value(value: object) -> object:
     return str(value)[:MAX_TEXT_CHARACTERS]
 
 
-def _current_span() -> dict[str, str]:
+def _current_span_ids() -> dict[str, str]:
     # Avoid importing OpenTelemetry: if this process uses tracing, it is already loaded.
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:

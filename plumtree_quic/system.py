@@ -55,7 +55,9 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
     """Return the credentials that the peer had when it connected. Raises OSError."""
     if _IS_MACOS:
         try:
-            version, uid, count, *gids = _option(connection, _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED)
+            version, uid, count, *gids = _unpack_sockopt(
+                connection, _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED
+            )
         except OSError as error:
             if error.errno != errno.ENOTCONN:
                 raise
@@ -74,17 +76,19 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
 def peer_pid(connection: socket.socket) -> int:
     """Return the PID of a Unix socket's peer. Raises OSError."""
     if _IS_MACOS:
-        return _option(connection, _SOL_LOCAL, _LOCAL_PEERPID, _INT)[0]
+        return _unpack_sockopt(connection, _SOL_LOCAL, _LOCAL_PEERPID, _INT)[0]
     return _ucred(connection)[0]
 
 
 def _ucred(connection: socket.socket) -> tuple[int, ...]:
     if not _IS_LINUX or not hasattr(socket, "SO_PEERCRED"):
         raise OSError("not available on this platform")
-    return _option(connection, socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED)
+    return _unpack_sockopt(connection, socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED)
 
 
-def _option(sock: socket.socket, level: int, option: int, layout: struct.Struct) -> tuple[int, ...]:
+def _unpack_sockopt(
+    sock: socket.socket, level: int, option: int, layout: struct.Struct
+) -> tuple[int, ...]:
     packed = sock.getsockopt(level, option, layout.size)
     if len(packed) != layout.size:
         raise OSError("truncated result")

@@ -24,7 +24,7 @@ MAX_UNACKED_MESSAGES = 16_384
 # client's oldest broadcasts are echoed back to it.
 _MAX_ECHO_RANGES = 65_536
 # How often to check whether the subscription has closed while the client is not reading.
-_POLL_INTERVAL_S = 1.0
+_CLOSE_CHECK_INTERVAL_S = 1.0
 # Messages are written in batches of about this size.
 _BATCH_BYTES = 64 << 10
 
@@ -55,7 +55,7 @@ class Forwarder:
         self._include_own = own
         # Sequence numbers of the client's own broadcasts that have not reached this subscription.
         self._pending_echoes = Intervals()
-        self._window = window
+        self._window_bytes = window
         self._unread_bytes = 0
         self._credit_received = asyncio.Event()
         self._is_draining = False
@@ -116,7 +116,7 @@ class Forwarder:
         """Write `frames` once the socket is writable. Fail if the subscription closes first."""
         while not self._writer.is_writable:
             try:
-                async with asyncio.timeout(_POLL_INTERVAL_S):
+                async with asyncio.timeout(_CLOSE_CHECK_INTERVAL_S):
                     await self._writer.wait_writable()
             except TimeoutError:
                 if not self._subscription.is_open:
@@ -128,7 +128,7 @@ class Forwarder:
         # Shutdown stops only durable subscriptions. A nonzero ack ID shows that this is one.
         if self._is_draining and self._last_ack_id:
             return False
-        return self._window is None or self._unread_bytes < self._window
+        return self._window_bytes is None or self._unread_bytes < self._window_bytes
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
         """Return (frames, whether the subscription has ended). Waits if no message is pending."""

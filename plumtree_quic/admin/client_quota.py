@@ -10,21 +10,21 @@ from collections import deque
 from plumtree_quic.errors import LocalProtocolError
 
 # Both limits are 8 times max_message_size, with a minimum of 64 MiB.
-_MAX_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
+_LIMIT_IN_FRAMES, _MIN_FRAME_BYTES = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
-_GRACE_S, _MIN_UPLOAD_BYTES_PER_S = 5.0, 10_000_000
+_UPLOAD_GRACE_S, _MIN_UPLOAD_BYTES_PER_S = 5.0, 10_000_000
 
 
 def upload_timeout(size: int) -> float:
     """Return how many seconds a client may take to send a frame of `size` bytes."""
-    return _GRACE_S + size / _MIN_UPLOAD_BYTES_PER_S
+    return _UPLOAD_GRACE_S + size / _MIN_UPLOAD_BYTES_PER_S
 
 
 class MemoryBudget:
     """A byte-counting semaphore for large calls, shared by all clients of one privilege level."""
 
     def __init__(self, max_payload_bytes: int) -> None:
-        self._available_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
+        self._available_bytes = _LIMIT_IN_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def acquire(self, size: int) -> None:
@@ -60,7 +60,7 @@ class ReplyBacklog:
     """Counts the bytes of replies that a client has not read yet."""
 
     def __init__(self, max_payload_bytes: int) -> None:
-        self._max_bytes = _MAX_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
+        self._max_bytes = _LIMIT_IN_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
         self._unread_bytes = 0
 
     def add(self, size: int) -> None:

@@ -89,12 +89,12 @@ class ClientListener:
         self._is_leaving = lambda: leaving.is_set() or self._is_draining
         # Keyed by (is_owner, may publish or send requests). Each privilege level has its own
         # budget, so that a stalled upload cannot block a more privileged user's calls and acks.
-        self._budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
+        self._memory_budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
             partial(MemoryBudget, node.config.max_message_size)
         )
-        self._owner_sessions: set[asyncio.Task[None]] = set()
+        self._owner_session_tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
-        self._sessions: set[asyncio.Task[None]] = set()
+        self._session_tasks: set[asyncio.Task[None]] = set()
         self._clients: set[_ClientSession] = set()
 
     async def start(self, sock: socket.socket) -> None:
@@ -121,29 +121,31 @@ class ClientListener:
         if self._server is None:
             return
         self._server.close()
-        for task in tuple(self._sessions):
+        for task in tuple(self._session_tasks):
             task.cancel()
-        await asyncio.gather(*self._sessions, return_exceptions=True)
+        await asyncio.gather(*self._session_tasks, return_exceptions=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._sessions.add(task)
+        self._session_tasks.add(task)
         if hasattr(writer.transport, "max_size"):  # only the standard event loop has this
             writer.transport.max_size = RECV_BYTES
         try:
             async with self._access.admit(writer) as permissions:
                 is_owner = permissions.uid is None
                 if is_owner:
-                    self._owner_sessions.add(task)
-                if is_owner and len(self._owner_sessions) > MAX_CLIENTS:
+                    self._owner_session_tasks.add(task)
+                if is_owner and len(self._owner_session_tasks) > MAX_CLIENTS:
                     logger.warning(
                         "refused a connection: %d clients are already connected",
                         MAX_CLIENTS,
                         extra={"event": "program.refused"},
                     )
                     return
-                budget = self._budgets[is_owner, bool(permissions.granted & {"publish", "request"})]
+                budget = self._memory_budgets[
+                    is_owner, bool(permissions.granted & {"publish", "request"})
+                ]
                 client = _ClientSession(
                     self._node, reader, writer, self._is_leaving, permissions, budget
                 )
@@ -163,8 +165,8 @@ class ClientListener:
         except Exception:
             _log_failure("connection")
         finally:
-            self._sessions.discard(task)
-            self._owner_sessions.discard(task)
+            self._session_tasks.discard(task)
+            self._owner_session_tasks.discard(task)
             writer.close()
 
 
@@ -181,10 +183,10 @@ class _ClientSession:
         budget: MemoryBudget,
     ) -> None:
         self._node = node
-        self._budget = budget
-        self._backlog = ReplyBacklog(node.config.max_message_size)
+        self._memory_budget = budget
+        self._reply_backlog = ReplyBacklog(node.config.max_message_size)
         self._permissions = permissions
-        self._frames = FrameReader(reader, 0)
+        self._frame_reader = FrameReader(reader, 0)
         self._writer = FrameWriter(writer)
         self._is_leaving = is_leaving
         # Calls and subscriptions are keyed by call number.
@@ -197,7 +199,7 @@ class _ClientSession:
         # (topic, first seq, last seq) of the client's recent broadcasts. Some may still be
         # undelivered when the client subscribes, and the new subscription must not echo them.
         self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
-        self._handlers: dict[str, _OpHandler] = {
+        self._op_handlers: dict[str, _OpHandler] = {
             "publish": self._publish,
             "covered": self._covered,
             "subscribe": self._subscribe,
@@ -221,7 +223,7 @@ class _ClientSession:
         """
         max_size = self._node.config.max_message_size
         try:
-            hello, _ = await self._frames.next()
+            hello, _ = await self._frame_reader.next()
             server_hello = {
                 "version": VERSION,
                 "node": self._node.id,
@@ -232,16 +234,16 @@ class _ClientSession:
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
-            self._frames.max_body_bytes = max(max_size, MAX_BATCH_BYTES)
+            self._frame_reader.max_body_bytes = max(max_size, MAX_BATCH_BYTES)
             while True:
                 while len(self._calls) >= MAX_CALLS or self._call_bytes > MAX_CALL_BYTES:
                     self._call_ended.clear()
                     await self._call_ended.wait()
-                frame = self._frames.next_buffered()
+                frame = self._frame_reader.next_buffered()
                 if frame is not None:
                     self._dispatch(*frame)
-                elif (size := await self._frames.next_size()) <= LARGE_FRAME_BYTES:
-                    self._dispatch(*await self._frames.next())
+                elif (size := await self._frame_reader.next_size()) <= LARGE_FRAME_BYTES:
+                    self._dispatch(*await self._frame_reader.next())
                 else:
                     await self._read_large_call(size)
         finally:
@@ -259,19 +261,19 @@ class _ClientSession:
 
     async def _read_large_call(self, size: int) -> None:
         """Reserve memory for a large call, then read and dispatch it."""
-        await self._budget.acquire(size)
+        await self._memory_budget.acquire(size)
         task = None
         try:
             async with asyncio.timeout(upload_timeout(size)):
-                frame = await self._frames.next()
+                frame = await self._frame_reader.next()
             task = self._dispatch(*frame)
         except TimeoutError:
             raise ValueError(f"timed out waiting for an announced frame of {size} bytes")
         finally:
             if task is None:
-                self._budget.release(size)
+                self._memory_budget.release(size)
             else:
-                task.add_done_callback(lambda _: self._budget.release(size))
+                task.add_done_callback(lambda _: self._memory_budget.release(size))
 
     def _dispatch(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
         """Start a call and return its task, or return None for the two ops that need no task.
@@ -300,7 +302,9 @@ class _ClientSession:
             raise ValueError(f"call number {number} is in use")
         task = asyncio.create_task(self._execute(number, fields, payload))
         self._calls[number] = task
-        size = self._frames.last_size if self._frames.last_size <= LARGE_FRAME_BYTES else 0
+        size = (
+            self._frame_reader.last_size if self._frame_reader.last_size <= LARGE_FRAME_BYTES else 0
+        )
         self._call_bytes += size
         task.add_done_callback(partial(self._on_call_done, number, size))
         return task
@@ -315,7 +319,7 @@ class _ClientSession:
             try:
                 if self._is_leaving() and not self._must_serve_while_leaving(fields.get("op")):
                     raise _RetryLater
-                handler = self._handlers.get(str(fields.get("op")))
+                handler = self._op_handlers.get(str(fields.get("op")))
                 if handler is None:
                     raise ConfigError(f"unknown op {fields.get('op')!r:.40}")
                 self._permissions.check(fields["op"])
@@ -358,14 +362,14 @@ class _ClientSession:
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
         """Send a reply once the socket is writable. Raises ConnectionError."""
         try:
-            self._backlog.add(len(payload))
+            self._reply_backlog.add(len(payload))
         except LocalProtocolError as error:
             self._disconnect_slow_client(error)
             raise ConnectionAbortedError
         try:
             await self._writer.send(pack(fields, payload))
         finally:
-            self._backlog.remove(len(payload))
+            self._reply_backlog.remove(len(payload))
 
     def _disconnect_slow_client(self, error: PlumtreeError) -> None:
         logger.warning(

@@ -138,7 +138,7 @@ def stream(
 
 def _connect(path: Path, ping_timeout_s: float = PING_TIMEOUT_S) -> socket.socket:
     """Connect to the node and check that it responds within `ping_timeout_s`."""
-    connection = _open(path, ping_timeout_s)
+    connection = _open_socket(path, ping_timeout_s)
     try:
         _ping(connection, path)
     except BaseException:
@@ -183,7 +183,7 @@ def _unresponsive_error(connection: socket.socket, path: Path) -> NodeUnresponsi
     )
 
 
-def _open(path: Path, ping_timeout_s: float) -> socket.socket:
+def _open_socket(path: Path, ping_timeout_s: float) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.settimeout(ping_timeout_s)
     try:

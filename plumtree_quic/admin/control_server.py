@@ -79,9 +79,9 @@ class ControlServer:
         self._access = AccessControl(groups)
         self.path = socket_path(state_dir)
         self._server: asyncio.Server | None = None
-        self._sessions: set[asyncio.Task[None]] = set()
+        self._session_tasks: set[asyncio.Task[None]] = set()
         self.leave_asked = asyncio.Event()
-        self._clients = ClientListener(node, self._access, self.leave_asked)
+        self._client_listener = ClientListener(node, self._access, self.leave_asked)
 
     async def start(self) -> None:
         """Create the sockets. Raises ConfigError if another process is serving them."""
@@ -111,8 +111,8 @@ class ControlServer:
         )
         # We own the control socket, so any existing client socket is stale.
         self.client_socket_path.unlink(missing_ok=True)
-        await self._clients.start(self._bind(self.client_socket_path))
-        wait_for_clients_on_shutdown(self._node, self._clients.drain)
+        await self._client_listener.start(self._bind(self.client_socket_path))
+        wait_for_clients_on_shutdown(self._node, self._client_listener.drain)
 
     @property
     def client_socket_path(self) -> Path:
@@ -124,11 +124,11 @@ class ControlServer:
         if self._server is None:
             return
         self.client_socket_path.unlink(missing_ok=True)
-        await self._clients.close()
+        await self._client_listener.close()
         self._server.close()
-        for task in tuple(self._sessions):
+        for task in tuple(self._session_tasks):
             task.cancel()
-        await asyncio.gather(*self._sessions, return_exceptions=True)
+        await asyncio.gather(*self._session_tasks, return_exceptions=True)
         self.path.unlink(missing_ok=True)
         self._server = None  # another process may claim the paths now
 
@@ -154,7 +154,7 @@ class ControlServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._sessions.add(task)
+        self._session_tasks.add(task)
         try:
             async with self._access.admit(writer) as permissions:
                 while line := await reader.readline():
@@ -162,7 +162,7 @@ class ControlServer:
         except (ConnectionError, EOFError, ValueError, asyncio.CancelledError):
             pass  # the peer disconnected or sent an overlong line, or we are closing
         finally:
-            self._sessions.discard(task)
+            self._session_tasks.discard(task)
             writer.close()
 
     async def _handle_request(

@@ -57,9 +57,9 @@ _MEMBER_EVENT_TEXT = {
 @attrs.frozen
 class _Sample:
     taken_at: float
-    counts: tuple[int, ...]  # the counters in _RATE_COUNTERS
-    lost: int
-    latencies: list[tuple[float, int]]
+    counter_values: tuple[int, ...]  # the counters in _RATE_COUNTERS
+    lost_messages: int
+    latency_histogram: list[tuple[float, int]]
 
 
 class HistoryRecorder:
@@ -86,13 +86,13 @@ class HistoryRecorder:
     async def _record_samples(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
             while True:
-                self._samples.append(_sample(self._node))
+                self._samples.append(_take_sample(self._node))
                 await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     async def _record_events(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
             async for event in self._node.events():
-                if (entry := _event(event)) is not None:
+                if (entry := _format_event(event)) is not None:
                     self._events.appendleft(entry)
 
     def events(self) -> list[dict[str, Any]]:
@@ -105,7 +105,7 @@ class HistoryRecorder:
         return {
             name: [
                 round(
-                    (after.counts[index] - before.counts[index])
+                    (after.counter_values[index] - before.counter_values[index])
                     / (after.taken_at - before.taken_at),
                     1,
                 )
@@ -116,14 +116,18 @@ class HistoryRecorder:
 
     def recent_losses(self) -> int:
         """Return the number of messages lost since the oldest sample."""
-        return self._samples[-1].lost - self._samples[0].lost if self._samples else 0
+        return (
+            self._samples[-1].lost_messages - self._samples[0].lost_messages if self._samples else 0
+        )
 
     def latencies(self) -> list[tuple[float, int]]:
         """Return the cumulative delivery latency histogram for the last minute."""
         if not self._samples:
             return []
         recent_samples = list(self._samples)[-LATENCY_SAMPLES:]
-        bucket_pairs = zip(recent_samples[0].latencies, recent_samples[-1].latencies, strict=True)
+        bucket_pairs = zip(
+            recent_samples[0].latency_histogram, recent_samples[-1].latency_histogram, strict=True
+        )
         return [(bound, after - before) for (bound, before), (_, after) in bucket_pairs]
 
 
@@ -159,13 +163,13 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
             expires_at - time.time(), lifetime_s, node.config.health
         ),
         "members": [
-            _member(member, links.get(member.node_id), member.node_id in active_ids)
+            _format_member(member, links.get(member.node_id), member.node_id in active_ids)
             for member in shown_members
         ],
         "members_alive": stats["members_alive"],
         "members_known": len(members),
-        "zones": _zones(members),
-        "trees": [_branch(branch) for branch in branches[:MAX_BRANCHES]],
+        "zones": _count_by_zone(members),
+        "trees": [_format_branch(branch) for branch in branches[:MAX_BRANCHES]],
         "every_s": SAMPLE_INTERVAL_S,  # the interval between the values in "rates"
         "rates": recorder.rates(),
         "messages_delivered": stats["messages_delivered"],
@@ -180,7 +184,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     }
 
 
-def _sample(node: Node) -> _Sample:
+def _take_sample(node: Node) -> _Sample:
     stats = node.stats()
     return _Sample(
         time.monotonic(),
@@ -211,7 +215,7 @@ def _members_to_show(
     return [local_member, *neighbors, *failing_members][:MAX_MEMBERS]
 
 
-def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
+def _format_member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
     address, link_info = member.addresses[0] if member.addresses else "", None
     if link is not None:
         address += " (cannot be dialed)" if link.undialable else ""
@@ -228,7 +232,7 @@ def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any
     }
 
 
-def _branch(branch: Branch) -> dict[str, Any]:
+def _format_branch(branch: Branch) -> dict[str, Any]:
     return {
         "origin": branch.origin,
         "parent": branch.parent,
@@ -238,7 +242,7 @@ def _branch(branch: Branch) -> dict[str, Any]:
     }
 
 
-def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
+def _count_by_zone(members: Iterable[Member]) -> list[dict[str, Any]]:
     """Count the known and alive members of each zone, largest zone first."""
     known_counts = Counter(member.zone for member in members)
     alive_counts = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
@@ -253,7 +257,7 @@ def _percentile_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> f
     return None if upper_bound_s is None else upper_bound_s * 1000
 
 
-def _event(event: ClusterEvent) -> dict[str, Any] | None:
+def _format_event(event: ClusterEvent) -> dict[str, Any] | None:
     """Format an event for display, or return None for routine events."""
     member_name = ""
     if event.kind in _MEMBER_EVENT_TEXT:

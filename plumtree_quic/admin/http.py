@@ -56,7 +56,7 @@ MAX_HEADERS = 64
 # 2% of the event loop's time, regardless of the number of clients or the size of the cluster.
 CACHE_TTL_FACTOR = 50
 
-_LOOPBACK = ("localhost", "127.0.0.1", "::1")
+_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _STATIC_FILES = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -115,10 +115,10 @@ class HttpServer:
         self.probes_only = probes_only
         self._bind_address = listen_address(listen, probes_only=probes_only)
         self._allowed_hosts = {
-            _normalize_host(name) for name in (*_LOOPBACK, self._bind_address[0], *names)
+            _normalize_host(name) for name in (*_LOOPBACK_HOSTS, self._bind_address[0], *names)
         } - {""}
         self._recorder = None if probes_only else HistoryRecorder(node)
-        self._static = {} if probes_only else _load_static_files()
+        self._static_responses = {} if probes_only else _load_static_files()
         self._cache: dict[str, _CacheEntry] = {}
         self._server: asyncio.Server | None = None
         self._web_server: web.Server | None = None
@@ -184,12 +184,12 @@ class HttpServer:
         try:
             result = self._route(request)
         except PlumtreeError as error:
-            result = _text(503, str(error))
+            result = _text_response(503, str(error))
         except Exception:
             logger.exception(
                 "failed to handle a request for %s", request.path, extra={"event": "http.error"}
             )
-            result = _text(500, "internal error; see the node's log")
+            result = _text_response(500, "internal error; see the node's log")
         self._make_room_for_response(len(result.body))
         return _to_aiohttp(result)
 
@@ -206,32 +206,34 @@ class HttpServer:
         hosts = request.headers.getall("Host", [])
         if len(hosts) != 1 or not self._is_allowed_host(hosts[0], request):
             host = ascii(hosts[0][:200]) if hosts else "(none)"
-            return _text(
+            return _text_response(
                 421,
                 f"unknown host {host}; to allow it, start the node with "
                 "--http-names HOST (PLUMTREE_HTTP_NAMES)",
             )
         if request.method not in ("GET", "HEAD"):
-            return _text(405, "only GET and HEAD are allowed; use the Unix socket to modify a node")
+            return _text_response(
+                405, "only GET and HEAD are allowed; use the Unix socket to modify a node"
+            )
         path = request.path
-        if path in self._static:
-            return self._static[path]
+        if path in self._static_responses:
+            return self._static_responses[path]
         node = self._node
         match path:
             case "/healthz":
-                return self._cached(path, partial(_health, node))
+                return self._cached(path, partial(_health_response, node))
             case "/readyz":
-                return self._cached(path, partial(_readiness, node))
+                return self._cached(path, partial(_readiness_response, node))
             case "/metrics":
                 accept = _metrics_format(request.headers.get("Accept", ""))
-                return self._cached(path + accept, partial(_metrics, node, accept))
+                return self._cached(path + accept, partial(_metrics_response, node, accept))
             case "/status" if self._recorder is not None:
-                return self._cached(path, lambda: _json(200, status(node)))
+                return self._cached(path, lambda: _json_response(200, status(node)))
             case "/view" if self._recorder is not None:
                 recorder = self._recorder
-                return self._cached(path, lambda: _json(200, view(node, recorder)))
+                return self._cached(path, lambda: _json_response(200, view(node, recorder)))
         paths = PROBE_PATHS if self._recorder is None else ("/", *PROBE_PATHS, "/status")
-        return _text(404, f"not found; this address serves {', '.join(paths)}")
+        return _text_response(404, f"not found; this address serves {', '.join(paths)}")
 
     def _is_allowed_host(self, header: str, request: web.BaseRequest) -> bool:
         host = _normalize_host(_without_port(header))
@@ -344,7 +346,7 @@ class _Connection(web.RequestHandler):
         message: str | None = None,  # noqa: ARG002  (aiohttp's signature)
     ) -> web.StreamResponse:
         """Send an error that neither echoes the request nor reveals the server software."""
-        return _to_aiohttp(_text(status, "malformed or unsupported HTTP request"))
+        return _to_aiohttp(_text_response(status, "malformed or unsupported HTTP request"))
 
     @property
     def unsent_bytes(self) -> int:
@@ -370,27 +372,27 @@ def _to_aiohttp(result: _Response) -> web.Response:
     return response
 
 
-def _text(status_code: int, text: str) -> _Response:
+def _text_response(status_code: int, text: str) -> _Response:
     return _Response(status_code, text.encode() + b"\n", "text/plain; charset=utf-8")
 
 
-def _json(status_code: int, value: object) -> _Response:
+def _json_response(status_code: int, value: object) -> _Response:
     return _Response(status_code, json.dumps(value).encode() + b"\n", "application/json")
 
 
-def _health(node: Node) -> _Response:
+def _health_response(node: Node) -> _Response:
     health = node.health()
     is_ok = health.status is not HealthStatus.UNHEALTHY
     body = {"status": health.status.value, "reasons": list(health.reasons)}
-    return _json(200 if is_ok else 503, body)
+    return _json_response(200 if is_ok else 503, body)
 
 
-def _readiness(node: Node) -> _Response:
+def _readiness_response(node: Node) -> _Response:
     reasons = node.readiness()
-    return _json(503 if reasons else 200, {"ready": not reasons, "reasons": list(reasons)})
+    return _json_response(503 if reasons else 200, {"ready": not reasons, "reasons": list(reasons)})
 
 
-def _metrics(node: Node, accept: str) -> _Response:
+def _metrics_response(node: Node, accept: str) -> _Response:
     return _Response(200, *render(node, accept))
 
 

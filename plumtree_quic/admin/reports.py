@@ -42,7 +42,7 @@ def members(node: Node) -> dict[str, Any]:
 
 def peers(node: Node) -> dict[str, Any]:
     """Return this node's links (connections to peers)."""
-    return {"peers": [_peer(peer) for peer in node.peers()]}
+    return {"peers": [_format_peer(peer) for peer in node.peers()]}
 
 
 def tree(node: Node) -> dict[str, Any]:
@@ -153,7 +153,7 @@ def _summary(node: Node) -> dict[str, Any]:
     }
 
 
-def _peer(peer: Peer) -> dict[str, Any]:
+def _format_peer(peer: Peer) -> dict[str, Any]:
     return {
         "node_id": peer.node_id,
         "address": peer.address,

@@ -89,7 +89,7 @@ class SubscribeOptions:
             name = check_string("name", name)
         if is_manual_ack and not name:
             raise ConfigError(f'name={name!r}: ack="manual" requires a non-empty name')
-        since_ms = _since_ms(since)
+        since_ms = _parse_since_ms(since)
         reads_from_store = since_ms is not None or is_manual_ack or when_full == "wait"
         if when_full is None:
             when_full = "wait" if reads_from_store else "disconnect"
@@ -113,7 +113,7 @@ class SubscribeOptions:
             if gap_timeout == float("inf"):
                 raise invalid_argument("gap_timeout", gap_timeout, valid_range)
         return cls(
-            topic=_topics(topic),
+            topic=_parse_topics(topic),
             own=check_flag("own", own),
             buffer=check_count("buffer", buffer, 1, "message"),
             buffer_bytes=check_count("buffer_bytes", buffer_bytes, 1, "byte"),
@@ -137,12 +137,12 @@ def check_store(options: SubscribeOptions, *, has_store: bool) -> None:
         )
 
 
-def _topics(value: object) -> str | tuple[str, ...] | None:
+def _parse_topics(value: object) -> str | tuple[str, ...] | None:
     """Validate topics and patterns. Unlike a `Topic`, a plain string may contain wildcards."""
     if value is None:
         return None
     if isinstance(value, str | bytes | bytearray) or not isinstance(value, Collection):
-        topic = _topic(value)
+        topic = _parse_topic(value)
         _warn_about_unsupported_wildcards([topic])
         return topic
     if not value:
@@ -154,7 +154,7 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
         )
     # Put patterns first. If a pattern and a literal `Topic` have the same text, deduplication then
     # keeps the pattern, which also matches that topic.
-    patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
+    patterns_first = sorted(map(_parse_topic, value), key=lambda entry: isinstance(entry, Topic))
     topics = tuple(dict.fromkeys(patterns_first))
     _warn_about_unsupported_wildcards(topics)
     return topics
@@ -169,12 +169,12 @@ def _warn_about_unsupported_wildcards(topics: Collection[str]) -> None:
         )
 
 
-def _topic(value: object) -> str:
+def _parse_topic(value: object) -> str:
     topic = check_topic(value)
     return Topic(topic) if isinstance(value, Topic) else topic
 
 
-def _since_ms(since: object) -> int | None:
+def _parse_since_ms(since: object) -> int | None:
     if since is None:
         return None
     if isinstance(since, datetime.datetime):

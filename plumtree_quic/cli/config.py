@@ -19,7 +19,11 @@ from plumtree_quic.config import Setting
 if TYPE_CHECKING:
     from plumtree_quic.cli.preflight import Finding
 
-_LABELS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
+_SEVERITY_STYLES = {
+    "pass": ("pass", "green"),
+    "warning": ("warn", "yellow"),
+    "failure": ("FAIL", "red"),
+}
 # The column at which a check's message starts, after its result and name.
 _MESSAGE_COLUMN = 22
 
@@ -128,7 +132,7 @@ def check(as_json: bool, timeout: float, **flags: Any) -> int:
     from plumtree_quic.cli.preflight import run_checks
 
     settings = read_settings(flags)
-    counts = dict.fromkeys(_LABELS, 0)
+    counts = dict.fromkeys(_SEVERITY_STYLES, 0)
     findings = []
     for finding in _without_logging(run_checks(settings, timeout)):
         severity = finding.severity.value
@@ -137,7 +141,7 @@ def check(as_json: bool, timeout: float, **flags: Any) -> int:
         # "said" is the JSON key for the message.
         findings.append({"check": finding.check, "verdict": severity, "said": message, "fix": fix})
         if not as_json:
-            label, color = _LABELS[severity]
+            label, color = _SEVERITY_STYLES[severity]
             click.echo(f"{click.style(label, fg=color)}  {finding.check:<14}  {_wrap(message)}")
             if fix:
                 click.echo(f"{'fix:':>20}  {_wrap(fix)}")

@@ -46,7 +46,7 @@ _EXPECTED_PEER_STEP = 12
 
 _COMPARE_HINT = "compare both certificates with `plumtree-quic certs inspect`"
 _VERSION_HINT = "run compatible versions of plumtree-quic on both sides"
-_ALERTS: dict[int, tuple[str, str]] = {
+_TLS_ALERTS: dict[int, tuple[str, str]] = {
     40: ("handshake_failure", _VERSION_HINT),
     42: (
         "bad_certificate",
@@ -397,7 +397,9 @@ def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -
         else:
             assert failure is not None
             click.echo(f"FAIL  {check.step:>2}  {check.name}{reason_suffix}")
-            alert_name = f" ({_ALERTS[failure.alert][0]})" if failure.alert in _ALERTS else ""
+            alert_name = (
+                f" ({_TLS_ALERTS[failure.alert][0]})" if failure.alert in _TLS_ALERTS else ""
+            )
             click.echo(f"          sent TLS alert {failure.alert}{alert_name}")
             click.echo(f"          {_explain_failure(attempt, failure, credentials, ca_name)}")
             click.echo(f"          fix: {_suggest_fix(check, failure)}")
@@ -425,7 +427,7 @@ def _print_rejection(attempt: DialAttempt, credentials: Credentials) -> None:
     click.echo(f"FAIL  {HELLO_STEP.step}  {HELLO_STEP.name}")
     hello = link.hello
     if link.alert is not None:
-        name, fix = _ALERTS.get(link.alert, ("unknown alert", "check the peer's log"))
+        name, fix = _TLS_ALERTS.get(link.alert, ("unknown alert", "check the peer's log"))
         click.echo(f"          the peer rejected us with TLS alert {link.alert} ({name})")
         click.echo(f"          fix: {fix}")
         return

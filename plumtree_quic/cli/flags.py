@@ -22,7 +22,9 @@ from plumtree_quic.errors import ConfigError, quote
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 # Maps setting names to command-line flags. Not every node setting has a flag.
-_FLAGS = {field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_name(field))}
+_FLAGS_BY_SETTING = {
+    field.name: flag for field in attrs.fields(NodeSettings) if (flag := flag_name(field))
+}
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
@@ -68,10 +70,10 @@ def settings_options(command: _Command, without: Collection[str] = ()) -> _Comma
         )
     ]
     for field in attrs.fields(NodeSettings):
-        if field.name in _FLAGS and field.name not in without:
+        if field.name in _FLAGS_BY_SETTING and field.name not in without:
             options.append(
                 click.option(
-                    _FLAGS[field.name],
+                    _FLAGS_BY_SETTING[field.name],
                     field.name,
                     metavar=field.metadata["metavar"],
                     multiple=field.type == tuple[str, ...],
@@ -104,7 +106,7 @@ def read_settings(flags: dict[str, Any]) -> Settings:
     # `RawValue` pairs an unparsed value with its source, so that errors can name the flag.
     arguments = {
         f"node.{name}": RawValue(flags[name], flag)
-        for name, flag in _FLAGS.items()
+        for name, flag in _FLAGS_BY_SETTING.items()
         if flags.get(name) not in (None, ())
     }
     for name in ("config", "preset"):
@@ -118,7 +120,9 @@ def read_settings(flags: dict[str, Any]) -> Settings:
         field_path = name.strip().lower().replace("__", ".")
         if field_path not in PROTOCOL_PATHS and field_path != "preset":
             protocol_names = {key: key for key in PROTOCOL_PATHS}
-            raise unknown_name_error("--set: unknown field", field_path, _FLAGS | protocol_names)
+            raise unknown_name_error(
+                "--set: unknown field", field_path, _FLAGS_BY_SETTING | protocol_names
+            )
         source = f"--set {quote(assignment)}"
         arguments[field_path] = RawValue(value, source, f"{source}: {field_path}")
     return Settings.read(arguments=arguments)

@@ -39,7 +39,7 @@ from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError, StoreError
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
-from plumtree_quic.net.udp import BUFFER_BYTES, open_socket, reaches_socket
+from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import read_epoch
@@ -468,7 +468,7 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
     return findings
 
 
-def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
+def check_socket_buffers(requested_bytes: int = SOCKET_BUFFER_BYTES) -> Iterator[Finding]:
     """Check that the kernel grants the socket buffer sizes that a node requests."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for option, name, sysctl_letter in (

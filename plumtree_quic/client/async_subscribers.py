@@ -37,7 +37,7 @@ class SubscriberTask(SubscriberRunner):
         self._connect = connect
         self._base_context = subscriber.context.copy()
         self._base_context.run(_current_subscriber.set, self)
-        self._is_calling = False
+        self._is_dispatching = False
         self._queue = subscriber.new_queue()
         self._connection = connect()
         self._connection.add_subscription(self._queue)
@@ -46,7 +46,7 @@ class SubscriberTask(SubscriberRunner):
     def stop(self) -> None:
         """Stop calling the subscriber. `task` ends once the call in progress has returned."""
         self.is_stopped = True
-        if not self._is_calling:
+        if not self._is_dispatching:
             self.task.cancel()
 
     @property
@@ -93,14 +93,14 @@ class SubscriberTask(SubscriberRunner):
         batch_size = 1 if self.thread is None or queue.options.name else MAX_BATCH
         while queue.pending and len(batch) < batch_size:
             batch.append(queue.pop())
-        self._is_calling = True
+        self._is_dispatching = True
         try:
             if batch:
                 await self.dispatch(self._base_context)
             else:  # Retry `on_gap`: its thread failed to start last time.
                 await self.call_on_gap(self._base_context)
         finally:
-            self._is_calling = False
+            self._is_dispatching = False
 
     async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
         """Await an async result in a new task, so that it cannot cancel the supervising task."""

@@ -69,7 +69,7 @@ class Client:
         self._connection_class = thread_connection.ThreadConnection
         # By process ID. Filled with `setdefault`, because a fork or signal could leave a lock held.
         self._connections: dict[int, ThreadConnection] = {}
-        self._previous: ThreadConnection | None = None
+        self._last_connection: ThreadConnection | None = None
         self._directory = resolve_state_dir(state_dir)
         self._timeout_s = timeout
         self._subscribers: list[Subscriber] = []
@@ -96,8 +96,8 @@ class Client:
             if (inherited := self._connections.pop(other_pid, None)) is not None:
                 inherited.driver.disown()
         timeout_s = parse_timeout(self._timeout_s)
-        new_connection = self._connection_class(self._directory, timeout_s, self._previous)
-        connection = self._previous = self._connections.setdefault(pid, new_connection)
+        new_connection = self._connection_class(self._directory, timeout_s, self._last_connection)
+        connection = self._last_connection = self._connections.setdefault(pid, new_connection)
         workers.reset_after_fork()
         return connection
 

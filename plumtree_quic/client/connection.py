@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
+_MIN_RECONNECT_DELAY_S, _MAX_RECONNECT_DELAY_S = 0.02, 0.5
 # A node that sends no hello within this time is suspended or hung, so try another node.
 _HELLO_TIMEOUT_S = 5.0
 # A starting node creates its files before it grants group access, so permission errors are retried
@@ -70,7 +70,7 @@ class Connection:
         self._waiting_callers = 0
         self._untried_paths: list[Path] = []
         self._next_attempt_at, self._hello_deadline = -math.inf, math.inf
-        self._backoff_s = _MIN_BACKOFF_S
+        self._backoff_s = _MIN_RECONNECT_DELAY_S
         self._last_error = "no response"
         # While every socket denies permission: (time of the first denial, path of one such socket).
         self._permission_denied: tuple[float, Path] | None = None
@@ -114,7 +114,7 @@ class Connection:
         if not self._waiting_callers and not self._queues:
             self._next_attempt_at, self._backoff_s, self._permission_denied = (
                 -math.inf,
-                _MIN_BACKOFF_S,
+                _MIN_RECONNECT_DELAY_S,
                 None,
             )
         self._waiting_callers += 1
@@ -167,7 +167,7 @@ class Connection:
             if now < self._next_attempt_at:
                 return self._next_attempt_at
             self._next_attempt_at = now + self._backoff_s
-            self._backoff_s = min(2 * self._backoff_s, _MAX_BACKOFF_S)
+            self._backoff_s = min(2 * self._backoff_s, _MAX_RECONNECT_DELAY_S)
             connected_paths = {other.path for other in self.driver.sockets}
             self._untried_paths = [
                 path for path in sockets_in(self._directory) if path not in connected_paths
@@ -197,7 +197,11 @@ class Connection:
 
     def _on_session_change(self, session: Session) -> None:
         if session.is_open:
-            self._has_connected, self._untried_paths, self._backoff_s = True, [], _MIN_BACKOFF_S
+            self._has_connected, self._untried_paths, self._backoff_s = (
+                True,
+                [],
+                _MIN_RECONNECT_DELAY_S,
+            )
             for queue in tuple(self._queues):
                 self._subscribe(session, queue)
         elif session in self.driver.sockets:

@@ -35,7 +35,7 @@ HIGH_WATER_BYTES = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
 LARGE_FRAME_BYTES = 1 << 20
 """Frames longer than this count against a memory budget shared by all of a node's clients."""
-_SIZE_BYTES = 4
+_LENGTH_PREFIX_BYTES = 4
 
 # Faster than `json.dumps`, which creates an encoder on every call, and than `json.loads`, which
 # first has to detect the text encoding.
@@ -99,14 +99,16 @@ class FrameParser:
         self._buffer += data
 
     def _peek_size(self) -> int:
-        size = int.from_bytes(self._buffer[self._position : self._position + _SIZE_BYTES], "big")
+        size = int.from_bytes(
+            self._buffer[self._position : self._position + _LENGTH_PREFIX_BYTES], "big"
+        )
         if size > self._max_header_bytes + self.max_body_bytes:
             raise ValueError(f"a frame of {size} bytes is too long")
         return size
 
     def next_buffered(self) -> ClientFrame | None:
         """Return the next frame, or None if it is incomplete. Raises ValueError if malformed."""
-        buffer, start = self._buffer, self._position + _SIZE_BYTES
+        buffer, start = self._buffer, self._position + _LENGTH_PREFIX_BYTES
         if len(buffer) < start:
             return None
         size = self._peek_size()
@@ -157,7 +159,7 @@ class FrameReader(FrameParser):
 
     async def next_size(self) -> int:
         """Return the next frame's size without waiting for all of it. Raises like `next`."""
-        while len(self._buffer) < self._position + _SIZE_BYTES:
+        while len(self._buffer) < self._position + _LENGTH_PREFIX_BYTES:
             await self._read()
         return self._peek_size()
 

@@ -24,7 +24,7 @@ from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, Plumtr
 # The largest body that a node sends. A member list can be larger than any message.
 _MAX_BODY_BYTES = 256 << 20
 # Limits on in-flight calls (count, total bytes) for nodes before 0.3.0, which announce none.
-_MAX_CALLS, _MAX_CALL_BYTES = 64, 4 << 20
+_LEGACY_MAX_CALLS, _LEGACY_MAX_CALL_BYTES = 64, 4 << 20
 # When a client reaches the node's limits, the node stops reading its socket, even for `ack` and
 # `cancel`. Each kind of long-running call therefore gets only this fraction of the limits, and
 # excess calls are queued.
@@ -229,8 +229,8 @@ class Session:
         if (version := fields.get("version")) != VERSION:
             raise ValueError(f"the node uses protocol version {version}, not {VERSION}")
         self._max_payload_bytes = fields["payload_bytes_max"]
-        max_calls = fields.get("calls_max", _MAX_CALLS)
-        max_bytes = fields.get("call_bytes_max", _MAX_CALL_BYTES)
+        max_calls = fields.get("calls_max", _LEGACY_MAX_CALLS)
+        max_bytes = fields.get("call_bytes_max", _LEGACY_MAX_CALL_BYTES)
         self._limits = {
             kind: (max_calls * share, max_bytes * share) for kind, share in _LIMIT_FRACTIONS.items()
         }

@@ -61,9 +61,9 @@ class SubscriptionQueue:
         # A None entry marks a gap.
         self._items: deque[Message | None] = deque()
         self._bytes = 0
-        self._pending_credit = 0
+        self._ungranted_credit = 0
         self._error: PlumtreeError | None = None
-        self._is_interrupted = starts_with_gap
+        self._has_unreported_gap = starts_with_gap
         self._drops = DropLog(options.topic)
 
     def subscribe_fields(self) -> dict[str, Any]:
@@ -112,10 +112,10 @@ class SubscriptionQueue:
             return
         # Do not replay from `since` again: by now those messages have been either read or lost.
         self._since_ms, self.has_started = None, True
-        if self._is_interrupted:
+        if self._has_unreported_gap:
             # Report the gap only now that the subscription is active. Had `on_gap` reloaded state
             # earlier, an update published before the subscription started would be missed.
-            self._is_interrupted = False
+            self._has_unreported_gap = False
             self._add_gap()
         for message in messages:
             if message is None:
@@ -185,8 +185,8 @@ class SubscriptionQueue:
     def interrupt(self) -> None:
         """Record that the connection to the node was lost, so that the next `put` queues a gap."""
         self.unsubscribe = self.grant_credit = _do_nothing
-        self._pending_credit = 0
-        self._is_interrupted = True
+        self._ungranted_credit = 0
+        self._has_unreported_gap = True
 
     def _add_gap(self) -> None:
         if self._reports_gaps and not (self._items and self._items[-1] is None):
@@ -213,10 +213,10 @@ class SubscriptionQueue:
         size = len(message.payload)
         self._bytes -= size
         if self._options.reads_from_store:
-            self._pending_credit += size + MESSAGE_OVERHEAD_BYTES
-            if self._pending_credit * 2 >= WINDOW_BYTES:
-                self.grant_credit(self._pending_credit)
-                self._pending_credit = 0
+            self._ungranted_credit += size + MESSAGE_OVERHEAD_BYTES
+            if self._ungranted_credit * 2 >= WINDOW_BYTES:
+                self.grant_credit(self._ungranted_credit)
+                self._ungranted_credit = 0
         return message
 
 

@@ -42,14 +42,14 @@ class _Sleeper:
 
     def __init__(self, waiters: WaiterSet) -> None:
         self.waiters = waiters
-        self.thread = _thread.get_ident()
-        self.ready: dict[int, int] = {}
+        self.thread_id = _thread.get_ident()
+        self.ready_fds: dict[int, int] = {}
 
     def sleep(self, timeout_s: float) -> None:
         if self.lock is not None:
             self.lock.acquire(True, timeout_s)
         elif self.poll is not None:
-            self.ready = dict(self.poll.poll(timeout_s * 1000))
+            self.ready_fds = dict(self.poll.poll(timeout_s * 1000))
 
     def __call__(self) -> None:
         """Wake the caller."""
@@ -77,7 +77,7 @@ class ThreadDriver(ClientDriver):
         self._leader: _Sleeper | None = None
         self._followers: dict[_Sleeper, None] = {}
         self._callbacks: deque[Callable[[], object]] = deque()
-        self._logs: deque[Callable[[], object]] = deque()
+        self._deferred_logs: deque[Callable[[], object]] = deque()
         # Closed once the leader wakes, so that no descriptor is reused while it is being polled.
         self._sockets_to_close: list[_socket.socket] = []
         # A socket pair used to wake the leader.
@@ -99,7 +99,7 @@ class ThreadDriver(ClientDriver):
         sleeper = None
         try:
             while True:
-                if self._logs and sleeper is not None:
+                if self._deferred_logs and sleeper is not None:
                     with self._lock:
                         self._resume(sleeper)
                         self._finish_step()
@@ -116,7 +116,7 @@ class ThreadDriver(ClientDriver):
                     except PlumtreeError:
                         raise
                     except BaseException:
-                        self._reset()
+                        self._close_all_sessions()
                         raise
                     sleeper = _Sleeper(waiters)
                     timeout_s = self._suspend(sleeper, deadline)
@@ -165,14 +165,16 @@ class ThreadDriver(ClientDriver):
             for session, sock in self.sockets.items():
                 events = select.POLLIN | select.POLLOUT if session.outgoing else select.POLLIN
                 sleeper.poll.register(sock.fileno(), events)
-        elif leader is not None and leader.thread == sleeper.thread:
+        elif leader is not None and leader.thread_id == sleeper.thread_id:
             interval_s = _SIGNAL_POLL_INTERVAL_S
         elif deadline < math.inf:
             interval_s = min(
                 _IDLE_POLL_INTERVAL_S, _FOLLOWER_POLL_INTERVAL_S * len(self._followers)
             )
         # Logs are written between waits, because a logging handler may need to become the leader.
-        return 0.0 if self._logs else max(0.0, min(interval_s, deadline - time.monotonic()))
+        return (
+            0.0 if self._deferred_logs else max(0.0, min(interval_s, deadline - time.monotonic()))
+        )
 
     def _resume(self, sleeper: _Sleeper) -> None:
         sleeper.waiters.discard(sleeper)
@@ -183,10 +185,10 @@ class ThreadDriver(ClientDriver):
     def _read_all(self, sleeper: _Sleeper) -> None:
         # While there is a leader, leave any wakeup byte unread: it is meant for the leader.
         wakeup_pair = self._wakeup_pair
-        if self._leader is None and wakeup_pair and wakeup_pair[0].fileno() in sleeper.ready:
+        if self._leader is None and wakeup_pair and wakeup_pair[0].fileno() in sleeper.ready_fds:
             with contextlib.suppress(BlockingIOError):
                 wakeup_pair[0].recv(4096)
-        if sleeper.ready or not sleeper.is_woken:
+        if sleeper.ready_fds or not sleeper.is_woken:
             for session in tuple(self.sockets):
                 self.read(session)
 
@@ -200,7 +202,7 @@ class ThreadDriver(ClientDriver):
                     self.flush(session)
                     self._poll_set_changed |= bool(session.outgoing)
         except BaseException:
-            self._reset()
+            self._close_all_sessions()
             raise
         if self._leader is None:
             if not self.sockets and not will_lead:
@@ -214,15 +216,15 @@ class ThreadDriver(ClientDriver):
             self._leader()  # wakes the leader to rebuild its poll set
         self._poll_set_changed = False
 
-    def _reset(self) -> None:
+    def _close_all_sessions(self) -> None:
         """Close all sessions: an exception from a signal handler may have corrupted them."""
         for session in tuple(self.sockets):
             session.close("the client was interrupted", knows_bytes_sent=False)
 
     def _write_logs(self) -> None:
-        while self._logs:
+        while self._deferred_logs:
             try:
-                write = self._logs.popleft()
+                write = self._deferred_logs.popleft()
             except IndexError:  # another thread emptied the queue first
                 return
             write()
@@ -267,7 +269,7 @@ class ThreadDriver(ClientDriver):
 
     def log(self, write: Callable[[], object]) -> None:
         """Defer `write` until the lock has been released."""
-        self._logs.append(write)
+        self._deferred_logs.append(write)
 
     def flush_soon(self, session: Session) -> None:
         """Do nothing: every step ends with a flush."""

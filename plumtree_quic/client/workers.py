@@ -42,7 +42,7 @@ current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", defau
 
 _workers: set["Worker"] = set()
 # Each `Worker` (or other thread's ID) that is forking or exiting. Any entry pauses all workers.
-_pausing: set[object] = set()
+_pause_requesters: set[object] = set()
 _pid = os.getpid()
 _is_uwsgi_worker = False
 
@@ -79,7 +79,7 @@ class Worker:
 
     def is_interrupted(self) -> bool:
         """Return whether the thread must exit."""
-        return bool(_pausing) or self not in _workers
+        return bool(_pause_requesters) or self not in _workers
 
     def start(self) -> None:
         """Start the thread if it is not running. Raises RuntimeError at the thread limit."""
@@ -146,7 +146,7 @@ def join(workers: Collection[Worker]) -> None:
     for worker in workers:
         # Poll, because `Thread.join` cannot wait for a native thread after gevent's patching.
         can_wait = worker is not current_worker.get()
-        while can_wait and not worker._idle_token and worker not in _pausing:
+        while can_wait and not worker._idle_token and worker not in _pause_requesters:
             if time.monotonic() >= deadline:
                 text = "%s did not finish in time; continuing without it"
                 logger.warning(text, worker.name, extra={"event": "subscriber.unfinished"})
@@ -166,7 +166,7 @@ def has_greenlets() -> bool:
 
 
 def _pause() -> None:
-    _pausing.add(current_worker.get() or _thread.get_ident())
+    _pause_requesters.add(current_worker.get() or _thread.get_ident())
     join(tuple(_workers))
 
 
@@ -179,7 +179,7 @@ def _call_after_fork(function: Callable[[], object]) -> None:
 
 
 def _resume() -> None:
-    _pausing.discard(current_worker.get() or _thread.get_ident())
+    _pause_requesters.discard(current_worker.get() or _thread.get_ident())
     for worker in tuple(_workers):
         _call_after_fork(worker.start_or_defer)
 
@@ -190,7 +190,7 @@ def reset_after_fork() -> None:
     if _pid != os.getpid():
         _pid = os.getpid()
         _workers.clear()
-        _pausing.clear()
+        _pause_requesters.clear()
         unstarted_workers.clear()
         _start_subscribers()
 

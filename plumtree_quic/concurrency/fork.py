@@ -35,15 +35,17 @@ class NotPicklable:
 
 # Linux, macOS and the BSDs list open descriptors here. Elsewhere, check all below _FALLBACK_FDS.
 _FD_DIR = "/dev/fd"
-_MAX_FILES = 1_024
+_FALLBACK_FDS = 1_024
 
 _ForkHook = Callable[[], Iterable[OpenResource] | None]
 
 # Maps id(owner) to (owner, unbound hook); id() because an application's subclass may be unhashable.
 # WeakMethod is not used, because its callback can raise at exit in Python 3.14.
-_watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]] = {}
+_fork_hooks: dict[
+    int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]
+] = {}
 # The (device, inode) of each file that the parent had open at the time of the fork.
-_inherited: set[tuple[int, int]] = set()
+_inherited_inodes: set[tuple[int, int]] = set()
 
 
 def register_fork_hook(owner: object, after_fork: _ForkHook) -> None:
@@ -52,9 +54,9 @@ def register_fork_hook(owner: object, after_fork: _ForkHook) -> None:
     `after_fork` is a bound method of `owner` that runs in the child. It returns the files and
     sockets to close, or None if `owner` remains usable there.
     """
-    owner_id, unregister = id(owner), _watched.pop
+    owner_id, unregister = id(owner), _fork_hooks.pop
     unbound_hook = after_fork.__func__  # type: ignore[attr-defined]
-    _watched[owner_id] = (weakref.ref(owner, lambda _: unregister(owner_id, None)), unbound_hook)
+    _fork_hooks[owner_id] = (weakref.ref(owner, lambda _: unregister(owner_id, None)), unbound_hook)
 
 
 def was_open_in_parent(path: Path) -> bool:
@@ -63,7 +65,7 @@ def was_open_in_parent(path: Path) -> bool:
         status = path.stat()
     except OSError:
         return False
-    return (status.st_dev, status.st_ino) in _inherited
+    return (status.st_dev, status.st_ino) in _inherited_inodes
 
 
 def disown(obj: object) -> None:
@@ -100,7 +102,7 @@ def _disowned_class(cls: type, parent_pid: int) -> type:
 
 def _after_fork() -> None:
     resources: list[OpenResource] = []
-    for owner_id, (owner_ref, after_fork) in list(_watched.items()):
+    for owner_id, (owner_ref, after_fork) in list(_fork_hooks.items()):
         owner = owner_ref()
         if owner is None:
             continue
@@ -110,7 +112,7 @@ def _after_fork() -> None:
             owner_resources = after_fork(owner)
         if owner_resources is not None:
             resources += owner_resources
-            del _watched[owner_id]
+            del _fork_hooks[owner_id]
             disown(owner)
     if resources:
         _close_inherited(resources)
@@ -122,12 +124,12 @@ def _close_inherited(resources: list[OpenResource]) -> None:
         if isinstance(entry, Path):
             with contextlib.suppress(OSError):
                 status = entry.stat()
-                _inherited.add((status.st_dev, status.st_ino))
+                _inherited_inodes.add((status.st_dev, status.st_ino))
     addresses: set[object] = {str(item) if isinstance(item, Path) else item for item in resources}
     try:
         fds = [int(entry) for entry in os.listdir(_FD_DIR)]
     except OSError:
-        fds = list(range(_MAX_FILES))
+        fds = list(range(_FALLBACK_FDS))
     devnull = os.open(os.devnull, os.O_RDWR)
     for fd in fds:
         # The descriptor may be closed by now, or be a socket whose address has no port.
@@ -143,7 +145,7 @@ def _is_inherited(fd: int, addresses: set[object]) -> bool:
     """Return whether `fd` is in `_inherited_inodes`, or is a socket bound to one of `addresses`."""
     status = os.fstat(fd)
     if not stat.S_ISSOCK(status.st_mode):
-        return (status.st_dev, status.st_ino) in _inherited
+        return (status.st_dev, status.st_ino) in _inherited_inodes
     sock = socket.socket(fileno=fd)
     try:
         address = sock.getsockname()

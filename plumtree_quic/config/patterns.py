@@ -47,14 +47,14 @@ class _Shape:
     """
 
     prefix_length: int
-    middle: tuple[str, ...]
+    inner_literals: tuple[str, ...]
     suffix_length: int
 
     def affixes(self, segment: str) -> str | None:
         """Return the prefix + suffix of `segment`, or None if it does not have this shape."""
         offset, end = self.prefix_length, len(segment) - self.suffix_length
         # Taking the first occurrence of each literal is enough, so matching never backtracks.
-        for part in self.middle:
+        for part in self.inner_literals:
             offset = segment.find(part, offset)
             if offset < 0:
                 return None
@@ -76,7 +76,7 @@ class _Branch(Generic[_T]):
     is_globstar: bool = False
     items: dict[_T, None] = attrs.field(factory=dict)
     literal: dict[str, "_Branch[_T]"] = attrs.field(factory=dict)
-    wild: dict[_Shape, dict[str, "_Branch[_T]"]] = attrs.field(factory=dict)
+    wildcard: dict[_Shape, dict[str, "_Branch[_T]"]] = attrs.field(factory=dict)
 
 
 # Only ``**`` has this shape.
@@ -105,7 +105,7 @@ class PatternTree(Generic[_T]):
         self._cache.clear()
         branch = self._root
         for shape, key in self._segments(pattern):
-            branches = branch.literal if shape is None else branch.wild.setdefault(shape, {})
+            branches = branch.literal if shape is None else branch.wildcard.setdefault(shape, {})
             if key not in branches:
                 branches[key] = _Branch(shape == _GLOBSTAR)
             branch = branches[key]
@@ -116,17 +116,17 @@ class PatternTree(Generic[_T]):
         self._cache.clear()
         branch, path = self._root, []
         for shape, key in self._segments(pattern):
-            branches = branch.literal if shape is None else branch.wild[shape]
+            branches = branch.literal if shape is None else branch.wildcard[shape]
             path.append((branch, shape, branches, key))
             branch = branches[key]
         branch.items.pop(item, None)
         for parent, shape, branches, key in reversed(path):
             child = branches[key]
-            if child.items or child.literal or child.wild:
+            if child.items or child.literal or child.wildcard:
                 break
             del branches[key]
             if shape is not None and not branches:
-                del parent.wild[shape]
+                del parent.wildcard[shape]
 
     def find(self, text: str) -> tuple[_T, ...]:
         """Return the unique items that have a pattern matching `text`."""
@@ -156,7 +156,7 @@ class PatternTree(Generic[_T]):
                     matching[branch] = None
                 if (literal_child := branch.literal.get(segment)) is not None:
                     matching[literal_child] = None
-                for shape, branches in branch.wild.items():
+                for shape, branches in branch.wildcard.items():
                     affixes = shape.affixes(segment)
                     if affixes is not None and affixes in branches:
                         matching[branches[affixes]] = None

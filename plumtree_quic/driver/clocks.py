@@ -64,7 +64,7 @@ class ClockJump:
         stepped_s: how far the wall clock moved beyond `suspended_s`, negative if backward.
     """
 
-    slept_s: float
+    suspended_s: float
     stepped_s: float
 
 

@@ -59,7 +59,7 @@ class Dialer:
     seed_addresses: dict[str, tuple[str, ...]] = attrs.field(factory=dict)
     last_seed_error: PlumtreeError | None = None
     seed_errors: dict[str, PlumtreeError] = attrs.field(factory=dict)
-    dials: dict[LinkProtocol, str] = attrs.field(factory=dict)
+    seed_dials: dict[LinkProtocol, str] = attrs.field(factory=dict)
     _dials_by_seed: dict[str, set[LinkProtocol]] = attrs.field(factory=dict)
     # Seeds waiting for the next burst, with their addresses.
     _seed_queue: dict[str, list[Address]] = attrs.field(factory=dict)
@@ -69,7 +69,7 @@ class Dialer:
     _remembered_members: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
     # Whether the last peer that presented this node's ID was this very process.
-    _was_self: bool = False
+    _last_own_id_was_self: bool = False
     # The last failure for each address, oldest first. Cleared when a link comes up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
     _lookup_retries: dict[NodeId, Timer] = attrs.field(factory=dict)
@@ -247,7 +247,7 @@ class Dialer:
                 seeds.on_connected(address, now)
         for ip_address in remote_ips:
             link = self._driver.endpoint.dial(ip_address, None, now)
-            self.dials[link] = address
+            self.seed_dials[link] = address
             self._dials_by_seed.setdefault(address, set()).add(link)
 
     def _resolve(
@@ -294,10 +294,10 @@ class Dialer:
 
     def poll(self, now: float) -> None:
         """Complete seed dials that produced no LinkUp because the peer was already connected."""
-        for link, seed in tuple(self.dials.items()):
+        for link, seed in tuple(self.seed_dials.items()):
             if link.was_established and link.peer == self._driver.core.local_id:
-                self.on_own_identity(link, now, is_self=self._was_self)
-            elif link.was_established and link in self.dials:
+                self.on_own_identity(link, now, is_self=self._last_own_id_was_self)
+            elif link.was_established and link in self.seed_dials:
                 self._clear_dials(seed)
                 self._driver.core.seeds.on_connected(seed, now)
                 self._driver.listener.on_join_progress()
@@ -308,8 +308,8 @@ class Dialer:
         `is_self` means that the peer is this very process, reached at an address that the node did
         not recognize as its own.
         """
-        self._was_self = is_self
-        if link not in self.dials:
+        self._last_own_id_was_self = is_self
+        if link not in self.seed_dials:
             return
         seed = self._end_dial(link)
         if is_self:
@@ -333,7 +333,7 @@ class Dialer:
             for address, failure in self._failures.items()
             if address != link_address and failure.peer != link.peer
         }
-        seed = self.dials.get(link)
+        seed = self.seed_dials.get(link)
         if seed is not None:
             self._clear_dials(seed)
         return seed
@@ -342,10 +342,10 @@ class Dialer:
         """Stop tracking all dials to `seed`. A response from one of its addresses is enough."""
         self.self_seeds.discard(seed)
         for link in self._dials_by_seed.pop(seed, ()):
-            del self.dials[link]
+            del self.seed_dials[link]
 
     def _end_dial(self, link: LinkProtocol) -> str:
-        seed = self.dials.pop(link)
+        seed = self.seed_dials.pop(link)
         self._dials_by_seed[seed].remove(link)
         if not self._dials_by_seed[seed]:
             del self._dials_by_seed[seed]
@@ -360,7 +360,9 @@ class Dialer:
         else:
             self._driver.counters.dials_failed += 1
         self._record_failure(host_port, event)
-        dial = next((link for link in self.dials if link.ended and link.address == address), None)
+        dial = next(
+            (link for link in self.seed_dials if link.ended and link.address == address), None
+        )
         if dial is not None:
             seed = self._end_dial(dial)
             self.self_seeds.discard(seed)

@@ -117,7 +117,7 @@ logger = logging.getLogger("plumtree_quic")
 # Maximum retransmission backlog per link. Beyond it, a graft (retransmission request) is rejected.
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
-_BUNDLES = (Gossip, Chunk, Repair)
+_BUNDLE_FRAMES = (Gossip, Chunk, Repair)
 
 
 @attrs.frozen(kw_only=True)
@@ -488,9 +488,9 @@ class Driver:
                 self._on_event(event, now)
             except Exception:
                 self.report_error("failed to handle an endpoint event; continuing")
-        if self.dialer.dials:
+        if self.dialer.seed_dials:
             self.dialer.poll(now)
-        if self.reachability.dials:
+        if self.reachability.dial_backs:
             self.reachability.poll(now)
         self.admission.advance(now)
         core = self.core
@@ -499,20 +499,20 @@ class Driver:
             self.perform(core.advance(now), now)
         if self.member_sync.is_pending:
             self._sync_members(now)
-        if self._backpressure.due <= now:
+        if self._backpressure.next_check_at <= now:
             for peer, lane in self._backpressure.advance(now):
                 core.broadcasts.links.mark_congested(peer, lane)
         self.publisher.advance(now)
         if self.piece_sender.active_queues or self.piece_sender.in_flight_queues:
             self.piece_sender.advance(now)
-        if self.piece_receiver.due <= now:
+        if self.piece_receiver.next_check_at <= now:
             self.piece_receiver.advance(now)
         if self.persistence.is_backlogged != self._backpressure.is_store_backlogged:
             self._backpressure.set_store_backlogged(self.persistence.is_backlogged)
         self.persistence.advance(now)
 
     def _sync_members(self, now: float) -> None:
-        self.member_sync.advance(self.core, now, is_dialing=bool(self.dialer.dials))
+        self.member_sync.advance(self.core, now, is_dialing=bool(self.dialer.seed_dials))
         if not self.member_sync.is_pending:
             self.listener.on_join_progress()
 
@@ -530,7 +530,9 @@ class Driver:
     def next_deadline(self, now: float) -> float:
         """Return when the next turn is due."""
         deadline = min(
-            self._backpressure.due, self.publisher.next_deadline(now), self.piece_receiver.due
+            self._backpressure.next_check_at,
+            self.publisher.next_deadline(now),
+            self.piece_receiver.next_check_at,
         )
         if self.piece_sender.active_queues:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
@@ -607,7 +609,7 @@ class Driver:
         if type(stats) is LinkStats:
             stats.on_frame(link, now)
         for frame in self.admission.admit_frame(link, peer, message, now):
-            if isinstance(frame, _BUNDLES):
+            if isinstance(frame, _BUNDLE_FRAMES):
                 self._on_bundle(peer, frame, now)
             elif isinstance(frame, Direct):
                 if frame.kind is not DirectKind.PIECES_WANTED:

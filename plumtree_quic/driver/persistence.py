@@ -84,15 +84,15 @@ class Persistence:
     _wall_ms: Callable[[], int]
     _penalties: Penalties
     counters: PersistenceCounters = attrs.field(factory=PersistenceCounters)
-    _expire_at: float = 0.0
+    _next_expiry_at: float = 0.0
     _committed_through: int = 0
     # Callbacks waiting for their ticket to be committed, in ticket order.
     _callbacks: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
     # Unresolved futures returned by `when_durable`.
     _futures: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
     # The uncommitted sequence numbers of each stream.
-    _pending: dict[StreamKey, Intervals] = attrs.field(factory=dict)
-    _repairs: dict[NodeId, _RepairQueue] = attrs.field(factory=dict)
+    _uncommitted_seqs: dict[StreamKey, Intervals] = attrs.field(factory=dict)
+    _repair_queues: dict[NodeId, _RepairQueue] = attrs.field(factory=dict)
 
     @property
     def _is_durable(self) -> bool:
@@ -144,7 +144,7 @@ class Persistence:
             bundle, origin, hops, self._wall_ms(), chain=chain, history=history
         )
         stream = (bundle.origin, bundle.epoch)
-        self._pending.setdefault(stream, Intervals()).add(bundle.first, bundle.last)
+        self._uncommitted_seqs.setdefault(stream, Intervals()).add(bundle.first, bundle.last)
         stored = StoredBundle(offset, bundle, hops, origin, history, sender)
         self.call_when_durable(ticket, lambda: self._on_durable(stored))
         return ticket
@@ -152,10 +152,10 @@ class Persistence:
     def _on_durable(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
         stream = (bundle.origin, bundle.epoch)
-        pending = self._pending[stream]
+        pending = self._uncommitted_seqs[stream]
         pending.remove(bundle.first, bundle.last)
         if not pending:
-            del self._pending[stream]
+            del self._uncommitted_seqs[stream]
         self._driver.core.broadcasts.streams.on_stored(stream, bundle.first, bundle.last)
         self.deliver_now(stored)
 
@@ -238,7 +238,7 @@ class Persistence:
 
     def is_pending(self, stream: StreamKey, seqs: Range | None = None) -> bool:
         """Whether any of `seqs` is uncommitted in the given stream. None means the whole stream."""
-        pending = self._pending.get(stream)
+        pending = self._uncommitted_seqs.get(stream)
         return pending is not None and (seqs is None or pending.overlaps(*seqs))
 
     @property
@@ -259,7 +259,7 @@ class Persistence:
     # --- repairs ----------------------------------------------------------------------------------
 
     def _queue_repairs(self, effect: RepairFromStore) -> None:
-        queue = self._repairs.setdefault(effect.peer, _RepairQueue())
+        queue = self._repair_queues.setdefault(effect.peer, _RepairQueue())
         stream = (effect.origin, effect.epoch)
         for seqs in effect.ranges:
             if len(queue.ranges) >= MAX_REPAIR_RANGES:
@@ -282,7 +282,7 @@ class Persistence:
 
     def link_down(self, peer: NodeId) -> None:
         """Drop a closed link's repair requests. The peer will repeat them."""
-        queue = self._repairs.pop(peer, None)
+        queue = self._repair_queues.pop(peer, None)
         if queue is not None:
             self.counters.ranges_unserved += len(queue.ranges)
 
@@ -291,12 +291,12 @@ class Persistence:
         store = self._store
         if store is None:
             return
-        for peer, queue in tuple(self._repairs.items()):
+        for peer, queue in tuple(self._repair_queues.items()):
             self._send_repairs(peer, queue)
-        if now >= self._expire_at:
+        if now >= self._next_expiry_at:
             store.expire(self._wall_ms())
             interval_s = max(MIN_EXPIRE_INTERVAL_S, store.retention_s / EXPIRY_CHECKS_PER_RETENTION)
-            self._expire_at = now + interval_s
+            self._next_expiry_at = now + interval_s
 
     def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
         assert self._store is not None
@@ -312,12 +312,12 @@ class Persistence:
             self._store.read(
                 stream, first, last, PAGE_BYTES, lambda page: self._on_page(peer, queue, page)
             )
-        if not queue.ranges and self._repairs.get(peer) is queue:
-            del self._repairs[peer]
+        if not queue.ranges and self._repair_queues.get(peer) is queue:
+            del self._repair_queues[peer]
 
     def _on_page(self, peer: NodeId, queue: _RepairQueue, page: Page) -> None:
         queue.reading = False
-        if self._repairs.get(peer) is not queue or not queue.ranges:
+        if self._repair_queues.get(peer) is not queue or not queue.ranges:
             return
         stream, (first, last) = queue.ranges[0]
         bundles, has_more = page.kept, page.more

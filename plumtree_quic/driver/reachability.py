@@ -35,7 +35,7 @@ class Reachability:
     _address: str
     undialable: dict[NodeId, str] = attrs.field(factory=dict)
     completed_dials: int = 0
-    dials: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
+    dial_backs: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
     _peers_unable_to_dial: set[NodeId] = attrs.field(factory=set)
 
     def on_accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
@@ -43,14 +43,14 @@ class Reachability:
         advertised = next(iter(record.addresses), "")
         ip_address = numeric_address(advertised)
         if ip_address is not None and source not in record.addresses:
-            self.dials[self._driver.endpoint.dial(ip_address, peer, now)] = (peer, advertised)
+            self.dial_backs[self._driver.endpoint.dial(ip_address, peer, now)] = (peer, advertised)
 
     def poll(self, now: float) -> None:
         """Process the dial-backs that have finished."""
-        for dial, (peer, address) in tuple(self.dials.items()):
+        for dial, (peer, address) in tuple(self.dial_backs.items()):
             if not (dial.was_established or dial.ended):
                 continue
-            del self.dials[dial]
+            del self.dial_backs[dial]
             if self._driver.endpoint.link(peer) is None:
                 continue
             self.completed_dials += 1

@@ -49,7 +49,7 @@ class Resolver:
     )
     _queue: deque[str] = attrs.field(factory=deque)
     _thread_count: int = 0
-    _logged_at: float = float("-inf")
+    _slow_lookup_logged_at: float = float("-inf")
     _closed: bool = False
 
     def lookup(
@@ -122,8 +122,8 @@ class Resolver:
             "responding (check /etc/resolv.conf)"
         )
         now = self._loop.time()
-        if now - self._logged_at >= SLOW_LOG_INTERVAL_S:
-            self._logged_at = now
+        if now - self._slow_lookup_logged_at >= SLOW_LOG_INTERVAL_S:
+            self._slow_lookup_logged_at = now
             logger.warning("%s", error, extra={"event": "dns.slow", "address": name})
         self._on_slow(name, error)
 

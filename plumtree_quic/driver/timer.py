@@ -52,7 +52,7 @@ class DriverTimer:
     # The heartbeat deadlines set by the last turn and by the one before it.
     _heartbeat_at: float = 0.0
     _previous_heartbeat_at: float = 0.0
-    _resume_at: float = 0.0
+    _backoff_until: float = 0.0
 
     def arm(self) -> None:
         """Arm the timer for the next deadline."""
@@ -72,7 +72,7 @@ class DriverTimer:
         self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
 
     def _next_fire_time(self, now: float) -> float:
-        return max(min(self._heartbeat_at, self._driver.next_deadline(now)), self._resume_at)
+        return max(min(self._heartbeat_at, self._driver.next_deadline(now)), self._backoff_until)
 
     def mark_fired(self, now: float) -> bool:
         """Record that the timer fired, and return whether anything is still due."""
@@ -83,7 +83,7 @@ class DriverTimer:
     def back_off(self, now: float) -> None:
         """Delay the next firing by ERROR_BACKOFF_S, after an error aborted a turn."""
         self.close()
-        self.fires_at = self._resume_at = now + ERROR_BACKOFF_S
+        self.fires_at = self._backoff_until = now + ERROR_BACKOFF_S
         self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
 
     def close(self) -> None:
@@ -114,17 +114,21 @@ class DriverTimer:
 
     def _on_jump(self, jump: ClockJump, now: float) -> None:
         """Account for time that passed for the peers but not for this node's timers."""
-        missed_time_s = max(jump.slept_s, abs(jump.stepped_s))
+        missed_time_s = max(jump.suspended_s, abs(jump.stepped_s))
         logger.warning(
             "clock jump detected: suspended for %.1f s, wall clock stepped by %.1f s",
-            jump.slept_s,
+            jump.suspended_s,
             jump.stepped_s,
-            extra={"event": "clock.jumped", "slept_s": jump.slept_s, "stepped_s": jump.stepped_s},
+            extra={
+                "event": "clock.jumped",
+                "slept_s": jump.suspended_s,
+                "stepped_s": jump.stepped_s,
+            },
         )
         self._driver.core.swim.on_suspend(missed_time_s, now)
-        self._driver.listener.on_pause(jump.slept_s)
+        self._driver.listener.on_pause(jump.suspended_s)
         self._driver.on_clock_step(jump.stepped_s)
-        if jump.slept_s >= self._idle_timeout_s:
+        if jump.suspended_s >= self._idle_timeout_s:
             # The peers have timed out these links, but the local idle timers were frozen.
             for link in self._driver.endpoint.links():
                 self._driver.endpoint.replace(link.peer, now)

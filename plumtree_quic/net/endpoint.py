@@ -50,7 +50,7 @@ MAX_TRACEBACKS = 10
 # A new link's events are held back while `PeerLinks` chooses between that link and an older one. If
 # more than this many accumulate, they are passed to the driver without waiting.
 MAX_HELD_EVENTS = 64
-_PAYLOAD = itemgetter(0)
+_GET_PAYLOAD = itemgetter(0)
 
 
 class Endpoint:
@@ -411,7 +411,7 @@ class Endpoint:
                 if group is None or group.candidates:
                     self._process_events(link, now)
         self.counters.datagrams_out += len(packets)
-        self.counters.bytes_out += sum(map(len, map(_PAYLOAD, packets)))
+        self.counters.bytes_out += sum(map(len, map(_GET_PAYLOAD, packets)))
         return packets
 
     # --- timers -----------------------------------------------------------------------------------

@@ -159,7 +159,7 @@ class Link:
     legacy_filter: Callable[[Frame], Frame | None] | None = None
     _peer: NodeId | None = None
     _datagrams: deque[tuple[float, bytes]] = attrs.field(factory=deque)
-    _datagram_expires_at: float = 0.0
+    _pending_datagram_expires_at: float = 0.0
     _next_ping_at: float = 0.0
     _peer_active_emitted_at: float = 0.0
     _reported_ack_at: float = 0.0
@@ -431,13 +431,13 @@ class Link:
 
     def _write_datagrams(self, now: float) -> None:
         if self.engine.pending_datagrams():
-            if self._datagram_expires_at > now:
+            if self._pending_datagram_expires_at > now:
                 return
             self.engine.drop_pending_datagrams()
         while self._datagrams:
             expires_at, data = self._datagrams.popleft()
             if expires_at > now:
-                self._datagram_expires_at = expires_at
+                self._pending_datagram_expires_at = expires_at
                 self.engine.send_datagram_frame(data)
                 return
 

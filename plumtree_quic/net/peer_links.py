@@ -65,7 +65,7 @@ class PeerLinks:
         """
         group = self.by_peer.get(link.peer)
         if group is None:
-            self._add_first(link, now)
+            self._start_group(link, now)
             return
         active, hello = group.active, link.hello
         assert active.hello is not None
@@ -78,7 +78,7 @@ class PeerLinks:
                 stale.close(code, reason, now)
                 self._dirty[stale] = None
             self._emit(LinkDown(active, link.peer, code, reason, by_peer=False))
-            self._add_first(link, now)
+            self._start_group(link, now)
         elif new_epoch < old_epoch:
             # This link comes from an outdated process. Drain it instead of closing it, so that our
             # Hello arrives and tells that process that a newer one has taken over its node ID.
@@ -147,7 +147,7 @@ class PeerLinks:
             return (self._local_id > link.peer, link.link_id)
         return (link.peer > self._local_id, link.hello.link_id)
 
-    def _add_first(self, link: Link, now: float) -> None:
+    def _start_group(self, link: Link, now: float) -> None:
         self.by_peer[link.peer] = LinkGroup(link)
         self._emit_link_up(link, now)
 

@@ -54,7 +54,7 @@ class Revalidator:
     _wall_clock: Callable[[], datetime.datetime]
     _delegate: EndpointDelegate
     _allow_own_identity: bool
-    _outdated: dict[NodeId, _Replacement] = attrs.field(factory=dict)
+    _replacements: dict[NodeId, _Replacement] = attrs.field(factory=dict)
     # The monotonic and wall clock readings at the last check.
     _last_clock_readings: tuple[float, datetime.datetime] | None = None
 
@@ -128,19 +128,19 @@ class Revalidator:
         peer = link.peer
         delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._local_id > peer else 0.0
         close_at = now + UNTRUSTED_GRACE_S if self._trusted_path(link) is None else None
-        existing = self._outdated.get(peer)
+        existing = self._replacements.get(peer)
         if close_at is not None and existing is not None and existing.close_at is not None:
             # Another change of credentials does not extend the grace period.
             close_at = existing.close_at
-        self._outdated[peer] = _Replacement(now + delay_s, close_at)
+        self._replacements[peer] = _Replacement(now + delay_s, close_at)
 
     def next_deadline(self) -> float | None:
         """Return the time at which `select_due` must next be called, or None."""
-        if not self._outdated:
+        if not self._replacements:
             return None
         return min(
             plan.dial_at if plan.close_at is None else min(plan.dial_at, plan.close_at)
-            for plan in self._outdated.values()
+            for plan in self._replacements.values()
         )
 
     def select_due(
@@ -154,15 +154,15 @@ class Revalidator:
         to_close: list[Link] = []
         max_dialing = max(1, int(len(links) * MAX_REPLACING_FRACTION))
         links_by_peer = {link.peer: link for link in links}
-        for peer, plan in tuple(self._outdated.items()):
+        for peer, plan in tuple(self._replacements.items()):
             is_expired = plan.close_at is not None and plan.close_at <= now
             if plan.dial_at > now and not is_expired:
                 continue
             link = links_by_peer.get(peer)
             if link is None or not self.is_outdated(link):
-                del self._outdated[peer]
+                del self._replacements[peer]
             elif is_expired:
-                del self._outdated[peer]
+                del self._replacements[peer]
                 to_close.append(link)
             elif dialing_count + len(to_replace) >= max_dialing:
                 plan.dial_at = now + RECHECK_INTERVAL_S

@@ -29,7 +29,7 @@ from plumtree_quic.net.settings import LOOPBACK_PACKET_BYTES
 from plumtree_quic.system import Ancillary
 
 DATAGRAMS_PER_WAKEUP = 64
-BUFFER_BYTES = 4 << 20
+SOCKET_BUFFER_BYTES = 4 << 20
 MAX_UNSENT_DATAGRAMS = 1_024
 IPV4_MAPPED_PREFIX = "::ffff:"
 _READ_BUFFER_BYTES = 65_535
@@ -252,7 +252,7 @@ def open_socket(host: str, port: int) -> socket.socket:
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             # If the system limit is lower, keep the default size.
             with contextlib.suppress(OSError):
-                sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+                sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER_BYTES)
         if family is socket.AF_INET6:
             # Accept IPv4 on "::" regardless of the system default.
             with contextlib.suppress(OSError):

@@ -74,7 +74,7 @@ def _wrap_async(
     return _wrap(method, lambda node, bound: node._wait(bound()))
 
 
-def _wrap_query(
+def _wrap_read_only(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
     """Wrap a read-only method that can run on any thread, even while the loop is blocked."""
@@ -512,15 +512,15 @@ class BlockingNode(NotPicklable):
         """The packet engine in use and why it was selected. See the `engine` setting."""
         return self._node.engine
 
-    members = _wrap_query(Node.members)
-    peers = _wrap_query(Node.peers)
-    tree = _wrap_query(Node.tree)
-    peer_count = _wrap_query(Node.peer_count)
-    seeds = _wrap_query(Node.seeds)
-    unsettled = _wrap_query(Node.unsettled)
+    members = _wrap_read_only(Node.members)
+    peers = _wrap_read_only(Node.peers)
+    tree = _wrap_read_only(Node.tree)
+    peer_count = _wrap_read_only(Node.peer_count)
+    seeds = _wrap_read_only(Node.seeds)
+    unsettled = _wrap_read_only(Node.unsettled)
     rebalance = _wrap_on_loop(Node.rebalance)
-    health = _wrap_query(Node.health)
-    readiness = _wrap_query(Node.readiness)
-    stats = _wrap_query(Node.stats)
-    measures = _wrap_query(Node.measures)
+    health = _wrap_read_only(Node.health)
+    readiness = _wrap_read_only(Node.readiness)
+    stats = _wrap_read_only(Node.stats)
+    measures = _wrap_read_only(Node.measures)
     events = _wrap_iterator(Node.events)

@@ -23,7 +23,9 @@ from plumtree_quic.wire import pack_failure
 
 logger = logging.getLogger("plumtree_quic")
 
-_METHODS = {name: attr for name, attr in vars(Delegate).items() if isinstance(attr, FunctionType)}
+_DELEGATE_METHODS = {
+    name: attr for name, attr in vars(Delegate).items() if isinstance(attr, FunctionType)
+}
 # Reading a cancelled future's result raises CancelledError, which is not an Exception subclass.
 _CALLBACK_ERRORS = (Exception, asyncio.CancelledError)
 # A name at least this similar to a Delegate method (difflib ratio, 0 to 1) is treated as a typo.
@@ -133,7 +135,7 @@ def _check_delegate(delegate: object) -> None:
             f"delegate is the class {delegate.__name__}: pass an instance, {delegate.__name__}()"
         )
     class_name = type(delegate).__name__
-    for name, method in _METHODS.items():
+    for name, method in _DELEGATE_METHODS.items():
         try:
             override = getattr(delegate, name)
         except AttributeError:
@@ -151,7 +153,7 @@ def _check_delegate(delegate: object) -> None:
         if called != name
     }
     for name, _ in functions:
-        if name in _METHODS or name in called_helpers:
+        if name in _DELEGATE_METHODS or name in called_helpers:
             continue
         if (suggestion := _suggest_callback(name)) is not None:
             hint = f"did you mean {suggestion}? " if suggestion else ""
@@ -174,7 +176,7 @@ def _check_method(label: str, name: str, method: object) -> None:
             f"{label} is `async def` or contains `yield`, but callbacks are never awaited: "
             f"write a plain `def`, {hint}"
         )
-    parameters = list(inspect.signature(_METHODS[name]).parameters)[1:]
+    parameters = list(inspect.signature(_DELEGATE_METHODS[name]).parameters)[1:]
     try:
         inspect.signature(method).bind(*parameters)
     except TypeError:
@@ -217,7 +219,7 @@ def _suggest_callback(name: str) -> str | None:
 
     Returns "" if `name` starts with on_ but resembles no callback, and None if it is not a typo.
     """
-    methods = {_normalize(method): method for method in _METHODS}
+    methods = {_normalize(method): method for method in _DELEGATE_METHODS}
     matches = difflib.get_close_matches(_normalize(name), methods, n=1, cutoff=_TYPO_SIMILARITY)
     if matches and matches[0][0] == _normalize(name)[0]:
         return methods[matches[0]]

@@ -27,7 +27,7 @@ class InstanceSlot:
     advertise: str | None
     state_dir: StateDir | None
     _socket: socket.socket | None = None
-    _lock: int | None = None
+    _lock_fd: int | None = None
 
     @classmethod
     def acquire(
@@ -61,16 +61,16 @@ class InstanceSlot:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
 
     def open_resources(self) -> list[OpenResource]:
         """Return the resources that a forked child must close."""
         resources: list[OpenResource] = []
         if self._socket is not None:
             resources.append((socket.SOCK_DGRAM, self._socket.getsockname()[1]))
-        if self._lock is not None and self.state_dir is not None:
+        if self._lock_fd is not None and self.state_dir is not None:
             resources.append(self.state_dir.lock)
         return resources
 

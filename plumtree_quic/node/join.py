@@ -52,7 +52,7 @@ class Joiner:
     _seeds: Sequence[str]
     is_automatic: bool
     _started_at: float = attrs.field(factory=time.monotonic)
-    _has_warned: bool = False
+    _has_logged_seeds: bool = False
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:
         """See `Node.join`."""
@@ -138,7 +138,9 @@ class Joiner:
         other_seeds = self._without_own_addresses(self._seeds)
         deadline = time.monotonic() + SEED_TIMEOUT_S
         try:
-            while not (self._has_seed_response(other_seeds) and self._can_send(other_seeds)):
+            while not (
+                self._has_seed_response(other_seeds) and self._has_link_or_is_only_seed(other_seeds)
+            ):
                 dialer, now = self._state.driver().dialer, time.monotonic()
                 if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(other_seeds):
                     deadline = now + SEED_TIMEOUT_S
@@ -174,7 +176,7 @@ class Joiner:
         own_addresses = {driver.signer.address, *driver.dialer.self_seeds}
         return [seed for seed in dict.fromkeys(seeds) if seed not in own_addresses]
 
-    def _can_send(self, other_seeds: Sequence[str]) -> bool:
+    def _has_link_or_is_only_seed(self, other_seeds: Sequence[str]) -> bool:
         """Return whether the node has a link (a connection to a peer), or is the only seed.
 
         A seed's response is not enough: if this node restarted with its clock set back, its first
@@ -190,9 +192,9 @@ class Joiner:
 
     def log_silent_seeds(self) -> None:
         """Log unresponsive or unused seeds, at most once."""
-        if self._has_warned:
+        if self._has_logged_seeds:
             return
-        self._has_warned = True
+        self._has_logged_seeds = True
         driver = self._state.driver()
         other_seeds = self._without_own_addresses(self._seeds)
         if self.is_automatic:

@@ -80,7 +80,7 @@ _CONFLICT_HINTS = {
     AUTO: "Both advertise this address: set a unique `advertise` for each, such as the pod IP",
 }
 _NAMED_INSTANCE_HINT = "Give each process a unique instance name, or set instance='auto'"
-_LOOP_CLOSED = "the node's event loop was closed without shutting the node down"
+_LOOP_CLOSED_REASON = "the node's event loop was closed without shutting the node down"
 CHECK_INTERVAL_S = 1.0
 
 
@@ -137,7 +137,7 @@ class Lifecycle:
         self.before_request: Callable[[], Awaitable[None]] | None = None
         self.can_restart = False
         self.context = Context()
-        self._crl_read: asyncio.Future[None] | None = None
+        self._crl_read_future: asyncio.Future[None] | None = None
         # `successor` replays both lists when the node restarts.
         self._registered_before_start: list[Registration] = []
         self._registered_after_close: list[Registration] = []
@@ -397,9 +397,9 @@ class Lifecycle:
 
     def read_crls(self) -> asyncio.Future[None]:
         """Read and verify the CRLs in a thread, or return the read already in progress."""
-        if self._crl_read is None or self._crl_read.done():
-            self._crl_read = in_thread(self._quic.read_crls, "crl-reader")
-        return self._crl_read
+        if self._crl_read_future is None or self._crl_read_future.done():
+            self._crl_read_future = in_thread(self._quic.read_crls, "crl-reader")
+        return self._crl_read_future
 
     def _reload_files(self) -> None:
         self._emit_security_events(self._reloader.poll(self.state.driver()))
@@ -417,7 +417,7 @@ class Lifecycle:
         if not state.is_live():
             return Health(HealthStatus.UNHEALTHY, (f"the node is {state.phase}",))
         if state.is_loop_closed():
-            return Health(HealthStatus.UNHEALTHY, (_LOOP_CLOSED,))
+            return Health(HealthStatus.UNHEALTHY, (_LOOP_CLOSED_REASON,))
         return self.running().status.health(is_draining=state.phase == "draining")
 
     def readiness(self) -> tuple[str, ...]:
@@ -427,7 +427,9 @@ class Lifecycle:
             return (str(state.conflict),)
         if state.phase != "running":
             return (f"the node is {'not started' if state.phase == 'new' else state.phase}",)
-        return (_LOOP_CLOSED,) if state.is_loop_closed() else self.running().status.readiness()
+        return (
+            (_LOOP_CLOSED_REASON,) if state.is_loop_closed() else self.running().status.readiness()
+        )
 
     def subscribe(self, options: SubscribeOptions) -> AnySubscription:
         """See `Node.subscribe`."""

@@ -25,7 +25,7 @@ per day, including refutations. Member data and handler names have separate budg
 so frequent data updates never delay the announcement of a handler.
 """
 # Changes within this interval share one record, so that rapid updates do not exhaust the burst.
-COALESCE_S = 0.25
+COALESCE_INTERVAL_S = 0.25
 
 
 @attrs.define(eq=False)
@@ -40,7 +40,7 @@ class Metadata:
             for name in attrs.fields_dict(AppData)
         }
     )
-    _changed: set[str] = attrs.field(factory=set)
+    _changed_fields: set[str] = attrs.field(factory=set)
     _published_at: float = float("-inf")
     _timer: asyncio.TimerHandle | None = None
 
@@ -68,7 +68,7 @@ class Metadata:
             return
         signer.build_record_with(updated)  # raises if the record would be too large
         is_withdrawal = bool(self.current.handlers) and not updated.handlers
-        self._changed.update(
+        self._changed_fields.update(
             name for name in changes if changes[name] != getattr(self.current, name)
         )
         signer.app_data = self.current = updated
@@ -83,15 +83,17 @@ class Metadata:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._changed:
+        if self._changed_fields:
             loop = asyncio.get_running_loop()
             now = loop.time()
             budget = self._fullest_budget(now)
-            wait_s = max((1.0 - budget.level) / budget.rate, self._published_at + COALESCE_S - now)
+            wait_s = max(
+                (1.0 - budget.level) / budget.rate, self._published_at + COALESCE_INTERVAL_S - now
+            )
             self._timer = loop.call_later(max(0.0, wait_s), self._publish)
 
     def _fullest_budget(self, now: float) -> TokenBucket:
-        budgets = [self._budgets[name] for name in sorted(self._changed)]
+        budgets = [self._budgets[name] for name in sorted(self._changed_fields)]
         for budget in budgets:
             budget.refill(now)
         return max(budgets, key=lambda budget: budget.level)
@@ -105,6 +107,6 @@ class Metadata:
         self._fullest_budget(now).spend(1, now)
         try:
             driver.renew_record()
-            self._changed.clear()
+            self._changed_fields.clear()
         finally:
             self._schedule()  # Schedules a retry if publishing failed.

@@ -90,7 +90,7 @@ class Shutdown:
     _is_interrupted: bool = False
     # Calls into application code that are themselves waiting for the shutdown. Each is paired with
     # the time at which the shutdown stops waiting for that call.
-    _callers: list[tuple[UserCall, float]] = attrs.field(factory=list)
+    _waiting_calls: list[tuple[UserCall, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
 
@@ -183,7 +183,7 @@ class Shutdown:
         try:
             await asyncio.sleep(0)  # Yield, for the same reason as in `_leave`.
             if self._leave_task is None:
-                self._rpc.handlers.close([call for call, _ in self._callers])
+                self._rpc.handlers.close([call for call, _ in self._waiting_calls])
                 await self._finish_subscribers()
             else:
                 await asyncio.wait([self._leave_task])
@@ -257,7 +257,7 @@ class Shutdown:
         state.phase = "closed"
         if self._leave_task is not None:
             self._leave_task.cancel()
-        callers = [call for call, _ in self._callers]
+        callers = [call for call, _ in self._waiting_calls]
         self._rpc.handlers.close(callers)
         self._subscribers.cancel(callers)
         for task in state.tasks:
@@ -309,15 +309,17 @@ class Shutdown:
         # A callback that is not blocked on the current task must have spawned it, and may or may
         # not await it later. In that case, wait for the callback, but only briefly.
         caller = (call, -inf if is_blocked else self._from_now(MAX_CALLER_WAIT))
-        self._callers.append(caller)
+        self._waiting_calls.append(caller)
         try:
             yield
         finally:
-            self._callers.remove(caller)
+            self._waiting_calls.remove(caller)
 
     def _should_wait_for(self, call: UserCall | None) -> bool:
         now = time.monotonic()
-        return not any(caller is call and exempt_at <= now for caller, exempt_at in self._callers)
+        return not any(
+            caller is call and exempt_at <= now for caller, exempt_at in self._waiting_calls
+        )
 
     def _has_busy_handlers(self) -> bool:
         return any(map(self._should_wait_for, self._rpc.handlers.calls()))

@@ -92,7 +92,7 @@ class NodeStatus:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
         self._window.sample(self._recent_counters(), now)
-        self._isolation.update(self._live_links(), now)
+        self._isolation.update(self._live_link_count(), now)
 
     def report_losses(self) -> list[Loss]:
         """Emit and return the message losses and delays since the last call."""
@@ -244,7 +244,7 @@ class NodeStatus:
         alive_count = self._driver.core.table.alive_count()
         return self._partitions.current(alive_count, time.monotonic())
 
-    def _live_links(self) -> int:
+    def _live_link_count(self) -> int:
         # The link to a dead member stays up until it times out.
         return sum(peer.state in _LIVE_STATES for peer in self._driver.core.peers())
 
@@ -279,7 +279,7 @@ class NodeStatus:
         if broadcasts.cache_usage() < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
         leaf = self._quic.credentials.leaf
-        link_count = self._live_links()
+        link_count = self._live_link_count()
         ahead, behind = clock_skew.ahead(now), clock_skew.behind(now)
         stall, flow = driver.publisher.stall, driver.publisher.flow
         return NodeSnapshot(

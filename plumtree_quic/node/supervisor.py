@@ -36,8 +36,8 @@ class SupervisedTask:
         self._name = name
         self._work = work
         self._context = copy_context() if context is None else context
-        self._crashes = CallbackMonitor(f"background task {name!r}")
-        self._restart: asyncio.TimerHandle | None = None
+        self._crash_monitor = CallbackMonitor(f"background task {name!r}")
+        self._restart_timer: asyncio.TimerHandle | None = None
         self._is_cancelled = self._skips_delay = False
         self._start()
 
@@ -45,23 +45,23 @@ class SupervisedTask:
         """Cancel the task without restarting it."""
         self._is_cancelled = True
         self.task.cancel()
-        if self._restart is not None:
-            self._restart.cancel()
-            self._restart = None
+        if self._restart_timer is not None:
+            self._restart_timer.cancel()
+            self._restart_timer = None
 
     def skip_restart_delay(self) -> None:
         """From now on, restart a cancelled task immediately, because a shutdown is waiting."""
         self._skips_delay = True
-        if self._restart is not None:
-            self._restart.cancel()
+        if self._restart_timer is not None:
+            self._restart_timer.cancel()
             self._start()
 
     def health_issue(self, now: float) -> CallbackIssue | None:
         """Return a health issue if the task keeps crashing, for `Node.health`."""
-        return self._crashes.check(now)
+        return self._crash_monitor.check(now)
 
     def _start(self) -> None:
-        loop, self._restart = asyncio.get_running_loop(), None
+        loop, self._restart_timer = asyncio.get_running_loop(), None
         self.task = loop.create_task(self._work(), name=self._name, context=self._context.copy())
         self.task.add_done_callback(self._on_done)
 
@@ -69,7 +69,7 @@ class SupervisedTask:
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is None or (self._is_cancelled and task.cancelled()):
             return
-        self._crashes.record_error(error, time.monotonic())
+        self._crash_monitor.record_error(error, time.monotonic())
         extra = {"event": "node.error"}
         if task.cancelled():
             # Not an error: asyncio.run cancels all tasks on exit.
@@ -80,4 +80,4 @@ class SupervisedTask:
             )
         if not self._is_cancelled:
             delay_s = 0.0 if self._skips_delay and task.cancelled() else RESTART_DELAY_S
-            self._restart = task.get_loop().call_later(delay_s, self._start)
+            self._restart_timer = task.get_loop().call_later(delay_s, self._start)

@@ -73,7 +73,7 @@ class Spans:
     _cached_context: bytes = b""
     _current_second: int = 0
     _span_count: int = 0
-    _skipped: int = 0
+    _skipped_spans: int = 0
 
     def current(self) -> bytes:
         """Return the packed context of the application's current span, or b"" if there is none."""
@@ -160,9 +160,9 @@ class Spans:
             }
             if stored.link is not None:
                 attributes["plumtree.peer"] = stored.link
-            if self._skipped:
-                attributes["plumtree.spans_left_out"] = self._skipped
-                self._skipped = 0
+            if self._skipped_spans:
+                attributes["plumtree.spans_left_out"] = self._skipped_spans
+                self._skipped_spans = 0
             name, parent = f"deliver {topic}".rstrip(), _unpack_remote(context)
             span = self._tracer.start_span(
                 name, _child_of(parent), SpanKind.CONSUMER, attributes, [Link(parent)]
@@ -187,7 +187,7 @@ class Spans:
             self._current_second, self._span_count = second, 0
         self._span_count += 1
         if self._span_count > MAX_SPANS_PER_SECOND:
-            self._skipped += 1
+            self._skipped_spans += 1
             return False
         return True
 

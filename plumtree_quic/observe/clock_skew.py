@@ -38,7 +38,7 @@ class ClockSkewDetector:
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
         self._ahead = RecentNodes(window_s)
-        self._late: dict[NodeId, _LateStreak] = {}
+        self._late_streaks: dict[NodeId, _LateStreak] = {}
         # The size and time of the last local clock step.
         self._last_step = (0.0, float("-inf"))
 
@@ -59,16 +59,16 @@ class ClockSkewDetector:
         """Record a message whose timestamp was `age_s` seconds old on arrival."""
         if age_s <= MAX_SKEW_S:
             self._last_step = (0.0, 0.0)
-            if self._late:
-                self._late.pop(origin, None)
+            if self._late_streaks:
+                self._late_streaks.pop(origin, None)
             return
-        streak = self._late.get(origin)
+        streak = self._late_streaks.get(origin)
         if (
             streak is None
             or abs(age_s - streak.age_s) > AGE_TOLERANCE_S
             or now - streak.last_at >= self._window_s
         ):
-            self._late[origin] = _LateStreak(now, now, age_s)
+            self._late_streaks[origin] = _LateStreak(now, now, age_s)
         else:
             streak.last_at = now
 
@@ -78,8 +78,10 @@ class ClockSkewDetector:
 
     def behind(self, now: float) -> tuple[NodeId, ...]:
         """Return the members whose clocks are more than MAX_SKEW_S behind the local one."""
-        for origin, streak in tuple(self._late.items()):
+        for origin, streak in tuple(self._late_streaks.items()):
             if now - streak.last_at >= self._window_s:
-                del self._late[origin]
-        durations = {origin: late.last_at - late.first_at for origin, late in self._late.items()}
+                del self._late_streaks[origin]
+        durations = {
+            origin: late.last_at - late.first_at for origin, late in self._late_streaks.items()
+        }
         return tuple(origin for origin, seconds in durations.items() if seconds >= REPORT_AFTER_S)

@@ -258,7 +258,7 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
         yield _degraded(f"this node's certificate expires in {remaining}, on {date}: {hint}")
 
 
-def _files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+def _watched_files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """Report a file that cannot be reloaded. The node keeps using its previous contents."""
     if snapshot.files_error:
         yield _degraded(f"cannot reload a file: {snapshot.files_error}")
@@ -289,7 +289,7 @@ def _store(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
         )
 
 
-def _flow(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+def _backpressure(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.stalled_s >= STALLED_S:
         members = format_members(snapshot.slowest) or "other members"
         cause = {
@@ -354,7 +354,7 @@ def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
         )
 
 
-def _sync(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+def _anti_entropy(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.false_claims:
         yield _degraded(
             f"{snapshot.false_claims} times in the last minute, a peer failed to supply "
@@ -456,13 +456,13 @@ _RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] =
     _compatibility,
     _partition,
     _certificate,
-    _files,
+    _watched_files,
     _store,
-    _flow,
+    _backpressure,
     _grafts,
     _tree,
     _cache,
-    _sync,
+    _anti_entropy,
     _subscriptions,
     _callbacks,
     _event_loop,

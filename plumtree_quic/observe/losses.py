@@ -91,7 +91,7 @@ class Loss:
 class LossWatch:
     """Detects losses by comparing the counters with their last reported values."""
 
-    _reported: dict[str, int] = attrs.field(factory=dict)
+    _reported_counts: dict[str, int] = attrs.field(factory=dict)
     _reported_at: dict[str, float] = attrs.field(factory=dict)
 
     def poll(self, stats: Mapping[str, int], now: float) -> list[Loss]:
@@ -99,10 +99,10 @@ class LossWatch:
         losses: list[Loss] = []
         for reasons, is_final in ((LOSSES, True), (DELAYS, False)):
             for reason, description in reasons.items():
-                increase = stats.get(reason, 0) - self._reported.get(reason, 0)
+                increase = stats.get(reason, 0) - self._reported_counts.get(reason, 0)
                 elapsed_s = now - self._reported_at.get(reason, float("-inf"))
                 if increase and elapsed_s >= REPORT_INTERVAL_S:
-                    self._reported[reason] = stats[reason]
+                    self._reported_counts[reason] = stats[reason]
                     self._reported_at[reason] = now
                     losses.append(Loss(reason, increase, is_final, description))
         return losses

@@ -17,8 +17,8 @@ GRAFT_LATENCY_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0
 LOOP_LAG_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 # A bundle (batch of messages) holds 65,536 bytes. The last bound is the highest `max_message_size`.
 SIZE_BYTES = (64, 256, 1_024, 4_096, 16_384, 65_536, 1 << 20, 8 << 20, 64 << 20)
-HOPS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
-ANNOUNCEMENTS = (1, 2, 4, 8, 16, 32, 64)
+HOP_COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
+ANNOUNCEMENT_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 # Maximum number of grafts being timed at once. Beyond this, the oldest are dropped.
 MAX_PENDING_GRAFTS = 1_024
 
@@ -73,9 +73,9 @@ class Measures:
     """
 
     delivery_latency: Histogram = attrs.field(factory=partial(Histogram, LATENCY_S))
-    message_hops: Histogram = attrs.field(factory=partial(Histogram, HOPS))
+    message_hops: Histogram = attrs.field(factory=partial(Histogram, HOP_COUNTS))
     message_size: Histogram = attrs.field(factory=partial(Histogram, SIZE_BYTES))
-    ihave_batch_size: Histogram = attrs.field(factory=partial(Histogram, ANNOUNCEMENTS))
+    ihave_batch_size: Histogram = attrs.field(factory=partial(Histogram, ANNOUNCEMENT_COUNTS))
     loop_lag: Histogram = attrs.field(factory=partial(Histogram, LOOP_LAG_S))
     pauses: Peak = attrs.field(factory=partial(Peak, WINDOW_S))
     grafts: GraftTimes = attrs.field(factory=lambda: GraftTimes(Histogram(GRAFT_LATENCY_S)))

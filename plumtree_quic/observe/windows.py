@@ -11,7 +11,7 @@ WINDOW_S = 60.0
 """The period that health checks consider."""
 
 # A window slides in this many steps.
-STEPS = 12
+STEPS_PER_WINDOW = 12
 
 
 @attrs.define(eq=False)
@@ -30,7 +30,7 @@ class CounterWindow:
     def sample(self, counters: Mapping[str, int], now: float) -> None:
         """Take a snapshot if one is due. Call at least STEPS_PER_WINDOW times per window."""
         last_sampled_at = self._samples[-1][0] if self._samples else self.started_at
-        if now - last_sampled_at >= self.window_s / STEPS:
+        if now - last_sampled_at >= self.window_s / STEPS_PER_WINDOW:
             self._samples.append((now, counters))
         self._slide(now)
 

@@ -69,7 +69,7 @@ MAX_CACHED_DECISIONS = 65_536
 logger = logging.getLogger("plumtree_quic")
 
 
-def _lower(names: Iterable[str]) -> frozenset[str]:
+def _lowercase_set(names: Iterable[str]) -> frozenset[str]:
     return frozenset(name.lower() for name in names)
 
 
@@ -91,7 +91,7 @@ class Policy:
     deny: tuple[Rule, ...] = ()
     denied_certificates: frozenset[bytes] = frozenset()
     denied_keys: frozenset[bytes] = frozenset()
-    denied_identities: frozenset[str] = attrs.field(default=frozenset(), converter=_lower)
+    denied_identities: frozenset[str] = attrs.field(default=frozenset(), converter=_lowercase_set)
     denied_serials: frozenset[tuple[str, int]] = frozenset()
     name: str = "the default policy"
     _decisions: dict[tuple[NodeId, str, str | None], bool] = attrs.field(

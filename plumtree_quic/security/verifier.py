@@ -32,7 +32,7 @@ MAX_PENDING_FRAMES = 64
 MAX_PENDING_BYTES = 1 << 20
 PENDING_TIMEOUT_S = 2.0
 # The maximum number of certificates per request, and of bytes per reply (docs/wire.md).
-MAX_REQUESTED = 64
+MAX_REQUESTED_CERTIFICATES = 64
 MAX_CERTIFICATES_BYTES = 30_720
 # Minimum interval between requests for the same certificate on one link.
 REQUEST_INTERVAL_S = 2.0
@@ -40,8 +40,8 @@ REQUEST_INTERVAL_S = 2.0
 # measured: a large cluster may have 80,000 updates, but a miss only costs another verification.
 MAX_VERIFIED_UPDATES = 4_096
 # Per-link rate limit for serving certificates. An honest peer requests a certificate only once.
-SERVED_PER_S = 64.0
-SERVED_BURST = 256.0
+CERTIFICATES_SERVED_PER_S = 64.0
+CERTIFICATES_SERVED_BURST = 256.0
 
 
 _Signed = TypeVar("_Signed", Bundle, StateUpdate, Record)
@@ -170,7 +170,9 @@ class _LinkState:
     pending: list[_PendingFrame] = attrs.field(factory=list)
     pending_bytes: int = 0
     retry_at_by_key: dict[bytes, float] = attrs.field(factory=dict)
-    serve_limit: TokenBucket = attrs.field(factory=lambda: TokenBucket(SERVED_PER_S, SERVED_BURST))
+    serve_limit: TokenBucket = attrs.field(
+        factory=lambda: TokenBucket(CERTIFICATES_SERVED_PER_S, CERTIFICATES_SERVED_BURST)
+    )
 
 
 class MessageVerifier:
@@ -413,7 +415,7 @@ class MessageVerifier:
         for key_id in [key for key, retry_at in link.retry_at_by_key.items() if retry_at <= now]:
             del link.retry_at_by_key[key_id]
         unrequested = [key for key in sorted(key_ids) if key not in link.retry_at_by_key]
-        capacity = MAX_REQUESTED - len(link.retry_at_by_key)
+        capacity = MAX_REQUESTED_CERTIFICATES - len(link.retry_at_by_key)
         requested = tuple(unrequested[: max(0, capacity)])
         if requested:
             link.retry_at_by_key.update(dict.fromkeys(requested, now + REQUEST_INTERVAL_S))

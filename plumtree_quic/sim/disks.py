@@ -13,8 +13,8 @@ from plumtree_quic.store.contract import Committed, Decode, Page, ReaderState, R
 from plumtree_quic.store.memory import MemoryStore
 
 # The (minimum, maximum) latency of a commit and of a read.
-COMMIT_S = (0.0005, 0.02)
-READ_S = (0.0001, 0.005)
+COMMIT_LATENCY_S = (0.0005, 0.02)
+READ_LATENCY_S = (0.0001, 0.005)
 
 
 class Disk:
@@ -140,7 +140,7 @@ class Disk:
             self._is_committing = True
             writes, self._writes = self._writes, []
             size, self._queued_bytes = self._queued_bytes, 0
-            wait_s = self._rng.uniform(*COMMIT_S)
+            wait_s = self._rng.uniform(*COMMIT_LATENCY_S)
             start_at = max(self._time.now, self._full_until)
             self._time.at(start_at + wait_s, self._commit, writes, size, self._last_ticket)
 
@@ -162,14 +162,16 @@ class Disk:
         self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
     ) -> None:
         """Read bundles of one stream, and call `done` after a delay."""
-        self._later(lambda: self._saved.read(key, first, last, bytes_max, done))
+        self._schedule_read(lambda: self._saved.read(key, first, last, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order from offset `at`, and call `done` after a delay."""
-        self._later(lambda: self._saved.read_from(at, bytes_max, done))
+        self._schedule_read(lambda: self._saved.read_from(at, bytes_max, done))
 
-    def _later(self, read: Callable[[], None]) -> None:
-        self._time.after(self._rng.uniform(*READ_S), lambda: read() if self._is_open else None)
+    def _schedule_read(self, read: Callable[[], None]) -> None:
+        self._time.after(
+            self._rng.uniform(*READ_LATENCY_S), lambda: read() if self._is_open else None
+        )
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a durable consumer's position. A new consumer is committed immediately."""

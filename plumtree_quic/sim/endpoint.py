@@ -195,7 +195,11 @@ class SimLink:
         stats: Any = _PathDraft()
         stats.rtt_s, stats.pto_s = end.timing()
         stats.bytes_in_flight = stats.window_bytes = 0
-        stats.sent, stats.lost, stats.last_ack_at = end.packets, end.lost, end.acknowledged_at
+        stats.sent, stats.lost, stats.last_ack_at = (
+            end.packets_sent,
+            end.packets_lost,
+            end.acknowledged_at,
+        )
         stats.__class__ = PathStats
         return stats  # type: ignore[no-any-return]
 

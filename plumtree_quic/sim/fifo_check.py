@@ -17,13 +17,13 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import ProcessRun, Violation
 
-HOLD_S = 60.0
+GAP_TIMEOUT_S = 60.0
 """How long to wait for a missing message. Longer than most generated partitions."""
 QUIET_S = 0.5  # the `quiet_s` of `HoldBackQueue`
-MAX_ITEMS = 100_000
+MAX_HELD_MESSAGES = 100_000
 FLUSH_INTERVAL_S = 0.25
 
-_Item = tuple[MemberKey, int, int]
+_MessageId = tuple[MemberKey, int, int]
 """(origin, epoch, sequence number)."""
 
 
@@ -31,7 +31,7 @@ _Item = tuple[MemberKey, int, int]
 class _OrderedSubscriber:
     """One ordered subscriber. `positions` holds the last (epoch, seq) released for each origin."""
 
-    queue: HoldBackQueue[_Item]
+    queue: HoldBackQueue[_MessageId]
     delivered: int = 0
     released: int = 0
     gaps: list[MissingRange] = attrs.field(factory=list)
@@ -50,8 +50,8 @@ class FifoChecker:
     def _on_delivered(self, run: ProcessRun, effect: Deliver, now: float) -> None:
         subscriber = self._subscribers.get(run)
         if subscriber is None:
-            queue: HoldBackQueue[_Item] = HoldBackQueue(
-                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, max_items=MAX_ITEMS
+            queue: HoldBackQueue[_MessageId] = HoldBackQueue(
+                gap_timeout_s=GAP_TIMEOUT_S, quiet_s=QUIET_S, max_items=MAX_HELD_MESSAGES
             )
             subscriber = self._subscribers[run] = _OrderedSubscriber(queue)
         bundle = effect.bundle
@@ -83,7 +83,10 @@ class FifoChecker:
         self._release(host.run, subscriber, ready)
 
     def _release(
-        self, run: ProcessRun, subscriber: _OrderedSubscriber, ready: list[_Item | MissingRange]
+        self,
+        run: ProcessRun,
+        subscriber: _OrderedSubscriber,
+        ready: list[_MessageId | MissingRange],
     ) -> None:
         for item in ready:
             if isinstance(item, MissingRange):

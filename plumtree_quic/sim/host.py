@@ -165,15 +165,15 @@ class Host:
         self.peak_overlay_links = self.peak_join_links = 0
         self.consumer: Callable[[StoredBundle], None] | None = None
         self.direct_handler: Callable[[NodeId, Direct], None] = lambda *_: None
-        self.slept_s = 0.0
+        self.suspended_s = 0.0
         self._clock_ahead_s = 0.0
         self._paused_until = 0.0
         self._slowdown_per_frame_s = self._slow_until = 0.0
-        self._is_check_scheduled = False
+        self._is_forwarding_check_scheduled = False
         self._links_dirty = False
         self._rng = Random(f"{world.seed} {name} {epoch}")
         self._last_bundle: Bundle | None = None
-        self._ends: tuple[LinkEnd, ...] = ()
+        self._link_ends: tuple[LinkEnd, ...] = ()
         self.loop = SimLoop(world.time, self)
         self.key = world.authority.issue(self.id)
         self.cert_cache = SimCertificateCache(
@@ -354,9 +354,11 @@ class Host:
         self._time.at(self._paused_until, self._wake, seconds)
 
     def _wake(self, seconds: float) -> None:
-        self.slept_s += seconds
+        self.suspended_s += seconds
         self._clocks.has_jumped = True
-        self.run.due = deque((due + seconds, index, ends) for due, index, ends in self.run.due)
+        self.run.pending_forwards = deque(
+            (due + seconds, index, ends) for due, index, ends in self.run.pending_forwards
+        )
 
     def set_clock(self, ahead_s: float) -> None:
         """Offset the wall clock by `ahead_s` from true time. Negative values set it back."""
@@ -448,7 +450,7 @@ class Host:
         """Record that a link came up or went down."""
         now = self._time.now
         self._links_dirty = True
-        self._ends = tuple(self.endpoint.ends.values())
+        self._link_ends = tuple(self.endpoint.ends.values())
         self.world.links_changed_at = now
         if self.run.linked_at is None:
             self.run.linked_at = now
@@ -458,13 +460,13 @@ class Host:
     def on_broadcast(self, bundle: Bundle) -> None:
         """Report a broadcast to the journal."""
         self._last_bundle = bundle
-        self.world.journal.on_published(self.run, bundle, self._ends, self._time.now)
+        self.world.journal.on_published(self.run, bundle, self._link_ends, self._time.now)
         self._schedule_forwarding_check()
 
     def on_effect(self, effect: Effect) -> None:
         """Report an effect to the journal."""
         if isinstance(effect, Deliver):
-            self._journal.on_delivered(self.run, effect, self._ends, self._time.now)
+            self._journal.on_delivered(self.run, effect, self._link_ends, self._time.now)
             self._schedule_forwarding_check()
             return
         if isinstance(effect, Strike):
@@ -499,19 +501,19 @@ class Host:
     on_epoch_changed = on_join_progress = on_link_down = on_pause = _ignore
 
     def _schedule_forwarding_check(self) -> None:
-        if not self._is_check_scheduled and self.run.due:
-            self._is_check_scheduled = True
-            self._time.at(self.run.due[0][0], self._check_forwarded)
+        if not self._is_forwarding_check_scheduled and self.run.pending_forwards:
+            self._is_forwarding_check_scheduled = True
+            self._time.at(self.run.pending_forwards[0][0], self._check_forwarded)
 
     def _check_forwarded(self) -> None:
-        self._is_check_scheduled = False
+        self._is_forwarding_check_scheduled = False
         if not self.alive:
             return
         now = self._time.now
         # A slow or paused node sends its announcements late, so defer the check until it recovers.
         ready_at = max(self._paused_until, self._slow_until)
         if now < ready_at:
-            self._is_check_scheduled = True
+            self._is_forwarding_check_scheduled = True
             self._time.at(ready_at + 0.1, self._check_forwarded)
         else:
             self.world.journal.check_forwarded(self.run, now)

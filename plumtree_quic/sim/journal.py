@@ -43,7 +43,7 @@ from plumtree_quic.sim.network import LinkEnd
 
 DEADLINE_SLACK_S = 0.001
 MAX_UNHASHED_ITEMS = 10_000
-_BUNDLES = (Gossip, Chunk, Repair)
+_BUNDLE_FRAMES = (Gossip, Chunk, Repair)
 _MEMBER_EVENTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, MemberLeft)
 
 
@@ -67,7 +67,7 @@ class ProcessRun:
     linked_at: float | None = None
     left: bool = False
     delivered: set[int] = attrs.field(factory=set)
-    due: deque[tuple[float, int, tuple[LinkEnd, ...]]] = attrs.field(factory=deque)
+    pending_forwards: deque[tuple[float, int, tuple[LinkEnd, ...]]] = attrs.field(factory=deque)
     incarnation: tuple[int, int] = (0, -1)  # (epoch, incarnation) at the last check
 
 
@@ -86,8 +86,8 @@ class BundleStats:
     run: ProcessRun
     published_at: float
     copies: int = 0
-    crossings: int = 0
-    hop: int = 0
+    cross_zone_copies: int = 0
+    max_hops: int = 0
     latencies: list[float] = attrs.field(factory=list)
 
 
@@ -124,8 +124,8 @@ class Report:
     lost: int
     rmr_total: float
     rmr: float
-    hop_flooded: int
-    hop_last: int
+    max_hops_flooded: int
+    max_hops: int
     latency_s: tuple[float, float, float]
     grafts: int
     prunes: int
@@ -149,7 +149,7 @@ class Report:
             f"time, {self.frames} frames",
             f"delivered {self.delivered} of {self.expected}, lost {self.lost}",
             f"RMR {self.rmr:.4f} without each origin's first bundle, {self.rmr_total:.4f} overall",
-            f"max hops {self.hop_last} ({self.hop_flooded} for each origin's first bundle)",
+            f"max hops {self.max_hops} ({self.max_hops_flooded} for each origin's first bundle)",
             f"latency p50 {p50} ms, p99 {p99} ms, max {p100} ms",
             f"{self.grafts} grafts, {self.repairs} repairs, {self.prunes} prunes, "
             f"{self.strikes} protocol violations",
@@ -165,12 +165,12 @@ class Journal:
         self._announce_timeout_s = announce_timeout_s + DEADLINE_SLACK_S
         self._published: list[BundleStats] = []
         # Maps a stream (origin, epoch) and a bundle's first sequence number to the bundle's index.
-        self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
+        self._bundle_indexes: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
         # Event data waiting to be added to the trace hash. Hashing in batches is faster.
         self._unhashed: list[bytes] = []
         self.frames = 0
-        self.counts: Counter[str] = Counter()
+        self.event_counts: Counter[str] = Counter()
         self.member_events: list[tuple[float, ProcessRun, Effect]] = []
         # Flow-control events about lagging members, each with the process that reported it.
         self.lag_events: list[tuple[ProcessRun, MemberLagging | CaughtUp | FellBehind]] = []
@@ -197,12 +197,12 @@ class Journal:
 
     def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Record a frame that a node received."""
-        if isinstance(message, _BUNDLES):
+        if isinstance(message, _BUNDLE_FRAMES):
             stats = self._find_bundle(message.bundle, "arrives")
             stats.copies += 1
             zones = end.network.zones
             if isinstance(message, Gossip | Chunk) and zones[end.peer] != zones[end.owner.id]:
-                stats.crossings += 1
+                stats.cross_zone_copies += 1
         elif isinstance(message, Digest):
             end.journal_state.digests.append(message)
         self.on_exchanged(end, message)
@@ -211,23 +211,23 @@ class Journal:
         """Set a bit in the link's bitmask for each bundle that this frame pushes or announces."""
         if isinstance(message, IHave):
             for entry in message.announcements:
-                index_by_seq = self._streams.get((entry.origin, entry.epoch))
+                index_by_seq = self._bundle_indexes.get((entry.origin, entry.epoch))
                 if index_by_seq is None or entry.first not in index_by_seq:
                     raise Violation(
                         f"{end.owner.id.name} or {end.peer.name} announces {entry}, "
                         "which was never broadcast"
                     )
                 if entry.first == entry.last:
-                    end.journal_state.shared |= 1 << index_by_seq[entry.first]
+                    end.journal_state.exchanged_bundles |= 1 << index_by_seq[entry.first]
                     continue
                 for seq in range(entry.first, entry.last + 1):
                     index = index_by_seq.get(seq)
                     if index is not None:
-                        end.journal_state.shared |= 1 << index
-        elif isinstance(message, _BUNDLES):
+                        end.journal_state.exchanged_bundles |= 1 << index
+        elif isinstance(message, _BUNDLE_FRAMES):
             bundle = message.bundle
-            index = self._streams[bundle.origin, bundle.epoch][bundle.first]
-            end.journal_state.shared |= 1 << index
+            index = self._bundle_indexes[bundle.origin, bundle.epoch][bundle.first]
+            end.journal_state.exchanged_bundles |= 1 << index
 
     # --- node events ------------------------------------------------------------------------------
 
@@ -237,8 +237,8 @@ class Journal:
         """Record that an origin broadcast a bundle."""
         index = len(self._published)
         self._published.append(BundleStats(bundle, run, now))
-        self._streams.setdefault((bundle.origin, bundle.epoch), {})[bundle.first] = index
-        run.due.append((now + self._announce_timeout_s, index, links))
+        self._bundle_indexes.setdefault((bundle.origin, bundle.epoch), {})[bundle.first] = index
+        run.pending_forwards.append((now + self._announce_timeout_s, index, links))
         if self.log is not None:
             self.log(f"{now:.6f} {run.name} broadcasts {_format_bundle(self._published[index])}")
 
@@ -247,7 +247,7 @@ class Journal:
     ) -> None:
         """Record and check a delivery to a node's application."""
         stats = self._find_bundle(effect.bundle, "is delivered")
-        index = self._streams[stats.bundle.origin, stats.bundle.epoch][stats.bundle.first]
+        index = self._bundle_indexes[stats.bundle.origin, stats.bundle.epoch][stats.bundle.first]
         if index in run.delivered:
             raise Violation(
                 f"{run.name} delivered {_format_bundle(stats)} a second time at {now:.6f}"
@@ -256,8 +256,8 @@ class Journal:
             raise Violation(f"{run.name} delivered its own {_format_bundle(stats)}")
         run.delivered.add(index)
         if not effect.history:
-            run.due.append((now + self._announce_timeout_s, index, links))
-        stats.hop = max(stats.hop, effect.hop)
+            run.pending_forwards.append((now + self._announce_timeout_s, index, links))
+        stats.max_hops = max(stats.max_hops, effect.hop)
         stats.latencies.append(now - stats.published_at)
         if self.delivery_hook is not None:
             self.delivery_hook(run, effect, now)
@@ -270,7 +270,7 @@ class Journal:
 
     def on_event(self, run: ProcessRun, effect: Effect, now: float) -> None:
         """Record an event that a node's protocol core reported."""
-        self.counts[type(effect).__name__] += 1
+        self.event_counts[type(effect).__name__] += 1
         if self.log is not None:
             self.log(f"{now:.6f} {run.name} {format_event(effect)}")
         if isinstance(effect, MemberLagging | CaughtUp | FellBehind):
@@ -281,10 +281,14 @@ class Journal:
 
     def check_forwarded(self, run: ProcessRun, now: float) -> None:
         """Check that the node has pushed or announced every bundle whose deadline has passed."""
-        while run.due and run.due[0][0] <= now:
-            _, index, links = run.due.popleft()
+        while run.pending_forwards and run.pending_forwards[0][0] <= now:
+            _, index, links = run.pending_forwards.popleft()
             for end in links:
-                if not end.up or end.journal_state.shared >> index & 1 or end.link.broken:
+                if (
+                    not end.up
+                    or end.journal_state.exchanged_bundles >> index & 1
+                    or end.link.broken
+                ):
                     continue
                 if end.peer in self.malicious or end.owner.id in self.malicious:
                     continue
@@ -302,7 +306,7 @@ class Journal:
         run.incarnation = epoch, incarnation
 
     def _find_bundle(self, bundle: Bundle, action: str) -> BundleStats:
-        index = self._streams.get((bundle.origin, bundle.epoch), {}).get(bundle.first)
+        index = self._bundle_indexes.get((bundle.origin, bundle.epoch), {}).get(bundle.first)
         if index is None or self._published[index].bundle.raw != bundle.raw:
             raise Violation(f"{bundle} {action} but was never broadcast")
         return self._published[index]
@@ -321,9 +325,9 @@ class Journal:
         """Return the latency of each delivery of the bundles from index `since` on."""
         return [latency for stats in self._published[since:] for latency in stats.latencies]
 
-    def crossings(self, since: int = 0) -> list[int]:
+    def cross_zone_copies(self, since: int = 0) -> list[int]:
         """Return the number of cross-zone copies of each bundle from index `since` on."""
-        return [stats.crossings for stats in self._published[since:]]
+        return [stats.cross_zone_copies for stats in self._published[since:]]
 
     def missing(self, since: int = 0) -> list[tuple[ProcessRun, Bundle]]:
         """Return the missing deliveries of the bundles from index `since` on."""
@@ -331,11 +335,11 @@ class Journal:
             (run, stats.bundle)
             for run in self.runs
             if run.alive and not run.left
-            for index, stats in self._expected(run, since)
+            for index, stats in self._expected_bundles(run, since)
             if index not in run.delivered
         ]
 
-    def _expected(self, run: ProcessRun, since: int) -> Iterable[tuple[int, BundleStats]]:
+    def _expected_bundles(self, run: ProcessRun, since: int) -> Iterable[tuple[int, BundleStats]]:
         if run.linked_at is None:
             return
         for index in range(since, len(self._published)):
@@ -352,7 +356,7 @@ class Journal:
         """
         live = [run for run in self.runs if run.alive and not run.left]
         expected = sum(
-            stats.bundle.count for run in live for _, stats in self._expected(run, since)
+            stats.bundle.count for run in live for _, stats in self._expected_bundles(run, since)
         )
         lost = sum(bundle.count for _, bundle in self.missing(since))
         bundles = self._published[since:]
@@ -367,8 +371,8 @@ class Journal:
             lost=lost,
             rmr_total=_rmr(bundles),
             rmr=_rmr(later_bundles),
-            hop_flooded=max((stats.hop for stats in first_bundles), default=0),
-            hop_last=max((stats.hop for stats in later_bundles), default=0),
+            max_hops_flooded=max((stats.max_hops for stats in first_bundles), default=0),
+            max_hops=max((stats.max_hops for stats in later_bundles), default=0),
             latency_s=(quantile(latencies, 0.5), quantile(latencies, 0.99), quantile(latencies, 1)),
             grafts=sum(counters["grafts_sent"] for counters in node_stats),
             prunes=sum(counters["prunes_sent"] for counters in node_stats),
@@ -400,8 +404,8 @@ class Journal:
         return Detection(
             crashed.name,
             min(suspected.values(), default=None),
-            _slowest(suspected, survivors),
-            _slowest(failed, survivors),
+            _slowest_delay(suspected, survivors),
+            _slowest_delay(failed, survivors),
         )
 
     def _detection_delays(
@@ -415,7 +419,7 @@ class Journal:
         return delays
 
 
-def _slowest(delays: dict[int, float], survivors: list[ProcessRun]) -> float | None:
+def _slowest_delay(delays: dict[int, float], survivors: list[ProcessRun]) -> float | None:
     if any(id(run) not in delays for run in survivors):
         return None
     return max((delays[id(run)] for run in survivors), default=None)

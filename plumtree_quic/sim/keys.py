@@ -75,17 +75,17 @@ class SimCertificateCache:
         self._authority = authority
         self._wall_ms = wall_ms
         self._max_age_ms = int(accepted_age_s * 1000) + CLOCK_SKEW_MS
-        self._known: dict[bytes, None] = {own_key.key_id: None}
+        self._known_key_ids: dict[bytes, None] = {own_key.key_id: None}
         # The keys of all members, if `preload` was called. All nodes share this mapping.
-        self._preloaded: Mapping[bytes, SimKey] = {}
+        self._preloaded_keys: Mapping[bytes, SimKey] = {}
         self.revoked: set[bytes] = set()
 
     def preload(self, keys: Mapping[bytes, SimKey]) -> None:
         """Treat all these keys as already known."""
-        self._preloaded = keys
+        self._preloaded_keys = keys
 
     def _known_key(self, key_id: bytes) -> SimKey | None:
-        is_known = key_id in self._known or key_id in self._preloaded
+        is_known = key_id in self._known_key_ids or key_id in self._preloaded_keys
         return self._authority.find(key_id) if is_known else None
 
     def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
@@ -112,7 +112,7 @@ class SimCertificateCache:
         key = self._authority.find(key_id_of(chain[0]))
         if key is None or key.chain != tuple(chain):
             return False
-        self._known[key.key_id] = None
+        self._known_key_ids[key.key_id] = None
         return True
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:

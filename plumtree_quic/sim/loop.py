@@ -21,7 +21,7 @@ class LoopOwner(Protocol):
 
     name: str
     alive: bool
-    slept_s: float  # total time that the machine has been suspended
+    suspended_s: float  # total time that the machine has been suspended
 
     def pause_remaining_s(self) -> float:
         """Return how much longer the process stays paused."""
@@ -73,13 +73,13 @@ class SimLoop:
         self._process = process
         self._timers: list[tuple[float, int, Handle]] = []
         self._timer_seq = 0
-        self._armed_at = _NEVER
+        self._wakeup_at = _NEVER
         self._ready: deque[Handle] = deque()
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def time(self) -> float:
         """Return this machine's monotonic time, which stops while it is suspended."""
-        return self._clock.now - self._process.slept_s
+        return self._clock.now - self._process.suspended_s
 
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -87,7 +87,7 @@ class SimLoop:
         """Run a callback after the current callback returns, without advancing virtual time."""
         handle = Handle(callback, args, context)
         if not self._ready:
-            self._clock.at(self._clock.now, self._run_soon)
+            self._clock.at(self._clock.now, self._run_ready_unless_paused)
         self._ready.append(handle)
         return handle
 
@@ -112,7 +112,7 @@ class SimLoop:
             heapq.heappop(timers)
         self._timer_seq += 1
         heapq.heappush(timers, (when, self._timer_seq, handle))
-        self._arm(timers[0][0])
+        self._schedule_wakeup(timers[0][0])
         return handle
 
     def create_future(self) -> "asyncio.Future[Any]":
@@ -148,23 +148,23 @@ class SimLoop:
         while ready and self._process.alive:
             ready.popleft().run(self)
 
-    def _run_soon(self) -> None:
+    def _run_ready_unless_paused(self) -> None:
         if paused_s := self._process.pause_remaining_s():
-            self._clock.after(paused_s, self._run_soon)
+            self._clock.after(paused_s, self._run_ready_unless_paused)
         else:
             self.run_ready()
 
-    def _arm(self, when: float) -> None:
-        when += self._process.slept_s
-        if when < self._armed_at:
-            self._armed_at = when
-            self._clock.at(when + ROUNDING_S, self._fire, when)
+    def _schedule_wakeup(self, when: float) -> None:
+        when += self._process.suspended_s
+        if when < self._wakeup_at:
+            self._wakeup_at = when
+            self._clock.at(when + ROUNDING_S, self._on_wakeup, when)
 
-    def _fire(self, wakeup_at: float) -> None:
-        if wakeup_at != self._armed_at:
+    def _on_wakeup(self, wakeup_at: float) -> None:
+        if wakeup_at != self._wakeup_at:
             # This wakeup is obsolete: it has been rescheduled for a different time.
             return
-        self._armed_at = _NEVER
+        self._wakeup_at = _NEVER
         process, timers = self._process, self._timers
         if not process.alive:
             timers.clear()
@@ -176,8 +176,8 @@ class SimLoop:
                 raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
             if paused_s := process.pause_remaining_s():
                 # Fire just after the pause ends, so that buffered packets are read first.
-                self._armed_at = self._clock.now + paused_s + ROUNDING_S
-                self._clock.at(self._armed_at, self._fire, self._armed_at)
+                self._wakeup_at = self._clock.now + paused_s + ROUNDING_S
+                self._clock.at(self._wakeup_at, self._on_wakeup, self._wakeup_at)
                 return
             handle = heapq.heappop(timers)[2]
             if not handle.is_cancelled:
@@ -186,4 +186,4 @@ class SimLoop:
         while timers and timers[0][2].is_cancelled:
             heapq.heappop(timers)
         if timers:
-            self._arm(timers[0][0])
+            self._schedule_wakeup(timers[0][0])

@@ -22,7 +22,7 @@ from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 
-IDLE_S = 15.0
+IDLE_TIMEOUT_S = 15.0
 MAX_DATAGRAM_BYTES = 1_100
 FRAME_OVERHEAD_BYTES = 4
 # Maximum backoff for retransmissions to an unreachable receiver.
@@ -63,10 +63,10 @@ class VirtualClock:
         self._event_seq = 0
         # A heap for the current time slot, and unsorted lists for later slots. With thousands of
         # nodes, a single heap would not fit in the CPU cache.
-        self._slot = int(now * SLOTS_PER_S)
-        self._due: list[_Event] = []
-        self._later: dict[int, list[_Event]] = {}
-        self._slots: list[int] = []
+        self._current_slot = int(now * SLOTS_PER_S)
+        self._current_events: list[_Event] = []
+        self._events_by_slot: dict[int, list[_Event]] = {}
+        self._future_slots: list[int] = []
 
     def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         """Call `action(*args)` at `when`, or now if that is in the past."""
@@ -75,13 +75,13 @@ class VirtualClock:
             when = self.now
         event = (when, self._event_seq, action, args)
         slot = int(when * SLOTS_PER_S)
-        if slot <= self._slot:
-            heapq.heappush(self._due, event)
+        if slot <= self._current_slot:
+            heapq.heappush(self._current_events, event)
             return
-        events = self._later.get(slot)
+        events = self._events_by_slot.get(slot)
         if events is None:
-            self._later[slot] = [event]
-            heapq.heappush(self._slots, slot)
+            self._events_by_slot[slot] = [event]
+            heapq.heappush(self._future_slots, slot)
         else:
             events.append(event)
 
@@ -94,15 +94,15 @@ class VirtualClock:
         end = self.now + seconds
         last_slot, pop = int(end * SLOTS_PER_S), heapq.heappop
         while True:
-            events = self._due
+            events = self._current_events
             while events and events[0][0] <= end:
                 self.now, _, action, args = pop(events)
                 action(*args)
-            if events or not self._slots or self._slots[0] > last_slot:
+            if events or not self._future_slots or self._future_slots[0] > last_slot:
                 break
-            self._slot = pop(self._slots)
-            self._due = self._later.pop(self._slot)
-            heapq.heapify(self._due)
+            self._current_slot = pop(self._future_slots)
+            self._current_events = self._events_by_slot.pop(self._current_slot)
+            heapq.heapify(self._current_events)
         self.now = end
 
 
@@ -147,11 +147,11 @@ class _Lane:
 
     lane: Lane
     queue: deque[bytes] | None = None
-    queued: int = 0
-    sent: int = 0
+    queued_bytes: int = 0
+    sent_bytes: int = 0
     in_flight: deque[tuple[float, bytes]] = attrs.field(factory=deque)
-    arrival: float = 0.0
-    attempts: int = 0
+    last_arrival_at: float = 0.0
+    retransmissions: int = 0
     is_blocked: bool = False
 
 
@@ -167,7 +167,7 @@ class JournalState:
         digests: the anti-entropy digests received on this link.
     """
 
-    shared: int = 0
+    exchanged_bundles: int = 0
     digests: list[Digest] = attrs.field(factory=list)
 
 
@@ -198,8 +198,8 @@ class LinkEnd:
     base_rtt_s: float = 0.0
     received_at: float = 0.0
     acknowledged_at: float = 0.0
-    packets: int = 0
-    lost: int = 0
+    packets_sent: int = 0
+    packets_lost: int = 0
     wanted_by_peer: bool = False
     journal_state: JournalState = attrs.field(factory=JournalState)
     _timing_conditions: NetworkConditions | None = None
@@ -209,17 +209,17 @@ class LinkEnd:
     # Created on first use, because most links use only a few lanes.
     _lanes: list[_Lane | None] = attrs.field(factory=lambda: [None] * len(_ZERO_PER_LANE))
     # Cumulative byte counts, indexed by lane. "Credited" bytes no longer occupy the send window.
-    _arrived: list[int] = attrs.field(factory=lambda: list(_ZERO_PER_LANE))
-    _acked: tuple[int, ...] = _ZERO_PER_LANE
-    _credited: tuple[int, ...] = _ZERO_PER_LANE
+    _arrived_bytes: list[int] = attrs.field(factory=lambda: list(_ZERO_PER_LANE))
+    _acked_bytes: tuple[int, ...] = _ZERO_PER_LANE
+    _credited_bytes: tuple[int, ...] = _ZERO_PER_LANE
     # For each lane on which the peer withholds credit, the bytes it had received at that point.
-    _held: dict[Lane, int] = attrs.field(factory=dict)
+    _credit_limits: dict[Lane, int] = attrs.field(factory=dict)
     _queued_frames: int = 0
     _busy_until: float = 0.0
-    _is_blocked: bool = False
-    _is_probing: bool = False
-    _is_transmitting: bool = False
-    _is_acking: bool = False
+    _has_blocked_lane: bool = False
+    _is_probe_scheduled: bool = False
+    _is_transmit_scheduled: bool = False
+    _is_ack_in_flight: bool = False
     _is_inter_zone: bool = False
 
     def __attrs_post_init__(self) -> None:
@@ -264,14 +264,14 @@ class LinkEnd:
             raise AssertionError(f"{type(message).__name__} frame too large: {len(body)} bytes")
         lane = self._lanes[lane_id] or self._open_lane(lane_id)
         bandwidth = self.bandwidth
-        has_credit = lane.sent - self._credited[lane_id] < self.link.window
+        has_credit = lane.sent_bytes - self._credited_bytes[lane_id] < self.link.window
         if bandwidth is None and not lane.queue and has_credit:
             self._send_frame(lane, body, bandwidth)
             return
         if lane.queue is None:
             lane.queue = deque()
         lane.queue.append(body)
-        lane.queued += len(body) + FRAME_OVERHEAD_BYTES
+        lane.queued_bytes += len(body) + FRAME_OVERHEAD_BYTES
         self._queued_frames += 1
         self._transmit()
 
@@ -284,31 +284,35 @@ class LinkEnd:
         lane = self._lanes[lane_id]
         if lane is None:
             return self.link.window
-        capacity = self.link.window - (lane.sent - self._credited[lane.lane]) - lane.queued
+        capacity = (
+            self.link.window
+            - (lane.sent_bytes - self._credited_bytes[lane.lane])
+            - lane.queued_bytes
+        )
         if capacity <= 0:
-            lane.is_blocked = self._is_blocked = True
+            lane.is_blocked = self._has_blocked_lane = True
         return capacity
 
     def backlog(self, lane_id: Lane) -> int:
         """Return how many queued bytes have not been sent yet."""
         lane = self._lanes[lane_id]
-        return 0 if lane is None else lane.queued
+        return 0 if lane is None else lane.queued_bytes
 
     def written(self, lane_id: Lane) -> int:
         """Return the total number of bytes written to this lane."""
         lane = self._lanes[lane_id]
-        return 0 if lane is None else lane.sent + lane.queued
+        return 0 if lane is None else lane.sent_bytes + lane.queued_bytes
 
     def acknowledged(self, lane_id: Lane) -> int:
         """Return the total number of bytes that the other end has acknowledged on this lane."""
-        return self._acked[lane_id]
+        return self._acked_bytes[lane_id]
 
     def hold(self, lane_id: Lane, held: bool) -> None:
         """Start withholding flow control credit on this lane if `held`; otherwise release it."""
         other = self.other
         if held:
-            other._held.setdefault(lane_id, other._arrived[lane_id])
-        elif other._held.pop(lane_id, None) is not None:
+            other._credit_limits.setdefault(lane_id, other._arrived_bytes[lane_id])
+        elif other._credit_limits.pop(lane_id, None) is not None:
             self.network.time.after(self.latency_s, other._update_credit)
 
     def _transmit(self) -> None:
@@ -320,19 +324,21 @@ class LinkEnd:
         for lane in self._lanes:
             if lane is None:
                 continue
-            while lane.queue and lane.sent - self._credited[lane.lane] < self.link.window:
+            while (
+                lane.queue and lane.sent_bytes - self._credited_bytes[lane.lane] < self.link.window
+            ):
                 if bandwidth is not None and self._busy_until > time.now:
-                    if not self._is_transmitting:
-                        self._is_transmitting = True
-                        time.at(self._busy_until, self._resume)
+                    if not self._is_transmit_scheduled:
+                        self._is_transmit_scheduled = True
+                        time.at(self._busy_until, self._resume_transmit)
                     return
                 body = lane.queue.popleft()
-                lane.queued -= len(body) + FRAME_OVERHEAD_BYTES
+                lane.queued_bytes -= len(body) + FRAME_OVERHEAD_BYTES
                 self._queued_frames -= 1
                 self._send_frame(lane, body, bandwidth)
 
-    def _resume(self) -> None:
-        self._is_transmitting = False
+    def _resume_transmit(self) -> None:
+        self._is_transmit_scheduled = False
         self._transmit()
 
     def _send_frame(self, lane: _Lane, body: bytes, bandwidth: float | None) -> None:
@@ -340,20 +346,20 @@ class LinkEnd:
         conditions, time = network.conditions, network.time
         now = time.now
         size = len(body) + FRAME_OVERHEAD_BYTES
-        lane.sent += size
+        lane.sent_bytes += size
         delay = self.latency_s + conditions.jitter_s * network.random()
         if bandwidth is not None:
             self._busy_until = max(self._busy_until, now) + size / bandwidth
             delay += self._busy_until - now
-        self.packets += 1
+        self.packets_sent += 1
         if conditions.loss:
             pto, losses = self.pto_s, 0
             while losses < MAX_CONSECUTIVE_LOSSES and network.random() < conditions.loss:
                 delay += min(pto * (1 << losses), MAX_RETRANSMIT_BACKOFF_S)
                 losses += 1
-            self.packets += losses
-            self.lost += losses
-        arrival = lane.arrival = max(lane.arrival, now + delay)
+            self.packets_sent += losses
+            self.packets_lost += losses
+        arrival = lane.last_arrival_at = max(lane.last_arrival_at, now + delay)
         if not lane.in_flight:
             time.at(arrival, self._arrive, lane)
         lane.in_flight.append((arrival, body))
@@ -373,15 +379,17 @@ class LinkEnd:
                 # The frame waits in the socket buffer.
                 time.after(paused_s, self._arrive, lane)
                 return
-            backoff_s = min(self.pto_s * (1 << min(lane.attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
-            lane.attempts += 1
+            backoff_s = min(
+                self.pto_s * (1 << min(lane.retransmissions, 16)), MAX_RETRANSMIT_BACKOFF_S
+            )
+            lane.retransmissions += 1
             time.after(backoff_s, self._arrive, lane)
             return
-        lane.attempts = 0
+        lane.retransmissions = 0
         in_flight, now = lane.in_flight, time.now
         while in_flight and in_flight[0][0] <= now and other.up:
             body = in_flight.popleft()[1]
-            self._arrived[lane.lane] += len(body) + FRAME_OVERHEAD_BYTES
+            self._arrived_bytes[lane.lane] += len(body) + FRAME_OVERHEAD_BYTES
             other.received_at = now
             message = network.decode(other._decoder, lane.lane, body)
             network.on_frame(now, self, other, lane.lane, body)
@@ -391,9 +399,9 @@ class LinkEnd:
                 break
         receiver.read()
         if other.up:
-            if not self._is_acking:
-                self._is_acking = True
-                time.at(now + other.latency_s, self._on_ack, tuple(self._arrived))
+            if not self._is_ack_in_flight:
+                self._is_ack_in_flight = True
+                time.at(now + other.latency_s, self._on_ack, tuple(self._arrived_bytes))
             if in_flight:
                 time.at(in_flight[0][0], self._arrive, lane)
 
@@ -411,37 +419,37 @@ class LinkEnd:
             # The ACK is lost. QUIC would retransmit the packet and get a new ACK.
             time.after(min(self.pto_s, MAX_RETRANSMIT_BACKOFF_S), self._on_ack, arrived)
             return
-        self._acked = arrived
-        latest_arrived = tuple(self._arrived)
+        self._acked_bytes = arrived
+        latest_arrived = tuple(self._arrived_bytes)
         if latest_arrived != arrived:
             time.after(self.other.latency_s, self._on_ack, latest_arrived)
         else:
-            self._is_acking = False
+            self._is_ack_in_flight = False
         self.received_at = self.acknowledged_at = time.now
         self._update_credit()
         if self.up:
             owner.on_ack(self)
 
     def _update_credit(self) -> None:
-        self._credited = self._acked
-        if self._held:
-            self._credited = tuple(
-                min(acked, self._held.get(lane, acked))
-                for lane, acked in zip(Lane, self._acked, strict=True)
+        self._credited_bytes = self._acked_bytes
+        if self._credit_limits:
+            self._credited_bytes = tuple(
+                min(acked, self._credit_limits.get(lane, acked))
+                for lane, acked in zip(Lane, self._acked_bytes, strict=True)
             )
         if self._queued_frames:
             self._transmit()
-        if self._is_blocked:
+        if self._has_blocked_lane:
             self._notify_writable()
 
     def _notify_writable(self) -> None:
-        self._is_blocked = False
+        self._has_blocked_lane = False
         for lane in self._lanes:
             if lane is None or not lane.is_blocked:
                 continue
             lane.is_blocked = 2 * self.capacity(lane.lane) < self.link.window
             if lane.is_blocked:
-                self._is_blocked = True
+                self._has_blocked_lane = True
             else:
                 self.owner.on_writable(self, lane.lane)
 
@@ -459,9 +467,9 @@ class LinkEnd:
             queue_delay_s = max(0.0, self._busy_until - time.now)
             if queue_delay_s > expires_s:
                 return
-        self.packets += 1
+        self.packets_sent += 1
         if conditions.loss and network.random() < conditions.loss:
-            self.lost += 1
+            self.packets_lost += 1
             self._probe_later(0)
             return
         delay = queue_delay_s + self.latency_s + conditions.jitter_s * network.random()
@@ -505,13 +513,13 @@ class LinkEnd:
 
     def _probe_later(self, attempts: int) -> None:
         """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
-        if not self._is_probing:
-            self._is_probing = True
+        if not self._is_probe_scheduled:
+            self._is_probe_scheduled = True
             wait_s = min(self.pto_s * (1 << min(attempts, 16)), MAX_RETRANSMIT_BACKOFF_S)
             self.network.time.after(wait_s, self._probe, self.acknowledged_at, attempts)
 
     def _probe(self, acknowledged_at: float, attempts: int) -> None:
-        self._is_probing = False
+        self._is_probe_scheduled = False
         network, other = self.network, self.other
         if self.link.broken or not self.up or self.acknowledged_at > acknowledged_at:
             return
@@ -554,7 +562,7 @@ class LinkEnd:
         """Close the link if nothing has arrived for IDLE_TIMEOUT_S."""
         if not self.up:
             return
-        idle_at = self.received_at + IDLE_S
+        idle_at = self.received_at + IDLE_TIMEOUT_S
         now = self.network.time.now
         if idle_at > now:
             self.network.time.at(idle_at, self.check_idle)
@@ -584,7 +592,7 @@ class Connection:
         self.dialer.other, self.acceptor.other = self.acceptor, self.dialer
         self.dialer.base_rtt_s = self.acceptor.base_rtt_s = forward_s + reverse_s
         for end in (self.dialer, self.acceptor):
-            network.time.after(IDLE_S, end.check_idle)
+            network.time.after(IDLE_TIMEOUT_S, end.check_idle)
 
     def is_up(self) -> bool:
         """Whether the link is up at both ends."""
@@ -631,7 +639,7 @@ class Network:
         self._cut_paths: dict[tuple[NodeId, NodeId], None] = {}
         self._partition_of: dict[NodeId, int] = {}
         self.is_intact = True
-        self._decoded: dict[bytes, Frame] = {}
+        self._decode_cache: dict[bytes, Frame] = {}
 
     def latencies(self, a: NodeId, b: NodeId) -> tuple[float, float]:
         """Return the fixed latencies from `a` to `b` and back."""
@@ -700,11 +708,11 @@ class Network:
         if lane is Lane.IHAVE:
             # IHAVE frames identify publishers by per-link indexes.
             return decoder.decode(lane, body)
-        message = self._decoded.get(body)
+        message = self._decode_cache.get(body)
         if message is None:
             message = decoder.decode(lane, body)
             if len(body) <= MAX_CACHED_FRAME_BYTES and not isinstance(message, Digest):
-                if len(self._decoded) >= MAX_CACHED_FRAMES:
-                    self._decoded.clear()
-                self._decoded[body] = message
+                if len(self._decode_cache) >= MAX_CACHED_FRAMES:
+                    self._decode_cache.clear()
+                self._decode_cache[body] = message
         return message

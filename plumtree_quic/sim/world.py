@@ -15,7 +15,7 @@ from plumtree_quic.sim.journal import Journal
 from plumtree_quic.sim.keys import Authority
 from plumtree_quic.sim.network import Network, VirtualClock
 
-WALL_MS = 1_700_000_000_000
+WALL_CLOCK_BASE_MS = 1_700_000_000_000
 START_S = 1000.0
 PORT = 7946
 
@@ -54,7 +54,7 @@ class World(ABC, Generic[_Host]):
 
     def wall_ms(self) -> int:
         """Return the wall clock time in milliseconds, without any node's clock skew."""
-        return WALL_MS + int(self.time.now * 1000)
+        return WALL_CLOCK_BASE_MS + int(self.time.now * 1000)
 
     def address_of(self, location: str) -> Address:
         """Return the address of a location, allocating one on first use."""

@@ -64,10 +64,10 @@ class MemoryStore:
         self._indexes: defaultdict[StreamKey, BundleIndex[StoredBundle]] = defaultdict(BundleIndex)
         self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
         self._floors: dict[StreamKey, Intervals] = {}
-        self._chains: dict[bytes, tuple[bytes, ...]] = {}
-        self._chain_refs: Counter[bytes] = Counter()
+        self._certificate_chains: dict[bytes, tuple[bytes, ...]] = {}
+        self._bundle_count_by_key_id: Counter[bytes] = Counter()
         self._readers: dict[str, tuple[int, Intervals]] = {}
-        self._messages = self._bytes = self._evicted = self._unacked_evicted = 0
+        self._message_count = self._size_bytes = self._messages_evicted = self._unacked_evicted = 0
         self._last_ticket = 0
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
@@ -85,7 +85,7 @@ class MemoryStore:
             )
             for key in keys
         )
-        return Recovered(streams, self._joined, dict(self._chains))
+        return Recovered(streams, self._joined, dict(self._certificate_chains))
 
     def attach(
         self,
@@ -118,13 +118,13 @@ class MemoryStore:
             pre_join_ranges.remove(bundle.first, bundle.last)
         stored = StoredBundle(offset, bundle, hop, origin, history)
         if chain:
-            self._chains.setdefault(bundle.key_id, tuple(chain))
+            self._certificate_chains.setdefault(bundle.key_id, tuple(chain))
         self._indexes[key].put(stored)
         self._fifo.append(stored)
         self._offsets.append(offset)
-        self._chain_refs[bundle.key_id] += 1
-        self._messages += bundle.count
-        self._bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
+        self._bundle_count_by_key_id[bundle.key_id] += 1
+        self._message_count += bundle.count
+        self._size_bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
         self._enforce_limits(now_ms)
         return self._next_ticket(), offset
 
@@ -154,7 +154,7 @@ class MemoryStore:
                 # Remove the bundle from `_fifo` lazily. Removing it now would take a scan, and
                 # streams expire very often if a member keeps restarting.
                 self._tombstones[stored.at] = None
-                self._release(stored)
+                self._release_usage(stored)
         self._seen.pop(key, None)
         self._floors.pop(key, None)
         return self._next_ticket()
@@ -214,9 +214,9 @@ class MemoryStore:
         """Return counters and gauges."""
         return {
             "store_bundles": len(self._fifo) - len(self._tombstones),
-            "store_messages": self._messages,
-            "store_bytes": self._bytes,
-            "store_evicted": self._evicted,  # messages
+            "store_messages": self._message_count,
+            "store_bytes": self._size_bytes,
+            "store_evicted": self._messages_evicted,  # messages
             "store_unacked_evicted": self._unacked_evicted,  # counted once per reader
         }
 
@@ -236,8 +236,8 @@ class MemoryStore:
                 self._evicted_prefix += 1
                 continue
             if (
-                self._messages <= self.messages_max
-                and self._bytes <= self.bytes_max
+                self._message_count <= self.messages_max
+                and self._size_bytes <= self.bytes_max
                 and bundle.signed_at >= min_signed_at_ms
             ):
                 break
@@ -248,8 +248,8 @@ class MemoryStore:
             index.drop(stored)
             if not index.held:
                 del self._indexes[key]
-            self._release(stored)
-            self._evicted += bundle.count
+            self._release_usage(stored)
+            self._messages_evicted += bundle.count
             for start, acked in self._readers.values():
                 if stored.next_at > start and not acked.covers(stored.at, stored.next_at - 1):
                     self._unacked_evicted += bundle.count
@@ -260,14 +260,14 @@ class MemoryStore:
         if evicted and self._on_commit is not None:
             self._on_commit(Committed(self._last_ticket, tuple(evicted)))
 
-    def _release(self, stored: StoredBundle) -> None:
+    def _release_usage(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
-        self._messages -= bundle.count
-        self._bytes -= len(bundle.raw) + ENTRY_OVERHEAD_BYTES
-        self._chain_refs[bundle.key_id] -= 1
-        if not self._chain_refs[bundle.key_id]:
-            del self._chain_refs[bundle.key_id]
-            self._chains.pop(bundle.key_id, None)
+        self._message_count -= bundle.count
+        self._size_bytes -= len(bundle.raw) + ENTRY_OVERHEAD_BYTES
+        self._bundle_count_by_key_id[bundle.key_id] -= 1
+        if not self._bundle_count_by_key_id[bundle.key_id]:
+            del self._bundle_count_by_key_id[bundle.key_id]
+            self._certificate_chains.pop(bundle.key_id, None)
 
 
 def _make_page(stored: Iterable[StoredBundle], max_bytes: int) -> Page:

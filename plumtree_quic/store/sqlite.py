@@ -75,14 +75,14 @@ LOG_INTERVAL_S = 60.0
 CLOSE_TIMEOUT_S = 5.0
 JOIN_TIMEOUT_S = 5.0
 
-_BY_STREAM = (
+_SELECT_BY_STREAM = (
     f"SELECT {BundleRow.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
     "WHERE origin = :origin AND epoch = :epoch AND last >= :first AND first <= :last "
     # The bundle containing `first` is the last one that starts at or before it.
     "AND first >= coalesce((SELECT max(first) FROM bundles "
     "WHERE origin = :origin AND epoch = :epoch AND first <= :first), :first) ORDER BY first"
 )
-_BY_ARRIVAL = (
+_SELECT_BY_OFFSET = (
     f"SELECT {BundleRow.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
     "WHERE at >= coalesce((SELECT max(at) FROM bundles WHERE at <= :at), :at) "
     "AND at + last - first >= :at ORDER BY at"
@@ -97,7 +97,7 @@ class _Batch:
 
     operations: list[Operation] = attrs.field(factory=list)
     ticket: int = 0
-    puts: int = 0
+    bundle_count: int = 0
     size_bytes: int = 0
 
 
@@ -174,7 +174,7 @@ class SqliteStore:
         # Each reader's (start offset, acknowledged offsets). The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
         # Readers created before 0.3.0, which did not record users. See `_claim_reader`.
-        self._unowned: set[str] = set()
+        self._unowned_readers: set[str] = set()
         self._callbacks: tuple[_Post, Callable[[Committed], None]] | None = None
         # Guards the next four fields and `waiting_bytes`. All three threads modify this state.
         self._condition = threading.Condition()
@@ -184,9 +184,9 @@ class SqliteStore:
         self._close_deadline: float | None = None
         # Each of these statistics is written by only one thread, so `stats` needs no lock.
         self._sizes = Sizes()
-        self._evicted = self._unacked_evicted = self._corrupt = 0
+        self._messages_evicted = self._unacked_evicted = self._corrupt_bundles = 0
         self._commits = self._commit_errors = self._read_errors = 0
-        self._reads: queue.SimpleQueue[_ReadRequest | None] = queue.SimpleQueue()
+        self._read_requests: queue.SimpleQueue[_ReadRequest | None] = queue.SimpleQueue()
         # Offsets of corrupt rows that are already queued for deletion.
         self._corrupt_offsets: set[int] = set()
         self._failing_throttle, self._corrupt_throttle = _LogThrottle(), _LogThrottle()
@@ -222,7 +222,7 @@ class SqliteStore:
             verify_and_migrate(db, self._path)
             writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
-            self._unowned, self._inode = writer.unowned_readers(), _inode(self._path)
+            self._unowned_readers, self._inode = writer.unowned_readers(), _inode(self._path)
             connections.append(connect_reader(self._path))
         except BaseException as error:
             for connection in reversed(connections):
@@ -248,7 +248,7 @@ class SqliteStore:
             self._writer_thread.start()
         except RuntimeError as error:
             # The process cannot start another thread. Nothing is queued yet.
-            self._reads.put(None)
+            self._read_requests.put(None)
             if self._reader_thread.ident is None:
                 connections[1].close()
             else:
@@ -262,7 +262,7 @@ class SqliteStore:
 
     def _reset(self) -> None:
         """Reset the state left by a previous `close`. Both threads must have exited."""
-        self._batch, self._reads = _Batch(), queue.SimpleQueue()
+        self._batch, self._read_requests = _Batch(), queue.SimpleQueue()
         self._queued_operations = self.waiting_bytes = 0
         self._close_deadline = self._callbacks = None
         self._corrupt_offsets.clear()
@@ -280,7 +280,7 @@ class SqliteStore:
         with self._condition:
             self._close_deadline = time.monotonic() + CLOSE_TIMEOUT_S
             self._condition.notify_all()
-        self._reads.put(None)
+        self._read_requests.put(None)
         self._reader_thread.join(JOIN_TIMEOUT_S)
         self._writer_thread.join(CLOSE_TIMEOUT_S + JOIN_TIMEOUT_S)
         if self._reader_thread.is_alive() or self._writer_thread.is_alive():
@@ -340,7 +340,7 @@ class SqliteStore:
     def forget_reader(self, name: str) -> int:
         """Delete a reader."""
         self._readers.pop(name, None)
-        self._unowned.discard(name)
+        self._unowned_readers.discard(name)
         return self._enqueue(lambda writer: writer.delete_reader(name))
 
     def expire(self, now_ms: int) -> None:
@@ -355,12 +355,12 @@ class SqliteStore:
         """Read bundles of one stream."""
         assert self._callbacks is not None, "attach() must be called first"
         arguments = {"origin": key[0], "epoch": key[1], "first": first, "last": last}
-        self._reads.put(_ReadRequest(_BY_STREAM, arguments, bytes_max, done))
+        self._read_requests.put(_ReadRequest(_SELECT_BY_STREAM, arguments, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
         assert self._callbacks is not None, "attach() must be called first"
-        self._reads.put(_ReadRequest(_BY_ARRIVAL, {"at": at}, bytes_max, done))
+        self._read_requests.put(_ReadRequest(_SELECT_BY_OFFSET, {"at": at}, bytes_max, done))
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
@@ -368,7 +368,7 @@ class SqliteStore:
         position = self._readers.get(name)
         is_new = position is None
         if position is None:
-            check_new_key(name, self._readers.keys() - self._unowned)
+            check_new_key(name, self._readers.keys() - self._unowned_readers)
             start = begin or self.head
             position = self._readers[name] = (start, Intervals())
             self._enqueue(lambda writer: writer.create_reader(name, start))
@@ -378,9 +378,9 @@ class SqliteStore:
     def _claim_reader(self, key: str) -> None:
         """If the name in `key` belongs to no user yet, give that reader to the user in `key`."""
         _, name = split_key(key)
-        if name in self._unowned:
-            check_new_key(key, self._readers.keys() - self._unowned)
-            self._unowned.remove(name)
+        if name in self._unowned_readers:
+            check_new_key(key, self._readers.keys() - self._unowned_readers)
+            self._unowned_readers.remove(name)
             self._readers[key] = self._readers.pop(name)
             self._enqueue(lambda writer: writer.claim_reader(name, key))
 
@@ -391,12 +391,12 @@ class SqliteStore:
             "store_bundles": sizes.bundles,
             "store_messages": sizes.messages,
             "store_bytes": sizes.bytes,
-            "store_evicted": self._evicted,  # messages
+            "store_evicted": self._messages_evicted,  # messages
             "store_unacked_evicted": self._unacked_evicted,  # counted once per reader
             "store_commits": self._commits,
             "store_commit_errors": self._commit_errors,
             "store_read_errors": self._read_errors,
-            "store_corrupt": self._corrupt,  # bundles discarded
+            "store_corrupt": self._corrupt_bundles,  # bundles discarded
             "store_waiting": self._queued_operations,  # writes not yet committed
         }
 
@@ -409,7 +409,7 @@ class SqliteStore:
             batch = self._batch
             batch.operations.append(operation)
             batch.ticket = self._last_ticket
-            batch.puts += raw_bytes > 0
+            batch.bundle_count += raw_bytes > 0
             batch.size_bytes += raw_bytes
             self._queued_operations += 1
             self.waiting_bytes += raw_bytes
@@ -518,15 +518,15 @@ class SqliteStore:
 
     def _update_stats(self, result: BatchResult) -> None:
         self._sizes = result.sizes
-        self._evicted += result.messages_evicted
+        self._messages_evicted += result.messages_evicted
         self._unacked_evicted += result.unacked_evicted
-        self._corrupt += result.corrupt
+        self._corrupt_bundles += result.corrupt
         if result.corrupt and self._corrupt_throttle.allow():
             logger.error(
                 "store %s: discarded damaged bundles (%d so far); check the disk",
                 self._path,
-                self._corrupt,
-                extra={"event": "store.corrupt", "bundles": self._corrupt},
+                self._corrupt_bundles,
+                extra={"event": "store.corrupt", "bundles": self._corrupt_bundles},
             )
 
     def _on_commit_error(self, error: Exception) -> None:
@@ -565,7 +565,7 @@ class SqliteStore:
 
     def _log_unwritten(self, batch: _Batch) -> None:
         with self._condition:
-            bundle_count = batch.puts + self._batch.puts
+            bundle_count = batch.bundle_count + self._batch.bundle_count
         logger.error(
             "store %s: closed with %d bundles that were not written: %s",
             self._path,
@@ -577,7 +577,7 @@ class SqliteStore:
     # --- reader thread --------------------------------------------------------------------------
 
     def _read_loop(self, db: sqlite3.Connection, decode: Decode) -> None:
-        while (request := self._reads.get()) is not None and self._close_deadline is None:
+        while (request := self._read_requests.get()) is not None and self._close_deadline is None:
             try:
                 page = self._read_page(db, decode, request)
             except Exception as error:

@@ -41,7 +41,7 @@ MAX_WAL_BYTES = 16 << 20
 MAX_FILE_BYTES = 64 << 30
 FILE_BYTES_FACTOR = 4
 # SQLite opens the database path with each of these suffixes, if such a file exists.
-_SUFFIXES = ("", "-wal", "-shm", "-journal")
+_DATABASE_SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
 # --- schema -------------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ def acquire_lock(path: Path, max_bytes: int) -> int:
 def _check_files(path: Path, max_bytes: int) -> None:
     """Reject files that would hang SQLite: special files such as FIFOs, and huge files."""
     limit = max(MAX_FILE_BYTES, FILE_BYTES_FACTOR * max_bytes)
-    for file in (path.with_name(path.name + suffix) for suffix in _SUFFIXES):
+    for file in (path.with_name(path.name + suffix) for suffix in _DATABASE_SUFFIXES):
         try:
             info = file.stat()
         except FileNotFoundError:
@@ -418,7 +418,7 @@ class BundleRow:
 
 # Each statement releases the GIL, which is slow to reacquire while the event loop is busy, so
 # insert many rows per statement.
-_INSERTS = {
+_INSERT_BY_ROW_COUNT = {
     size: f"INSERT INTO bundles ({BundleRow.COLUMNS}) VALUES "  # noqa: S608 - constant SQL
     + ", ".join(["(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"] * size)
     for size in (64, 8, 1)
@@ -428,7 +428,7 @@ _INSERTS = {
 def insert_rows(db: sqlite3.Connection, rows: Sequence[BundleRow]) -> None:
     """Insert rows into the `bundles` table."""
     inserted = 0
-    for row_count, statement in _INSERTS.items():
+    for row_count, statement in _INSERT_BY_ROW_COUNT.items():
         while len(rows) - inserted >= row_count:
             batch = rows[inserted : inserted + row_count]
             db.execute(statement, [value for row in batch for value in row.values()])

@@ -106,7 +106,7 @@ class _RowHeader:
     COLUMNS = "at, origin, epoch, first, last, key_id, signed_at, length(raw)"
 
     @property
-    def key(self) -> StreamKey:
+    def stream_key(self) -> StreamKey:
         return (MemberKey(self.origin), self.epoch)
 
     @property
@@ -136,7 +136,7 @@ class _Changes:
     unacked_evicted: int = 0
     corrupt: int = 0
     auto_acked: dict[str, int] = attrs.field(factory=dict)
-    initial_cutoff: int = 0
+    initial_cutoff_offset: int = 0
     is_meta_changed: bool = False
 
 
@@ -153,9 +153,9 @@ class SqliteWriter:
         self._path = path
         self._limits = limits
         self._clear()
-        self._is_stale = True
+        self._is_cache_stale = True
         # The ticket (see `apply`) and result of a batch whose COMMIT has an unknown outcome.
-        self._in_doubt: tuple[int, BatchResult] | None = None
+        self._in_doubt_commit: tuple[int, BatchResult] | None = None
 
     def _clear(self) -> None:
         self.head = 1
@@ -164,11 +164,11 @@ class SqliteWriter:
         self._streams: defaultdict[StreamKey, _Stream] = defaultdict(_Stream)
         self.readers: dict[str, tuple[int, Intervals]] = {}
         self._origins: set[bytes] = set()
-        self._stored_chains: set[bytes] = set()
+        self._stored_chain_ids: set[bytes] = set()
         self._chain_refs: Counter[bytes] = Counter()
         self._oldest_rows: deque[_RowHeader] = deque()
         # All rows below this offset are deleted, or will be by the current transaction.
-        self._cutoff = 0
+        self._cutoff_offset = 0
         self._changes = _Changes()
 
     # --- recovery -------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ class SqliteWriter:
             sqlite3.Error: the file cannot be read or written.
         """
         self._clear()
-        damaged_offsets = self._damaged_rows()
+        damaged_offsets = self._find_damaged_offsets()
         with transaction(self._db):
             # Always write, so that a read-only file is detected at startup.
             head, _, joined = self._read_meta()
@@ -193,9 +193,9 @@ class SqliteWriter:
             self._db.execute(
                 "DELETE FROM chains WHERE key_id NOT IN (SELECT DISTINCT key_id FROM bundles)"
             )
-        self._is_stale = True
+        self._is_cache_stale = True
         result = self.apply([lambda writer: writer.expire(now_ms)], 0)
-        stored_ranges = self._held_ranges()
+        stored_ranges = self._read_stored_ranges()
         for key, intervals in stored_ranges.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
             if not all(seen.covers(first, last) for first, last in intervals.ranges()):
@@ -209,7 +209,7 @@ class SqliteWriter:
             )
             for key, stream in self._streams.items()
         )
-        recovered = Recovered(streams, bool(self._joined), self._read_chains())
+        recovered = Recovered(streams, bool(self._joined), self._read_cert_chains())
         return recovered, attrs.evolve(result, corrupt=len(damaged_offsets))
 
     def unowned_readers(self) -> set[str]:
@@ -224,7 +224,7 @@ class SqliteWriter:
         head, applied, joined, _ = row
         return head, applied, joined
 
-    def _damaged_rows(self) -> list[tuple[int]]:
+    def _find_damaged_offsets(self) -> list[tuple[int]]:
         """Return the offsets of rows that fail their checksum or have no valid origin."""
         head, _, _ = self._read_meta()
         rows = self._db.execute("SELECT key, node_id FROM origins")
@@ -241,14 +241,14 @@ class SqliteWriter:
             next_offset = row.offset + row.count
         return damaged_offsets
 
-    def _held_ranges(self) -> dict[StreamKey, Intervals]:
+    def _read_stored_ranges(self) -> dict[StreamKey, Intervals]:
         stored_ranges: dict[StreamKey, Intervals] = {}
         rows = self._db.execute("SELECT origin, epoch, first, last FROM bundles ORDER BY at")
         for origin, epoch, first, last in rows:
             stored_ranges.setdefault((MemberKey(origin), epoch), Intervals()).add(first, last)
         return stored_ranges
 
-    def _read_chains(self) -> dict[bytes, tuple[bytes, ...]]:
+    def _read_cert_chains(self) -> dict[bytes, tuple[bytes, ...]]:
         cert_chains = {}
         for key_id, chain, crc in self._db.execute("SELECT key_id, chain, crc FROM chains"):
             # Skip a corrupt certificate chain; the node requests it again when needed.
@@ -271,10 +271,10 @@ class SqliteWriter:
                 raise damaged_error(self._path, "invalid subscription position")
             self.readers[name.decode()] = (start, _intervals(acked))
         self._origins = {key for (key,) in db.execute("SELECT key FROM origins")}
-        self._stored_chains = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
+        self._stored_chain_ids = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
         self._chain_refs.update(key_id for (key_id,) in db.execute("SELECT key_id FROM bundles"))
         self._recount()
-        self._is_stale = False
+        self._is_cache_stale = False
 
     def _recount(self) -> None:
         self._bundles, self._messages, self._bytes = self._db.execute(
@@ -294,15 +294,15 @@ class SqliteWriter:
             sqlite3.Error: nothing was written, unless the final COMMIT failed after taking effect.
         """
         try:
-            if self._is_stale:
+            if self._is_cache_stale:
                 self._load()
                 if (
-                    self._in_doubt is not None
-                    and self._in_doubt[0] == ticket == self._applied_ticket
+                    self._in_doubt_commit is not None
+                    and self._in_doubt_commit[0] == ticket == self._applied_ticket
                 ):
-                    return self._in_doubt[1]
-            self._changes = _Changes(initial_cutoff=self._cutoff)
-            self._in_doubt = None
+                    return self._in_doubt_commit[1]
+            self._changes = _Changes(initial_cutoff_offset=self._cutoff_offset)
+            self._in_doubt_commit = None
             with transaction(self._db):
                 changes_before = self._db.total_changes
                 for operation in operations:
@@ -319,21 +319,21 @@ class SqliteWriter:
                         (*meta, checksum(*meta)),
                     )
                 result = self._result()
-                self._in_doubt = (ticket, result)
-            self._in_doubt = None
+                self._in_doubt_commit = (ticket, result)
+            self._in_doubt_commit = None
         except BaseException:
-            self._is_stale = True
+            self._is_cache_stale = True
             raise
         if self._changes.corrupt:
             # Other cached values may be wrong as well.
-            self._is_stale = True
+            self._is_cache_stale = True
         return result
 
     def _write_buffered_state(self) -> None:
         changes, db = self._changes, self._db
         self._insert_buffered_rows()
-        if self._cutoff > changes.initial_cutoff:
-            db.execute("DELETE FROM bundles WHERE at < ?", (self._cutoff,))
+        if self._cutoff_offset > changes.initial_cutoff_offset:
+            db.execute("DELETE FROM bundles WHERE at < ?", (self._cutoff_offset,))
         for key in changes.streams:
             self._write_stream(key)
         for name in changes.readers:
@@ -389,7 +389,7 @@ class SqliteWriter:
             columns = (bundle.origin, stored.origin.encode("ascii"))
             self._db.execute("INSERT OR REPLACE INTO origins VALUES (?, ?)", columns)
             self._origins.add(bundle.origin)
-        if chain and bundle.key_id not in self._stored_chains:
+        if chain and bundle.key_id not in self._stored_chain_ids:
             self._store_chain(bundle.key_id, chain)
         self._changes.rows.append(
             BundleRow(
@@ -441,7 +441,7 @@ class SqliteWriter:
         packed = pack_chain(chain)
         columns = (key_id, packed, checksum(key_id, packed))
         self._db.execute("INSERT OR REPLACE INTO chains VALUES (?, ?, ?)", columns)
-        self._stored_chains.add(key_id)
+        self._stored_chain_ids.add(key_id)
 
     def delete_stream(self, key: StreamKey) -> None:
         """Delete a stream and its bundles."""
@@ -449,11 +449,13 @@ class SqliteWriter:
             return
         self._insert_buffered_rows()
         for header in self._select_headers(
-            "origin = ? AND epoch = ? AND at >= ?", (*key, self._cutoff)
+            "origin = ? AND epoch = ? AND at >= ?", (*key, self._cutoff_offset)
         ):
-            self._release(header)
+            self._account_for_removal(header)
         self._db.execute("DELETE FROM bundles WHERE origin = ? AND epoch = ?", key)
-        self._oldest_rows = deque(header for header in self._oldest_rows if header.key != key)
+        self._oldest_rows = deque(
+            header for header in self._oldest_rows if header.stream_key != key
+        )
         del self._streams[key]
         self._changes.streams.add(key)
 
@@ -499,11 +501,11 @@ class SqliteWriter:
     def drop_corrupt(self, offset: int) -> None:
         """Delete the corrupt bundle at `offset`."""
         self._insert_buffered_rows()
-        for header in self._select_headers("at = ? AND at >= ?", (offset, self._cutoff)):
+        for header in self._select_headers("at = ? AND at >= ?", (offset, self._cutoff_offset)):
             self._changes.corrupt += 1
             if header.is_plausible:
-                self._changes.evicted.append((header.key, (header.first, header.last)))
-                self._release(header)
+                self._changes.evicted.append((header.stream_key, (header.first, header.last)))
+                self._account_for_removal(header)
         self._db.execute("DELETE FROM bundles WHERE at = ?", (offset,))
         self._oldest_rows = deque(header for header in self._oldest_rows if header.offset != offset)
 
@@ -519,35 +521,35 @@ class SqliteWriter:
             ):
                 return
             self._oldest_rows.popleft()
-            self._cutoff = oldest.next_offset
-            self._release(oldest)
+            self._cutoff_offset = oldest.next_offset
+            self._account_for_removal(oldest)
             changes.messages_evicted += oldest.count
             last_offset = oldest.next_offset - 1
             for start, acked in self.readers.values():
                 if last_offset >= start and not acked.covers(oldest.offset, last_offset):
                     changes.unacked_evicted += oldest.count
-            changes.evicted.append((oldest.key, (oldest.first, oldest.last)))
+            changes.evicted.append((oldest.stream_key, (oldest.first, oldest.last)))
 
     def _find_oldest(self) -> _RowHeader | None:
         if not self._oldest_rows and self._bundles:
             self._insert_buffered_rows()
             where = f"at >= ? ORDER BY at LIMIT {PREFETCH_ROWS}"
-            self._oldest_rows.extend(self._select_headers(where, (self._cutoff,)))
+            self._oldest_rows.extend(self._select_headers(where, (self._cutoff_offset,)))
         return self._oldest_rows[0] if self._oldest_rows else None
 
     def _select_headers(self, where: str, arguments: tuple[object, ...]) -> list[_RowHeader]:
         statement = f"SELECT {_RowHeader.COLUMNS} FROM bundles WHERE {where}"  # noqa: S608
         return [_RowHeader(*columns) for columns in self._db.execute(statement, arguments)]
 
-    def _release(self, header: _RowHeader) -> None:
+    def _account_for_removal(self, header: _RowHeader) -> None:
         self._bundles -= 1
         self._messages -= header.count
         self._bytes -= header.raw_bytes + ENTRY_OVERHEAD_BYTES
         self._chain_refs[header.key_id] -= 1
         if not self._chain_refs[header.key_id]:
             del self._chain_refs[header.key_id]
-            if header.key_id in self._stored_chains:
-                self._stored_chains.discard(header.key_id)
+            if header.key_id in self._stored_chain_ids:
+                self._stored_chain_ids.discard(header.key_id)
                 self._db.execute("DELETE FROM chains WHERE key_id = ?", (header.key_id,))
 
 

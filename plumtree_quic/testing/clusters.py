@@ -71,9 +71,9 @@ class _Harness:
         self.nodes: dict[str, Node] = {}
         self._ca = DevCa.make(Path(), "test")
         self._temp_dir: TemporaryDirectory[str] | None = None
-        self._shutdowns: set[asyncio.Future[None]] = set()
+        self._shutdown_tasks: set[asyncio.Future[None]] = set()
 
-    def call(self, function: Callable[[], _T]) -> _T:
+    def call_on_loop(self, function: Callable[[], _T]) -> _T:
         """Call `function` on the cluster's event loop, from any thread."""
         if running_loop() is self.loop:
             return function()
@@ -152,7 +152,7 @@ class _Harness:
         if node is not None:
             abort(node)
             task = self.loop.create_task(node.shutdown())
-            self._shutdowns.add(task)
+            self._shutdown_tasks.add(task)
 
     async def converge(self, timeout: float) -> None:  # noqa: ASYNC109
         """See `Net.converged`."""
@@ -175,7 +175,7 @@ class _Harness:
         """Shut down all nodes concurrently and release all resources."""
         try:
             shutdowns = [node.shutdown() for node in self.nodes.values()]
-            await asyncio.gather(*shutdowns, *self._shutdowns)
+            await asyncio.gather(*shutdowns, *self._shutdown_tasks)
         finally:
             self.relay.close()
             if self._temp_dir is not None:
@@ -231,7 +231,7 @@ class _Net(Sequence[_N], Generic[_N]):
         the network, so you must stop it yourself.
         """
         (name,) = self._harness.names([member])
-        self._harness.call(lambda: self._harness.crash(name))
+        self._harness.call_on_loop(lambda: self._harness.crash(name))
 
     def node(
         self,
@@ -242,7 +242,9 @@ class _Net(Sequence[_N], Generic[_N]):
         store: MessageStore | None = None,
     ) -> _N:
         """Create another member without starting it: ``async with net.node("d") as d``."""
-        node = self._harness.call(lambda: self._harness.make_node(name, config, delegate, store))
+        node = self._harness.call_on_loop(
+            lambda: self._harness.make_node(name, config, delegate, store)
+        )
         return self._wrap(node)
 
     def env(self, name: str) -> dict[str, str]:
@@ -252,7 +254,7 @@ class _Net(Sequence[_N], Generic[_N]):
         `name` as the member. The variables do not include the cluster's `config`. Typical use:
         ``Node.from_env(net.env("shop"), join=True)``.
         """
-        return self._harness.call(lambda: self._harness.make_env(name))
+        return self._harness.call_on_loop(lambda: self._harness.make_env(name))
 
 
 class Net(_Net[Node]):

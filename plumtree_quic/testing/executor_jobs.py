@@ -103,7 +103,7 @@ class JobTracker:
         callbacks: list[_ThreadCallback] = []
         self.is_collecting = True
         try:
-            while pending_jobs and (callback := self._next(SLOW_AFTER_S)):
+            while pending_jobs and (callback := self._next_callback(SLOW_AFTER_S)):
                 callbacks.append(callback)
                 pending_jobs.discard(callback.job)
             for job in filter(None, pending_jobs):
@@ -112,12 +112,12 @@ class JobTracker:
                 is_idle
                 and not callbacks
                 and self.busy_jobs()
-                and (callback := self._next(STUCK_AFTER_S))
+                and (callback := self._next_callback(STUCK_AFTER_S))
             ):
                 callbacks.append(callback)
         finally:
             self.is_collecting = False
-        while callback := self._next(0.0):
+        while callback := self._next_callback(0.0):
             callbacks.append(callback)
         for callback in callbacks:
             if callback.is_result:
@@ -125,7 +125,7 @@ class JobTracker:
         callbacks.sort(key=lambda callback: position_by_job.get(callback.job, len(position_by_job)))  # type: ignore[arg-type]
         return [callback.handle for callback in callbacks]
 
-    def _next(self, timeout_s: float) -> "_ThreadCallback | None":
+    def _next_callback(self, timeout_s: float) -> "_ThreadCallback | None":
         try:
             return (
                 self._callbacks.get(timeout=timeout_s)

@@ -48,7 +48,7 @@ class Relay:
         self._faults = faults
         self._loop = asyncio.get_running_loop()
         self._nodes: dict[str, RelayAddresses] = {}
-        self._names: dict[Address, str] = {}
+        self._name_by_address: dict[Address, str] = {}
 
     def add(self, name: str) -> RelayAddresses:
         """Allocate addresses for a node. A replacement node keeps its predecessor's proxy."""
@@ -67,16 +67,18 @@ class Relay:
         # its port, so the port would appear to be free.
         port = _free_port(reserved={other.real[1] for other in self._nodes.values()})
         node = self._nodes[name] = RelayAddresses((HOST, port), proxy)
-        self._names[node.real] = name
+        self._name_by_address[node.real] = name
         return node
 
     def disconnect(self, name: str) -> None:
         """Stop relaying for a node. A replacement can be added under the same name."""
-        self._names.pop(self._nodes[name].real, None)
+        self._name_by_address.pop(self._nodes[name].real, None)
 
     def crashed(self) -> set[str]:
         """Return the names of the nodes that were disconnected and not replaced."""
-        return {name for name, node in self._nodes.items() if node.real not in self._names}
+        return {
+            name for name, node in self._nodes.items() if node.real not in self._name_by_address
+        }
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -88,7 +90,7 @@ class Relay:
         for node in self._nodes.values():
             self._loop.remove_reader(node.proxy.fileno())
             node.proxy.close()
-        self._names.clear()
+        self._name_by_address.clear()
 
     def _on_readable(self, target: str, proxy: socket.socket) -> None:
         for _ in range(DATAGRAMS_PER_WAKEUP):
@@ -98,7 +100,7 @@ class Relay:
                 return
             except OSError:  # ICMP error for an earlier packet whose receiver has stopped
                 continue
-            source = self._names.get(address)
+            source = self._name_by_address.get(address)
             if source is None:
                 continue
             delay_s = self._faults.sample_delay(source, target)
@@ -109,7 +111,7 @@ class Relay:
 
     def _send(self, source: str, target: str, data: bytes) -> None:
         node = self._nodes[target]
-        if node.real in self._names:
+        if node.real in self._name_by_address:
             # If the socket buffer is full or closed, drop the packet as a real network would.
             with contextlib.suppress(OSError):
                 self._nodes[source].proxy.sendto(data, node.real)

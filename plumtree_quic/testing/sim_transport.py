@@ -224,21 +224,21 @@ class World:
         self.sockets: dict[Address, _Socket] = {}
         self._authority = Authority(0)
         self._paths: list[_Path] = []
-        self._counter = 0
-        self._port = FIRST_PORT
+        self._last_id = 0
+        self._last_port = FIRST_PORT
         # For each address: the name of the node there, and the faults of that node's cluster.
         self._nodes: dict[Address, tuple[str, Faults]] = {}
         self._disconnected: set[Address] = set()
 
     def next_id(self) -> int:
         """Return the next value of a counter."""
-        self._counter += 1
-        return self._counter
+        self._last_id += 1
+        return self._last_id
 
     def new_address(self) -> Address:
         """Return an unused address."""
-        self._port += 1
-        return HOST, self._port
+        self._last_port += 1
+        return HOST, self._last_port
 
     # --- faults ---------------------------------------------------------------------------------
 
@@ -340,7 +340,7 @@ class World:
         listener = self._process_at(link.address)
         path = None if listener is None else _Path(self, dialer, listener)
         if path is None or listener is None or not path.is_intact:
-            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, dialer, link)
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail_dial, dialer, link)
             return
         handshake_s = path.handshake_s(dialer.id, listener.id)
         self.clock.after(handshake_s, self._complete_handshake, dialer, listener, link, path)
@@ -352,14 +352,14 @@ class World:
         if not dialer.alive:
             return
         if not (path.is_intact and listener.alive):
-            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, dialer, link)
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail_dial, dialer, link)
             return
         dialer.endpoint.complete_handshake(link, listener.endpoint, path, dialer.window)
         if hasattr(link, "end"):  # otherwise the two nodes already had a link
             path.link = link
             self._paths.append(path)
 
-    def _fail(self, process: _Process, link: SimLink) -> None:
+    def _fail_dial(self, process: _Process, link: SimLink) -> None:
         if process.alive:
             process.endpoint.fail_dial(link, LinkError("no answer"))
 

@@ -94,7 +94,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._deadline = self.now + timeout_s
         self._busy_iterations = 0
         self.jobs = JobTracker()
-        self._thread = threading.get_ident()
+        self._thread_id = threading.get_ident()
         # The job that scheduled the currently running callback.
         self._calling_job: Job | None = None
         selector = _Selector()
@@ -156,7 +156,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule `callback`. If it creates a task, the calling job is blocked on that task."""
-        if threading.get_ident() == self._thread and not self.jobs.is_collecting:
+        if threading.get_ident() == self._thread_id and not self.jobs.is_collecting:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():
             raise RuntimeError("Event loop is closed")

@@ -46,7 +46,7 @@ from plumtree_quic.wire.frames import (
     pack_failure,
     read_failure,
 )
-from plumtree_quic.wire.headers import RUN_PREFIX_BYTES, HeaderRun, pack_headers, read_headers
+from plumtree_quic.wire.headers import RANGE_PREFIX_BYTES, HeaderRange, pack_headers, read_headers
 from plumtree_quic.wire.link_codec import LinkDecoder, LinkEncoder
 from plumtree_quic.wire.member_data import pack_data, read_data
 from plumtree_quic.wire.signed import SigningArgs, build_record, build_update, parse_record
@@ -84,12 +84,12 @@ __all__ = [
     "MAX_TOPIC_BYTES",
     "MINOR",
     "PIECE_BYTES",
-    "RUN_PREFIX_BYTES",
+    "RANGE_PREFIX_BYTES",
     "TRACE_BYTES",
     "TRACE_SAMPLED",
     "VERSIONS",
     "CallPayload",
-    "HeaderRun",
+    "HeaderRange",
     "LinkDecoder",
     "LinkEncoder",
     "SigningArgs",

@@ -21,7 +21,7 @@ from plumtree_quic.messages.signed import (
     SignatureAlgorithm,
     chunk_span,
 )
-from plumtree_quic.wire.headers import HeaderRun, pack_runs, read_runs
+from plumtree_quic.wire.headers import HeaderRange, pack_header_ranges, read_header_ranges
 from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_instance
 from plumtree_quic.wire.traces import read_traces
 from plumtree_quic.wire.values import (
@@ -82,7 +82,7 @@ def build_bundle(
     chunk: tuple[int, int, int] = UNCHUNKED,
     traces: Sequence[tuple[int, bytes]] = (),
     instance: str = "",
-    headers: Sequence[HeaderRun] = (),
+    headers: Sequence[HeaderRange] = (),
 ) -> Bundle:
     """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
@@ -112,7 +112,7 @@ def build_bundle(
     fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
     # Trailing empty fields are omitted from the extension array.
     if headers:
-        fields.append((packed_traces, instance, pack_runs(headers)))
+        fields.append((packed_traces, instance, pack_header_ranges(headers)))
     elif instance:
         fields.append((packed_traces, instance))
     elif packed_traces:
@@ -203,7 +203,7 @@ def parse_bundle(raw: bytes) -> Bundle:
         raw=raw,
         extras=_make_extras(
             (chunk_index, chunk_count, message_bytes),
-            _read_previous(fields[1], fields[13:15]) if len(fields) >= 15 else None,
+            _read_previous_epoch(fields[1], fields[13:15]) if len(fields) >= 15 else None,
             *(_read_extension(fields, message_count) if len(fields) > 13 else (b"", "", False)),
         ),
     )
@@ -248,7 +248,9 @@ def headers_of(bundle: Bundle) -> dict[int, bytes]:
     if not bundle.has_headers:
         return {}
     ranges = _find_extension(unpack_array(bundle.signed_parts[0], 13))[2]
-    return {bundle.first + i: packed for i, packed in read_runs(ranges, bundle.count).items()}
+    return {
+        bundle.first + i: packed for i, packed in read_header_ranges(ranges, bundle.count).items()
+    }
 
 
 def _chunk_body_bytes(index: int, count: int, total_bytes: int) -> int:
@@ -260,7 +262,7 @@ def _chunk_body_bytes(index: int, count: int, total_bytes: int) -> int:
     return 1 + len(varint(size)) + size
 
 
-def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
+def _read_previous_epoch(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
     """Return the origin's previous epoch, and the last sequence number in that epoch.
 
     If there is no previous epoch, a newer minor version may send both fields as nil, so that it can

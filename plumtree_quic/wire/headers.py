@@ -14,12 +14,12 @@ from plumtree_quic.ids import check_text
 MAX_HEADERS_BYTES = 1_024
 """The maximum size of one message's packed headers."""
 
-HeaderRun = tuple[int, int, bytes]
+HeaderRange = tuple[int, int, bytes]
 """(first index, last index, packed headers) of consecutive messages with identical headers."""
 
 # The prefix of a range: first index, last index, and the length of the headers that follow.
-_RUN_PREFIX = struct.Struct(">HHH")
-RUN_PREFIX_BYTES = _RUN_PREFIX.size
+_RANGE_PREFIX = struct.Struct(">HHH")
+RANGE_PREFIX_BYTES = _RANGE_PREFIX.size
 
 _NAME = re.compile(r"[a-z0-9._-]+\Z")
 
@@ -86,20 +86,20 @@ def read_headers(packed: bytes) -> dict[str, str]:
     return headers
 
 
-def pack_runs(ranges: Sequence[HeaderRun]) -> bytes:
+def pack_header_ranges(ranges: Sequence[HeaderRange]) -> bytes:
     """Pack the header ranges of a bundle, which must be in index order."""
     return b"".join(
-        _RUN_PREFIX.pack(first, last, len(packed)) + packed for first, last, packed in ranges
+        _RANGE_PREFIX.pack(first, last, len(packed)) + packed for first, last, packed in ranges
     )
 
 
-def read_runs(data: bytes, message_count: int) -> dict[int, bytes]:
+def read_header_ranges(data: bytes, message_count: int) -> dict[int, bytes]:
     """Return a bundle's packed headers by message index, up to the first malformed range."""
     headers: dict[int, bytes] = {}
     offset, next_index = 0, 0
-    while offset + RUN_PREFIX_BYTES <= len(data):
-        first, last, size = _RUN_PREFIX.unpack_from(data, offset)
-        offset += RUN_PREFIX_BYTES
+    while offset + RANGE_PREFIX_BYTES <= len(data):
+        first, last, size = _RANGE_PREFIX.unpack_from(data, offset)
+        offset += RANGE_PREFIX_BYTES
         if not next_index <= first <= last < message_count or offset + size > len(data):
             break
         headers.update(dict.fromkeys(range(first, last + 1), data[offset : offset + size]))

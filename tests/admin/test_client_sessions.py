@@ -131,7 +131,7 @@ async def write_until_closed(writer):
 
 async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monkeypatch):
     monkeypatch.setattr(client_sessions, "MAX_BUFFERED_MESSAGES", 10)
-    monkeypatch.setattr(client_feed, "_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(client_feed, "_CLOSE_CHECK_INTERVAL_S", 0.01)
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
         assert (await frames.next())[0] == {"number": 1, "answer": {}}
@@ -282,7 +282,7 @@ async def test_stopping_node_waits_for_all_acks(pki, tmp_path):
     async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)
         await control.start()
-        finish = control._clients.drain
+        finish = control._client_listener.drain
         async with client.subscribe("a", ack="manual") as messages:
             await node.broadcast_many([b"1", b"2"], "a")
             first, second = await anext(messages), await anext(messages)

@@ -288,7 +288,7 @@ async def test_incomplete_request_times_out(node, serve, monkeypatch):
 async def test_client_that_never_reads_is_disconnected(node, monkeypatch):
     monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.5)
     monkeypatch.setattr(
-        http, "_health", lambda _: http._Response(200, bytes(64 << 20), "text/plain")
+        http, "_health_response", lambda _: http._Response(200, bytes(64 << 20), "text/plain")
     )
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
@@ -302,7 +302,7 @@ async def test_client_that_never_reads_is_disconnected(node, monkeypatch):
 
 async def test_unread_responses_use_bounded_memory(node, monkeypatch):
     response = http._Response(200, bytes(12 << 20), "text/plain")
-    monkeypatch.setattr(http, "_health", lambda _: response)
+    monkeypatch.setattr(http, "_health_response", lambda _: response)
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
     host, port = server.address.split(":")

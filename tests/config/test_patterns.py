@@ -75,7 +75,7 @@ def test_removed_pattern_is_not_found_and_frees_its_memory(patterns, text):
         tree.remove(pattern, pattern)
         assert pattern not in tree.find(text)
     assert not tree._root.literal
-    assert not tree._root.wild
+    assert not tree._root.wildcard
 
 
 def test_topic_matches_literally():

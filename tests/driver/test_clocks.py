@@ -113,5 +113,5 @@ def test_real_jump_is_reported_even_if_every_read_is_preempted():
     machine.sleep(40.0)
     machine.preemptions = [0.02] * 60
     jump = machine.check()
-    assert jump.slept_s == pytest.approx(40.0, abs=0.1)
+    assert jump.suspended_s == pytest.approx(40.0, abs=0.1)
     assert jump.stepped_s == 0.0

@@ -48,7 +48,7 @@ def test_link_established_with_old_credentials_is_replaced(renewing, dialing):
     serial = renewed.creds.leaf.serial_number
     assert renewed.link(other).policy.credentials.link_generation == 2
     assert other.link(renewed).engine.peer_certificates[0].serial_number == serial
-    assert len(inside.revalidator(renewed.endpoint)._outdated) == 0
+    assert len(inside.revalidator(renewed.endpoint)._replacements) == 0
 
 
 def test_peer_distrusted_during_the_handshake_is_closed_and_logged():

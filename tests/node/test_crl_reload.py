@@ -69,7 +69,7 @@ async def test_renewed_crl_keeps_links_and_the_member_record(tmp_path):
                 )
             )
         assert (links(a), links(b), inside.core(a).record) == before
-        assert len(inside.revalidator(inside.endpoint(a))._outdated) == 0
+        assert len(inside.revalidator(inside.endpoint(a))._replacements) == 0
 
 
 async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path):

@@ -282,7 +282,7 @@ async def test_timed_out_waits_leave_no_waiters_behind(pki):
         for _ in range(2):
             await inside.publisher(a).wait_writable()
         assert not inside.publisher(a)._writable_waiters.futures
-        inside.publisher(a)._batch.due = inside.now(a) + 60
+        inside.publisher(a)._batch.flush_at = inside.now(a) + 60
 
 
 async def test_exception_in_the_block_leaves_and_frees_the_address(pki):
@@ -428,13 +428,13 @@ async def test_blocked_direct_message_fails_when_the_link_closes(pki):
 
         flooding = asyncio.create_task(flood())
         driver = inside.driver(a)
-        await until(lambda: driver.direct.waiting.get(b.id))
+        await until(lambda: driver.direct.blocked_senders.get(b.id))
         assert inside.link(a, b.id).backlog(Lane.DIRECT) < 1 << 20
         inside.link(a, b.id).close(0x10, "test", inside.now(a))
         inside.turn(a)
         with pytest.raises((LinkError, NodeClosed)):
             await asyncio.wait_for(flooding, WAIT_S)
-        assert not driver.direct.waiting
+        assert not driver.direct.blocked_senders
         await shut_down([a, b])
 
 
@@ -462,7 +462,7 @@ async def test_nodes_can_join_each_other_by_name_simultaneously(pki):
             b.join([f"localhost:{ports[0]}"]),
         )
         assert joined == [1, 1]
-        await until(lambda: not inside.dialer(a).dials and not inside.dialer(b).dials)
+        await until(lambda: not inside.dialer(a).seed_dials and not inside.dialer(b).seed_dials)
 
 
 @pytest.mark.linux
@@ -476,7 +476,7 @@ async def test_join_by_name_succeeds_if_any_address_responds(pki, monkeypatch):
         monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
         with silent_address(SPARE_HOST, port):
             assert await b.join([f"cluster.test:{port}"]) == 1
-        assert not inside.dialer(b).dials
+        assert not inside.dialer(b).seed_dials
 
 
 async def test_seed_name_that_resolves_to_the_node_itself_is_no_conflict(pki):

@@ -1,6 +1,6 @@
 """Sliding windows over the last minute, with explicit timestamps."""
 
-from plumtree_quic.observe.windows import STEPS, CounterWindow, Peak, RecentNodes
+from plumtree_quic.observe.windows import STEPS_PER_WINDOW, CounterWindow, Peak, RecentNodes
 
 
 def test_growth_is_measured_from_the_start_during_the_first_window():
@@ -17,7 +17,7 @@ def test_old_counts_expire_within_one_step_after_the_window():
         recent.sample({"errors": 10}, float(second))
         growths[second] = recent.growth({"errors": 10}, float(second))[0]["errors"]
     assert {growths[second] for second in range(1, 61)} == {10}
-    assert {growths[second] for second in range(61 + 60 // STEPS, 121)} == {0}
+    assert {growths[second] for second in range(61 + 60 // STEPS_PER_WINDOW, 121)} == {0}
 
 
 def test_steady_growth_is_reported_with_its_duration():
@@ -26,14 +26,14 @@ def test_steady_growth_is_reported_with_its_duration():
         recent.sample({"sent": 3 * second}, float(second))
         grown, within_s = recent.growth({"sent": 3 * second}, float(second))
         assert grown["sent"] == 3 * within_s
-        assert min(second, 60) <= within_s <= 60 + 60 / STEPS
+        assert min(second, 60) <= within_s <= 60 + 60 / STEPS_PER_WINDOW
 
 
 def test_frequent_sampling_keeps_a_bounded_number_of_samples():
     recent = CounterWindow(60.0, started_at=0.0)
     for tenth in range(10_000):
         recent.sample({"sent": tenth}, tenth / 10)
-    assert len(recent._samples) <= STEPS
+    assert len(recent._samples) <= STEPS_PER_WINDOW
 
 
 def test_only_new_growth_counts_after_a_long_pause_in_sampling():

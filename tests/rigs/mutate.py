@@ -379,10 +379,10 @@ ALSO = (
     (_HELLO, "if rejection_reason:", "if False:"),
     (_REVALIDATION, "elif is_expired:", "elif False:"),
     (_ENDPOINT, "            link.close_if_expired(now)\n", ""),
-    (_REVALIDATION, "if abs(jumped_s) <= CLOCK_JUMP_S:", "if True:"),
+    (_REVALIDATION, "if abs(jump_s) <= CLOCK_JUMP_S:", "if True:"),
     (_DRIVER, 'if kind == "clock.jump":', "if False:"),
     (_REVALIDATION, "if self._has_old_credentials(link):", "if False:"),
-    (_REVALIDATION, "close_at = previous.close_at", "pass"),
+    (_REVALIDATION, "close_at = existing.close_at", "pass"),
     (_STATE, "or not self._may_suspect(signer.node_id, member.node_id)", ""),
     (
         _STATE,

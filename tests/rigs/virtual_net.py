@@ -187,7 +187,7 @@ class Node:
             "cids": len(endpoint._by_cid),
             "links": len(endpoint._links),
             "half_open": len(inside.acceptor(endpoint)._half_open),
-            "per_address": len(inside.acceptor(endpoint)._per_host),
+            "per_address": len(inside.acceptor(endpoint)._connections_per_host),
             "peers": len(inside.peer_links(endpoint)),
             "dirty": len(endpoint._dirty),
             "timers": len(endpoint._timers._heap),

@@ -260,9 +260,9 @@ def test_certificates_are_served_at_a_bounded_rate(rig):
     rig.knows(A)
     request = CertificatesRequest((rig.keys[A].key_id,))
     served = sum(len(rig.verifier.admit(B, request, 0.0).replies) for _ in range(1_000))
-    assert served == verifier_module.SERVED_BURST
+    assert served == verifier_module.CERTIFICATES_SERVED_BURST
     served = sum(len(rig.verifier.admit(B, request, 1.0).replies) for _ in range(1_000))
-    assert served == verifier_module.SERVED_PER_S
+    assert served == verifier_module.CERTIFICATES_SERVED_PER_S
 
 
 # --- records, updates, Hello ----------------------------------------------------------------------

@@ -145,8 +145,8 @@ def test_report_counts_redundant_copies_and_hops():
     assert (report.published, report.expected, report.delivered, report.lost) == (1, 4, 4, 0)
     item = cluster.journal._published[0]
     assert report.rmr_total == item.copies / 4 - 1 > 0
-    assert report.hop_flooded >= 1
-    assert (report.rmr, report.hop_last) == (0.0, 0)
+    assert report.max_hops_flooded >= 1
+    assert (report.rmr, report.max_hops) == (0.0, 0)
     assert report.latency_s[0] <= report.latency_s[1] <= report.latency_s[2] < 0.02
     assert "delivered 4 of 4, lost 0" in report.lines()
 
@@ -166,7 +166,7 @@ def test_failing_seed_prints_its_replay_command(monkeypatch):
         cluster.start_many(2)
         raise Violation("injected failure")
 
-    monkeypatch.setattr(randomized, "_run", fail)
+    monkeypatch.setattr(randomized, "_simulate", fail)
     result = CliRunner().invoke(seeds, ["--seed", "41"])
     assert result.exit_code == 1
     output = result.stdout
@@ -176,7 +176,7 @@ def test_failing_seed_prints_its_replay_command(monkeypatch):
 
 
 def test_exception_in_the_core_fails_the_seed(monkeypatch):
-    monkeypatch.setattr(randomized, "_run", lambda *rest: {}["missing"])
+    monkeypatch.setattr(randomized, "_simulate", lambda *rest: {}["missing"])
     outcome = randomized.run_randomized(3)
     assert outcome.violation == "KeyError: 'missing'"
 

@@ -7,7 +7,7 @@ from plumtree_quic.config import SyncConfig
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
-from plumtree_quic.sim.fifo_check import HOLD_S, FifoChecker
+from plumtree_quic.sim.fifo_check import GAP_TIMEOUT_S, FifoChecker
 from plumtree_quic.sim.journal import Violation
 from tests.rigs.marks import rest_slow
 
@@ -59,7 +59,7 @@ def test_messages_of_a_restarted_origin_follow_its_previous_epoch():
         cluster.restart("n000")
         cluster.run(10.0)
     cluster.heal_network()
-    cluster.run(2 * HOLD_S)
+    cluster.run(2 * GAP_TIMEOUT_S)
     assert checker.held_count() == 0
     for name, host in cluster.hosts.items():
         released, gaps = checker.released(host.run)

@@ -25,7 +25,7 @@ def summarize(report):
         "delivered": report.delivered,
         "lost": report.lost,
         "rmr": round(report.rmr_total, 6),
-        "hops": report.hop_last,
+        "hops": report.max_hops,
         "grafts": report.grafts,
         "prunes": report.prunes,
     }

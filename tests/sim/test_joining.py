@@ -85,7 +85,7 @@ def test_simultaneous_joins_stay_within_all_bounds(preset, nodes):
 @pytest.mark.slow
 def test_simultaneous_joins_succeed_on_slow_or_lossy_links(conditions):
     result = bootstrap(Cluster(seed=2, conditions=conditions), 20, timeout_s=60.0)
-    assert result.seconds is not None, result
+    assert result.convergence_s is not None, result
     assert result.max_overlay_links <= MAX_LINKS, result
 
 
@@ -93,9 +93,9 @@ def test_simultaneous_joins_succeed_on_slow_or_lossy_links(conditions):
 def test_seed_with_two_join_slots_eventually_admits_all_joiners(monkeypatch):
     monkeypatch.setattr(core_module, "MAX_JOINERS", 2)
     result = bootstrap(Cluster(seed=5), 40, seeds=1, timeout_s=60.0)
-    assert result.shed > 10, result
+    assert result.links_shed > 10, result
     assert result.max_join_links <= 2, result
-    assert result.seconds is not None, result
+    assert result.convergence_s is not None, result
 
 
 @pytest.mark.slow
@@ -125,9 +125,9 @@ def test_members_at_their_link_limit_are_not_suspected(monkeypatch):
 def test_simultaneous_joins_in_four_zones_form_the_expected_overlay():
     grown = Cluster(seed=13, zone_of=round_robin_zones(4))
     result = bootstrap(grown, 28)
-    assert result.seconds is not None, result
+    assert result.convergence_s is not None, result
     assert result.max_overlay_links <= MAX_LINKS, result
-    assert result.suspected == 0, result
+    assert result.false_positives == 0, result
     grown.run(30.0)
     converged = Cluster(seed=13, zone_of=round_robin_zones(4))
     converged.start_converged(28)

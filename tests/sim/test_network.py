@@ -11,7 +11,7 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane, LinkWanted
 from plumtree_quic.messages.membership import Ping
 from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkConditions
-from plumtree_quic.sim.network import IDLE_S, Connection, Network, VirtualClock
+from plumtree_quic.sim.network import IDLE_TIMEOUT_S, Connection, Network, VirtualClock
 from plumtree_quic.wire import build_bundle
 from tests.rigs.broadcast import bundle
 
@@ -188,7 +188,7 @@ def test_dead_peer_is_detected_by_idle_timeout():
     pair.b.asleep = True
     pair.end.send(direct(2))
     pair.time.run(60.0)
-    assert pair.a.downs == [(pytest.approx(acked_at + IDLE_S), "idle")]
+    assert pair.a.downs == [(pytest.approx(acked_at + IDLE_TIMEOUT_S), "idle")]
 
 
 def test_path_can_be_cut_in_one_direction():

@@ -32,19 +32,19 @@ def crossings(request):
 
 @pytest.mark.slow
 def test_broadcast_reaches_all_zones_with_few_crossings(crossings):
-    assert crossings.lost == 0, crossings
+    assert crossings.lost_before == 0, crossings
     # A zone may get a message by graft instead of push, and occasionally gets two copies.
-    assert median(crossings.crossed) <= ZONES, crossings
-    assert max(crossings.crossed) <= 2 * (ZONES - 1), crossings
+    assert median(crossings.cross_zone_copies) <= ZONES, crossings
+    assert max(crossings.cross_zone_copies) <= 2 * (ZONES - 1), crossings
 
 
 @pytest.mark.slow
 def test_zone_that_loses_all_bridges_catches_up_within_10_s(crossings):
-    assert crossings.bridges >= 1, crossings
+    assert crossings.bridges_killed >= 1, crossings
     assert crossings.recovery_s is not None, crossings
     assert crossings.recovery_s <= 10.0, crossings
     assert crossings.lost_after == 0, crossings
-    assert median(crossings.crossed_after) <= 2 * (ZONES - 1), crossings
+    assert median(crossings.cross_zone_copies_after) <= 2 * (ZONES - 1), crossings
 
 
 def test_two_copies_cross_in_a_full_mesh_of_three_zones():
@@ -58,7 +58,7 @@ def test_two_copies_cross_in_a_full_mesh_of_three_zones():
         report = cluster.report(since)
         assert report.lost == 0
         assert report.rmr == 0.0
-        assert cluster.journal.crossings(since) == [2, 2, 2]
+        assert cluster.journal.cross_zone_copies(since) == [2, 2, 2]
 
 
 # Overhead of a frame in its own packet: IPv4, UDP and QUIC headers, and the AEAD tag.
@@ -101,7 +101,7 @@ def test_inter_zone_ihaves_cost_less_than_the_payload(preset):
         cluster.run(0.05)
     cluster.run(2.0)
     assert cluster.report(since).lost == 0
-    payload = sum(cluster.journal.crossings(since)) * 1024
+    payload = sum(cluster.journal.cross_zone_copies(since)) * 1024
     assert payload == 200 * 2 * 1024
     # One IHAVE per interval on every inter-zone link would cost 1.2 (lan) and 0.5 (wan).
     assert announced / payload < {"lan": 0.7, "wan": 0.25}[preset]
@@ -119,7 +119,7 @@ def test_trees_converge_across_many_small_zones(size):
     assert cluster.report().lost == 0
     assert min(len(host.links) for host in cluster.hosts.values()) >= 9
     needed = 30 // size - 1
-    assert all(needed <= each <= needed + 2 for each in cluster.journal.crossings()[2:])
+    assert all(needed <= each <= needed + 2 for each in cluster.journal.cross_zone_copies()[2:])
 
 
 @pytest.mark.slow

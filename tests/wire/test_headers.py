@@ -10,7 +10,12 @@ from hypothesis import strategies as st
 from plumtree_quic import ConfigError, wire
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.wire.headers import MAX_HEADERS_BYTES, pack_headers, read_headers, read_runs
+from plumtree_quic.wire.headers import (
+    MAX_HEADERS_BYTES,
+    pack_headers,
+    read_header_ranges,
+    read_headers,
+)
 from tests.rigs.wire_examples import EPOCH, KEY_A, TRACE
 from tests.wire.test_traces import read_by_1_0
 
@@ -123,7 +128,7 @@ def test_malformed_header_runs_are_dropped_and_the_messages_kept(runs):
 def test_overlapping_header_runs_are_dropped():
     """Otherwise a small bundle could cause a lot of work for its receivers."""
     runs = run(0, 2, PLAIN) + run(2, 3, JSON) + run(3, 3, JSON)
-    assert read_runs(runs, 4) == dict.fromkeys(range(3), PLAIN)
+    assert read_header_ranges(runs, 4) == dict.fromkeys(range(3), PLAIN)
 
 
 def test_largest_message_with_all_options_fits_a_frame():

@@ -316,7 +316,7 @@ def test_signed_parts_exclude_the_signature(thing):
 
 
 def test_verifier_limits_match_the_wire_limits():
-    assert verifier.MAX_REQUESTED == wire.frames.MAX_CERTIFICATES_PER_REQUEST
+    assert verifier.MAX_REQUESTED_CERTIFICATES == wire.frames.MAX_CERTIFICATES_PER_REQUEST
     assert verifier.MAX_CERTIFICATES_BYTES == wire.frames.MAX_CERTIFICATES_FRAME_BYTES
 
 

@@ -22,7 +22,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.worker import TIMESTAMP_BYTES, latency_of
+from plumtree_quic.cli.bench.worker import TIMESTAMP_BYTES, bucket_latency_s
 from plumtree_quic.cli.flags import json_option, with_options
 from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError, PlumtreeError
@@ -494,7 +494,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     for bucket in sorted(latencies):
         cumulative += latencies[bucket]
         if cumulative >= quantile * total:
-            return round(min(latency_of(bucket), max_latency_s) * 1000, 3)
+            return round(min(bucket_latency_s(bucket), max_latency_s) * 1000, 3)
     return 0.0
 
 

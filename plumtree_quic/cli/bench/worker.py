@@ -34,12 +34,12 @@ PROGRESS_INTERVAL_S = 0.25
 _LOG_BUCKET_RATIO = math.log(1.01)
 
 
-def bucket_of(seconds: float) -> int:
+def latency_bucket(seconds: float) -> int:
     """Return the histogram bucket for a latency."""
     return round(math.log(max(seconds, 1e-6)) / _LOG_BUCKET_RATIO)
 
 
-def latency_of(bucket: int) -> float:
+def bucket_latency_s(bucket: int) -> float:
     """Return the latency in seconds that `bucket` represents."""
     return math.exp(bucket * _LOG_BUCKET_RATIO)
 
@@ -76,7 +76,7 @@ class Tally:
     max_latency_s: float = 0.0
     first_sent_at: float = math.inf
     last_delivery_at: float = 0.0
-    cpu_at_start: float = 0.0
+    startup_cpu_s: float = 0.0
 
     def start(self, node: Node) -> None:
         """Start counting what `node` receives. Pass each delivered message to `count`."""
@@ -91,7 +91,7 @@ class Tally:
         driver.admission.on_bundle_copy = lambda bundle: self.count_copy(
             node_id_of(bundle.origin), bundle
         )
-        self.cpu_at_start = time.process_time()
+        self.startup_cpu_s = time.process_time()
 
     def count(self, message: Message) -> None:
         """Count a message delivered to the subscriber."""
@@ -110,7 +110,7 @@ class Tally:
         sent_ns -= self.clock_offsets_ns.get(message.origin, 0)
         self.first_sent_at = min(self.first_sent_at, sent_ns / 1e9)
         latency_s = max(0.0, (time.monotonic_ns() - sent_ns) / 1e9)
-        self.latencies[bucket_of(latency_s)] += 1
+        self.latencies[latency_bucket(latency_s)] += 1
         self.max_latency_s = max(self.max_latency_s, latency_s)
 
     def count_copy(self, origin: NodeId | None, bundle: Bundle) -> None:
@@ -142,8 +142,8 @@ class Tally:
             "copies_warm": self.copies_after_warmup,
             "latencies": {str(bucket): count for bucket, count in self.latencies.items()},
             "latency_max_s": self.max_latency_s,
-            "cpu_s": time.process_time() - self.cpu_at_start,
-            "cpu_startup_s": self.cpu_at_start,
+            "cpu_s": time.process_time() - self.startup_cpu_s,
+            "cpu_startup_s": self.startup_cpu_s,
             "rss_mb": system.peak_rss_mb(),
         }
 

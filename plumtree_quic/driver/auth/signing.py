@@ -152,7 +152,7 @@ class MessageSigner:
         first: int,
         messages: Sequence[tuple[str, bytes]],
         traces: Sequence[tuple[int, bytes]] = (),
-        headers: Sequence[wire.HeaderRun] = (),
+        headers: Sequence[wire.HeaderRange] = (),
         chunk: tuple[int, int, int] = UNCHUNKED,
     ) -> Bundle:
         """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`."""

@@ -20,7 +20,7 @@ class DirectChannel:
     """Sends frames on each link's direct lane, the QUIC stream for point-to-point messages."""
 
     _driver: DriverContext
-    waiting: dict[NodeId, Waiters] = attrs.field(factory=dict)
+    blocked_senders: dict[NodeId, Waiters] = attrs.field(factory=dict)
     _closed: bool = False
 
     async def wait_writable(self, peer: NodeId) -> None:
@@ -29,7 +29,7 @@ class DirectChannel:
             link = self._driver.endpoint.link(peer)
             if link is None or link.send_capacity(Lane.DIRECT) > 0:
                 return
-            await self.waiting.setdefault(peer, Waiters()).wait()
+            await self.blocked_senders.setdefault(peer, Waiters()).wait()
 
     def send(self, peer: NodeId, message: Direct) -> bool:
         """Queue a message. Return False if there is no link to `peer`.
@@ -49,14 +49,14 @@ class DirectChannel:
 
     def wake(self, peer: NodeId) -> None:
         """Wake blocked senders, because the link to `peer` became writable or closed."""
-        waiters = self.waiting.pop(peer, None)
+        waiters = self.blocked_senders.pop(peer, None)
         if waiters is not None:
             waiters.wake()
 
     def close(self) -> None:
         """Wake all blocked senders, and stop blocking new ones."""
         self._closed = True
-        for peer in tuple(self.waiting):
+        for peer in tuple(self.blocked_senders):
             self.wake(peer)
 
 
@@ -68,8 +68,8 @@ LINGER_S = 10.0
 class _Lease:
     """The number of pending requests on a link, and when the last one ended (monotonic seconds)."""
 
-    requests: int = 0
-    ended_at: float = 0.0
+    pending_requests: int = 0
+    last_request_ended_at: float = 0.0
 
 
 @attrs.define(eq=False)
@@ -88,13 +88,13 @@ class LinkLeases:
             if link is not None and not self._driver.core.overlay.wants(peer):
                 self._driver.endpoint.maintain_link(peer, (link.address,), now)
                 self._driver.schedule_turn()
-        lease.requests += 1
+        lease.pending_requests += 1
 
     def release(self, peer: NodeId, now: float) -> None:
         """Release the lease of a finished request."""
         lease = self._leases[peer]
-        lease.requests -= 1
-        lease.ended_at = now
+        lease.pending_requests -= 1
+        lease.last_request_ended_at = now
 
     def disconnect_if_idle(self, peer: NodeId, now: float) -> None:
         """Drop a link that the overlay no longer needs, unless it is leased."""
@@ -104,7 +104,7 @@ class LinkLeases:
     def expire(self, now: float) -> None:
         """Drop leases that have been idle for LINGER_S. Call this once a second."""
         for peer, lease in tuple(self._leases.items()):
-            if not lease.requests and lease.ended_at + LINGER_S <= now:
+            if not lease.pending_requests and lease.last_request_ended_at + LINGER_S <= now:
                 del self._leases[peer]
                 if not self._driver.core.overlay.wants(peer):
                     self._driver.endpoint.release_link(peer, now)

@@ -22,7 +22,7 @@ from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, MAX_PARTIALS_PE
 # longest pause that the sender makes between bursts of pieces.
 STALL_TIMEOUT_S = 10.0
 
-_Key = tuple[NodeId, bool, int]
+_TransferKey = tuple[NodeId, bool, int]
 """(peer, is_reply, sequence number of the call)."""
 
 
@@ -47,7 +47,7 @@ class IncomingTransfer:
     pieces: dict[int, bytes] = attrs.field(factory=dict)
 
     @property
-    def key(self) -> _Key:
+    def key(self) -> _TransferKey:
         """The key that matches pieces to this transfer."""
         return self.peer, self.is_reply, self.seq
 
@@ -71,8 +71,8 @@ class IncomingTransfer:
 class _Usage:
     """The bytes reserved for one peer's calls or replies, and when a transfer last advanced."""
 
-    bytes: int = 0
-    progress_at: float = 0.0
+    reserved_bytes: int = 0
+    last_progress_at: float = 0.0
 
 
 @attrs.define(eq=False)
@@ -90,15 +90,15 @@ class PieceReceiver:
     _max_bytes: int
     _request_pieces: Callable[[IncomingTransfer], None]
     _counters: Counters
-    due: float = float("inf")
+    next_check_at: float = float("inf")
     # Transfers with a reservation, and those waiting for one.
-    _active: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
-    _waiting: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
+    _active: dict[_TransferKey, IncomingTransfer] = attrs.field(factory=dict)
+    _waiting: dict[_TransferKey, IncomingTransfer] = attrs.field(factory=dict)
     # Reserved bytes in total and per peer. The bool in each key is `is_reply`.
     _total_bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
     _usage: dict[tuple[NodeId, bool], _Usage] = attrs.field(factory=dict)
 
-    def has_transfer(self, key: _Key) -> bool:
+    def has_transfer(self, key: _TransferKey) -> bool:
         """Return whether this transfer is active or waiting."""
         return key in self._active or key in self._waiting
 
@@ -120,9 +120,9 @@ class PieceReceiver:
             return
         transfer.is_reserved = False
         usage = self._usage[transfer.budget_key]
-        usage.bytes -= transfer.size
+        usage.reserved_bytes -= transfer.size
         self._total_bytes[transfer.is_reply] -= transfer.size
-        if not usage.bytes:
+        if not usage.reserved_bytes:
             del self._usage[transfer.budget_key]
         self._start_waiting_transfers(now)
 
@@ -131,7 +131,10 @@ class PieceReceiver:
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size
             usage = self._usage.get(transfer.budget_key) or _Usage()
-            if is_full[is_reply] or usage.bytes + size > MAX_PARTIALS_PER_LINK * self._max_bytes:
+            if (
+                is_full[is_reply]
+                or usage.reserved_bytes + size > MAX_PARTIALS_PER_LINK * self._max_bytes
+            ):
                 # A peer that is over its budget does not block other peers.
                 continue
             if self._total_bytes[is_reply] + size > MAX_PARTIALS_PER_NODE * self._max_bytes:
@@ -142,10 +145,10 @@ class PieceReceiver:
             self._active[key] = transfer
             transfer.is_reserved = True
             self._usage[transfer.budget_key] = usage
-            usage.bytes += size
-            usage.progress_at = now
+            usage.reserved_bytes += size
+            usage.last_progress_at = now
             self._total_bytes[is_reply] += size
-            self.due = min(self.due, now + STALL_TIMEOUT_S)
+            self.next_check_at = min(self.next_check_at, now + STALL_TIMEOUT_S)
             self._request_pieces(transfer)
 
     def receive(self, peer: NodeId, piece: Piece, now: float) -> bool:
@@ -159,7 +162,7 @@ class PieceReceiver:
             self._counters.pieces_dropped += 1
             return False
         self._counters.pieces_received += 1
-        self._usage[transfer.budget_key].progress_at = now
+        self._usage[transfer.budget_key].last_progress_at = now
         transfer.pieces[piece.index] = piece.payload
         if len(transfer.pieces) == transfer.piece_count:
             # The reservation is held until `release`.
@@ -177,10 +180,10 @@ class PieceReceiver:
             self._counters.pieces_stalled += 1
             self.release(transfer, now)
             transfer.payload.set_result(None)
-        self.due = min(map(self._deadline, self._active.values()), default=float("inf"))
+        self.next_check_at = min(map(self._deadline, self._active.values()), default=float("inf"))
 
     def _deadline(self, transfer: IncomingTransfer) -> float:
-        return self._usage[transfer.budget_key].progress_at + STALL_TIMEOUT_S
+        return self._usage[transfer.budget_key].last_progress_at + STALL_TIMEOUT_S
 
     def reserved_bytes(self) -> int:
         """Return the total number of reserved bytes."""

@@ -26,7 +26,7 @@ _PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
 
 
 @attrs.frozen
-class _Blocked:
+class _BlockedLane:
     """A full lane: when it filled up, when it was last checked, and its progress at that check."""
 
     since: float
@@ -46,16 +46,16 @@ class Backpressure:
     _endpoint: EndpointProtocol
     _counters: Counters
     is_store_backlogged: bool = False
-    due: float = float("inf")
+    next_check_at: float = float("inf")
     # Ordered by the time of the last check, oldest first.
-    _blocked: dict[_PeerLane, _Blocked] = attrs.field(factory=dict)
+    _blocked: dict[_PeerLane, _BlockedLane] = attrs.field(factory=dict)
     # For each full lane, the peers whose bundles are queued on it.
-    _sources: dict[_PeerLane, dict[NodeId, None]] = attrs.field(factory=dict)
+    _upstream_peers: dict[_PeerLane, dict[NodeId, None]] = attrs.field(factory=dict)
     # The incoming lanes whose credit is withheld because their bundles go out on a full lane.
     _withheld: set[_PeerLane] = attrs.field(factory=set)
     _congested: set[_PeerLane] = attrs.field(factory=set)
     # The lanes that exceeded their quota, and when each pause ends.
-    _paused: dict[_PeerLane, float] = attrs.field(factory=dict)
+    _paused_until: dict[_PeerLane, float] = attrs.field(factory=dict)
 
     def is_writable(self, lane: Lane) -> bool:
         """Return whether no link is full on `lane`, and at most half of the links are congested."""
@@ -79,11 +79,11 @@ class Backpressure:
         """Record that a bundle filled `link`. `source` is the upstream peer, or None if local."""
         peer_lane = (link.peer, lane)
         if peer_lane not in self._blocked:
-            self._blocked[peer_lane] = _Blocked(now, now, link.progress(lane))
-            self.due = min(self.due, now + BLOCKED_S)
+            self._blocked[peer_lane] = _BlockedLane(now, now, link.progress(lane))
+            self.next_check_at = min(self.next_check_at, now + BLOCKED_S)
             self._counters.blocked += 1
         if source is not None:
-            self._sources.setdefault(peer_lane, {})[source] = None
+            self._upstream_peers.setdefault(peer_lane, {})[source] = None
             if (source, lane) not in self._withheld:
                 self._withheld.add((source, lane))
                 self._apply_to(source)
@@ -98,11 +98,11 @@ class Backpressure:
 
     def pause(self, peer: NodeId, lane: Lane, until: float) -> None:
         """Withhold credit from `peer` on `lane` until the given time, even if it reconnects."""
-        is_new = (peer, lane) not in self._paused
-        self._paused[peer, lane] = until
+        is_new = (peer, lane) not in self._paused_until
+        self._paused_until[peer, lane] = until
         if is_new:
             self._counters.lanes_paused += 1
-            self.due = min(self.due, until)
+            self.next_check_at = min(self.next_check_at, until)
             self._apply_to(peer)
 
     def link_down(self, peer: NodeId) -> None:
@@ -113,9 +113,9 @@ class Backpressure:
 
     def advance(self, now: float) -> list[_PeerLane]:
         """End expired pauses, and return the lanes that have just become congested."""
-        for peer_lane, until in tuple(self._paused.items()):
+        for peer_lane, until in tuple(self._paused_until.items()):
             if until <= now:
-                del self._paused[peer_lane]
+                del self._paused_until[peer_lane]
                 self._apply_to(peer_lane[0])
         newly_congested = []
         for peer_lane, state in tuple(self._blocked.items()):
@@ -127,7 +127,7 @@ class Backpressure:
             if progress > state.progress and now < state.since + MAX_BLOCKED_S:
                 # The link is slow but making progress, so this is not a deadlock.
                 del self._blocked[peer_lane]
-                self._blocked[peer_lane] = _Blocked(state.since, now, progress)
+                self._blocked[peer_lane] = _BlockedLane(state.since, now, progress)
                 continue
             self._unblock(peer_lane)
             self._congested.add(peer_lane)
@@ -135,7 +135,7 @@ class Backpressure:
             newly_congested.append(peer_lane)
         oldest = next(iter(self._blocked.values()), None)
         next_check_at = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")
-        self.due = min((next_check_at, *self._paused.values()))
+        self.next_check_at = min((next_check_at, *self._paused_until.values()))
         return newly_congested
 
     def set_store_backlogged(self, is_backlogged: bool) -> None:
@@ -148,17 +148,19 @@ class Backpressure:
     def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
         for lane in _PUSH_LANES:
-            is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused
+            is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused_until
             link.withhold_credit(lane, self.is_store_backlogged or is_held)
         link.withhold_credit(Lane.SYNC, self.is_store_backlogged)
-        link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
+        link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused_until)
 
     def _unblock(self, peer_lane: _PeerLane) -> None:
         self._blocked.pop(peer_lane, None)
         lane = peer_lane[1]
-        for source in self._sources.pop(peer_lane, ()):
+        for source in self._upstream_peers.pop(peer_lane, ()):
             has_other_backlog = any(
-                source in sources for (_, other), sources in self._sources.items() if other is lane
+                source in sources
+                for (_, other), sources in self._upstream_peers.items()
+                if other is lane
             )
             if not has_other_backlog and (source, lane) in self._withheld:
                 self._withheld.remove((source, lane))

@@ -53,10 +53,10 @@ class Batch:
         self._max_messages = config.bundle_messages_max
         self._messages: list[tuple[str, bytes]] = []
         self._traces: list[tuple[int, bytes]] = []
-        self._headers: list[wire.HeaderRun] = []
+        self._headers: list[wire.HeaderRange] = []
         self._topics: set[str] = set()
         self.size = 0
-        self.due = float("inf")
+        self.flush_at = float("inf")
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -82,9 +82,9 @@ class Batch:
         size = len(payload) + len(trace_context) + _OVERHEAD_BYTES
         shares_headers = bool(headers) and self._matches_last_headers(headers)
         if headers and not shares_headers:
-            size += len(headers) + wire.RUN_PREFIX_BYTES
+            size += len(headers) + wire.RANGE_PREFIX_BYTES
         if not messages:
-            self.due = self._clock() + self._linger_s
+            self.flush_at = self._clock() + self._linger_s
         elif self.size + size > self._max_bytes or not (
             is_topic_in_batch or len(topics) < wire.MAX_TOPICS
         ):
@@ -132,7 +132,7 @@ class Batch:
 
     def contents(
         self,
-    ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRun]]:
+    ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRange]]:
         """Return the messages, their trace contexts by index, and the ranges that share headers."""
         return self._messages, self._traces, self._headers
 
@@ -140,4 +140,4 @@ class Batch:
         """Empty the batch after it was sent."""
         self._messages, self._traces, self._headers, self._topics = [], [], [], set()
         self.size = 0
-        self.due = float("inf")
+        self.flush_at = float("inf")

@@ -332,7 +332,7 @@ class Publisher:
 
     def advance(self, now: float) -> None:
         """Send the batch and the next chunk, if they are due."""
-        if self._batch.due <= now:
+        if self._batch.flush_at <= now:
             self.flush()
         if self._large is None:
             self._pacer.poll_in_flight(now, self._is_burst_acked)
@@ -341,7 +341,7 @@ class Publisher:
 
     def next_deadline(self, now: float) -> float:
         """Return when `advance` must next be called."""
-        deadline = self._batch.due
+        deadline = self._batch.flush_at
         if now < self._forming_until < deadline:
             deadline = self._forming_until
         if self._large is not None:

@@ -64,7 +64,7 @@ class Acceptor:
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
     _half_open: dict[Link, None] = attrs.field(factory=dict)
     # Open incoming connections per host, whether half-open or established.
-    _per_host: dict[str, int] = attrs.field(factory=dict)
+    _connections_per_host: dict[str, int] = attrs.field(factory=dict)
 
     def make_retry(
         self, header: DatagramHeader, address: Address, packet_bytes: int, now: float
@@ -120,7 +120,10 @@ class Acceptor:
                 return "half-open connections per address"
         if link_count >= settings.max_links:
             return "links"
-        if self._per_host.get(address[0], 0) >= settings.max_links_per_address and not loopback:
+        if (
+            self._connections_per_host.get(address[0], 0) >= settings.max_links_per_address
+            and not loopback
+        ):
             return "links per address"
         # Checked last so that a refused connection consumes no rate limit token. This matters
         # because a ClientHello may span several datagrams, each of which is checked separately.
@@ -131,7 +134,9 @@ class Acceptor:
     def add(self, link: Link) -> None:
         """Track a newly accepted connection."""
         self._half_open[link] = None
-        self._per_host[link.initial_host] = self._per_host.get(link.initial_host, 0) + 1
+        self._connections_per_host[link.initial_host] = (
+            self._connections_per_host.get(link.initial_host, 0) + 1
+        )
 
     def clear_half_open(self, link: Link) -> None:
         """Stop counting `link` as half-open, because it is established or has ended."""
@@ -141,6 +146,6 @@ class Acceptor:
         """Stop tracking an accepted connection."""
         self._half_open.pop(link, None)
         host = link.initial_host
-        self._per_host[host] -= 1
-        if not self._per_host[host]:
-            del self._per_host[host]
+        self._connections_per_host[host] -= 1
+        if not self._connections_per_host[host]:
+            del self._connections_per_host[host]

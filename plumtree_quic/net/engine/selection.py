@@ -57,7 +57,7 @@ class EngineSelector:
         self._is_explicit = requested != "auto"
         self._loopback = loopback
         self._packet_bytes = packet_bytes
-        self._black_holes: dict[NodeId, float] = {}
+        self._small_packets_until: dict[NodeId, float] = {}
 
     def select_for_link(
         self,
@@ -75,7 +75,7 @@ class EngineSelector:
         `rtt_s` is 0 if unknown. `confirmed_bytes` is the largest packet size known to get through,
         and `small_packets` means that the path seems to drop large ones.
         """
-        small_packets = small_packets or now < self._black_holes.get(peer, now)
+        small_packets = small_packets or now < self._small_packets_until.get(peer, now)
         if self._loopback and not small_packets:
             # A peer without wire version 1.2 runs plumtree-quic 0.1.0. If it listens on all
             # addresses, it accepts only Ethernet-sized packets, so start at the confirmed size.
@@ -91,7 +91,7 @@ class EngineSelector:
 
     def record_black_hole(self, peer: NodeId, now: float) -> None:
         """Record an MTU black hole on the path to `peer`."""
-        self._black_holes.pop(peer, None)
-        self._black_holes[peer] = now + BLACK_HOLE_TTL_S
-        if len(self._black_holes) > MAX_BLACK_HOLED_PEERS:
-            del self._black_holes[next(iter(self._black_holes))]
+        self._small_packets_until.pop(peer, None)
+        self._small_packets_until[peer] = now + BLACK_HOLE_TTL_S
+        if len(self._small_packets_until) > MAX_BLACK_HOLED_PEERS:
+            del self._small_packets_until[next(iter(self._small_packets_until))]

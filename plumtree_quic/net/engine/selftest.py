@@ -32,7 +32,7 @@ from plumtree_quic.security.credentials import Credentials
 
 _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
-_MAX_ROUNDS = 20
+_MAX_ROUND_TRIPS = 20
 _MIN_VERSION, _FIRST_UNSUPPORTED_VERSION = (1, 9, 3), (1, 10, 0)
 # The acceptor's settings for each variant, keyed by the phrase used in error messages. Accepting
 # only P-256 forces a HelloRetryRequest, because the first ClientHello has no P-256 key share.
@@ -125,7 +125,7 @@ def _run_handshake(
     server: AioquicEngine | None = None
     now = 0.0
     dialer.connect(_ACCEPTOR, now)
-    for _ in range(_MAX_ROUNDS):
+    for _ in range(_MAX_ROUND_TRIPS):
         now += 0.01
         to_acceptor = dialer.datagrams_to_send(now)
         for data, _address in to_acceptor:

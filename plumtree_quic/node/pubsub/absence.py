@@ -34,8 +34,8 @@ class AbsenceDetector:
 
     _threshold_s: float = ABSENCE_THRESHOLD_S
     _has_joined: bool = False
-    _failed: set[NodeId] = attrs.field(factory=set)
-    _suspected_at: dict[NodeId, float] = attrs.field(factory=dict)
+    _failed_members: set[NodeId] = attrs.field(factory=set)
+    _first_suspected_at: dict[NodeId, float] = attrs.field(factory=dict)
 
     def on_event(self, effect: Effect, now: float, *, has_baseline: bool) -> bool:
         """Handle a protocol event, and return whether messages may have been missed.
@@ -48,25 +48,25 @@ class AbsenceDetector:
                 self._has_joined = True
                 return True
             case MemberSuspected(node_id):
-                if len(self._suspected_at) < MAX_TRACKED_MEMBERS:
-                    self._suspected_at.setdefault(node_id, now)
+                if len(self._first_suspected_at) < MAX_TRACKED_MEMBERS:
+                    self._first_suspected_at.setdefault(node_id, now)
             case MemberUpdated(record):
                 # The partition healed before the member was declared dead.
-                suspected_at = self._suspected_at.pop(record.node_id, now)
+                suspected_at = self._first_suspected_at.pop(record.node_id, now)
                 return now - suspected_at >= self._threshold_s
             case MemberFailed(node_id):
-                self._suspected_at.pop(node_id, None)
-                if len(self._failed) < MAX_TRACKED_MEMBERS:
-                    self._failed.add(node_id)
+                self._first_suspected_at.pop(node_id, None)
+                if len(self._failed_members) < MAX_TRACKED_MEMBERS:
+                    self._failed_members.add(node_id)
             case MemberLeft(node_id):
-                self._suspected_at.pop(node_id, None)
-                self._failed.discard(node_id)
+                self._first_suspected_at.pop(node_id, None)
+                self._failed_members.discard(node_id)
             case MemberJoined(record):
                 # A node that restarts from its store already has a baseline, so it gets no
                 # BaselineSet. Treat the first member that it sees as the end of its absence.
                 is_first_join = has_baseline and not self._has_joined
-                if record.node_id in self._failed or is_first_join:
-                    self._failed.discard(record.node_id)
+                if record.node_id in self._failed_members or is_first_join:
+                    self._failed_members.discard(record.node_id)
                     self._has_joined = True
                     return True
         return False

@@ -103,8 +103,8 @@ class CatchUp:
     chunks: ChunkBuffer[StoredBundle]
     _signer_validator: StoredSignerValidator
     next_offset: int = attrs.field(init=False)
-    _has_started: bool = attrs.field(init=False)
-    _last_offset: int = 0
+    _reports_gaps: bool = attrs.field(init=False)
+    _last_consumed_offset: int = 0
     _is_reading: bool = False
     # When the subscription became blocked (reset by any progress).
     _blocked_since: float = math.inf
@@ -114,7 +114,9 @@ class CatchUp:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
         # When replaying from `since_ms`, offsets missing before the first message are not a loss.
-        self._has_started = cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
+        self._reports_gaps = (
+            cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
+        )
         self.subscription.on_capacity = self.pull
 
     @property
@@ -189,10 +191,13 @@ class CatchUp:
     def _on_page(self, page: Page) -> None:
         # `page.kept` holds the bundles that were read.
         end_offset = page.kept[0].at if page.kept else self._source.live_offset
-        if self._last_offset and self.next_offset < end_offset <= self._cursor.first_new_offset:
+        if (
+            self._last_consumed_offset
+            and self.next_offset < end_offset <= self._cursor.first_new_offset
+        ):
             # Offsets are missing. To find out why, check if the last bundle consumed is still
             # stored.
-            self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
+            self._store.read_from(self._last_consumed_offset, 1, partial(self._consume_page, page))
         else:
             self._consume_page(page, _EMPTY_PAGE)
 
@@ -202,10 +207,10 @@ class CatchUp:
             return
         self._is_reading = False
         old_offset = self.next_offset
-        is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_offset
+        is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_consumed_offset
         for stored in page.kept:
             has_capacity = subscription.is_open and self._has_capacity(stored)
-            if not has_capacity or self._must_wait(stored):
+            if not has_capacity or self._must_wait_for_crl(stored):
                 self._mark_blocked()
                 break
             if stored.at > self.next_offset:
@@ -221,7 +226,7 @@ class CatchUp:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
 
-    def _must_wait(self, stored: StoredBundle) -> bool:
+    def _must_wait_for_crl(self, stored: StoredBundle) -> bool:
         """Return whether delivery must wait for a CRL that shows if the signer is revoked."""
         must_wait = (
             self._signer_validator.is_waiting_for_crl(stored)
@@ -255,7 +260,7 @@ class CatchUp:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
-        if not self._has_started or (
+        if not self._reports_gaps or (
             is_last_stored and end_offset <= self._cursor.first_new_offset
         ):
             return
@@ -266,9 +271,9 @@ class CatchUp:
         )
 
     def _consume(self, stored: StoredBundle) -> None:
-        self.next_offset, self._last_offset = stored.next_at, stored.at
+        self.next_offset, self._last_consumed_offset = stored.next_at, stored.at
         self._blocked_since = math.inf
-        self._has_started = True
+        self._reports_gaps = True
         if not self._is_eligible(stored):
             if self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)

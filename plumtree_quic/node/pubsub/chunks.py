@@ -89,17 +89,17 @@ class _PartialMessage(Generic[_T]):
     key: MessageKey
     origin: MemberKey
     first: int
-    count: int
+    chunk_count: int
     total_bytes: int
     topic: str
     updated_at: float
     chunks: dict[int, _T] = attrs.field(factory=dict)
     bytes: int = 0
-    by_link: dict[NodeId, int] = attrs.field(factory=dict)
+    bytes_by_link: dict[NodeId, int] = attrs.field(factory=dict)
 
     @property
     def last(self) -> int:
-        return self.first + self.count - 1
+        return self.first + self.chunk_count - 1
 
     def as_dropped(self, reason: DropReason) -> DroppedMessage[_T]:
         return DroppedMessage(*self.key, self.last, reason, tuple(self.chunks.values()))
@@ -158,7 +158,7 @@ class ChunkBuffer(Generic[_T]):
                 return None
             partial = self._add_partial(key, bundle, now)
         elif (
-            partial.count != bundle.chunk_count
+            partial.chunk_count != bundle.chunk_count
             or partial.total_bytes != bundle.chunk_bytes
             or partial.topic != bundle.topics[0]
         ):
@@ -170,10 +170,10 @@ class ChunkBuffer(Generic[_T]):
         partial.updated_at = now
         partial.chunks[bundle.chunk_index] = chunk
         self._add_usage(partial, len(bundle.raw) + CHUNK_OVERHEAD_BYTES, link)
-        if len(partial.chunks) == partial.count:
+        if len(partial.chunks) == partial.chunk_count:
             self._remove_partial(partial)
             self.counters.chunks_joined += 1
-            chunks = tuple(partial.chunks[index] for index in range(partial.count))
+            chunks = tuple(partial.chunks[index] for index in range(partial.chunk_count))
             return CompleteMessage(first, partial.last, chunks)
         self._enforce_limits(partial, link)
         return None
@@ -249,7 +249,7 @@ class ChunkBuffer(Generic[_T]):
         self.bytes += size
         self._bytes_by_origin[partial.origin] = self._bytes_by_origin.get(partial.origin, 0) + size
         if link is not None:
-            partial.by_link[link] = partial.by_link.get(link, 0) + size
+            partial.bytes_by_link[link] = partial.bytes_by_link.get(link, 0) + size
             self._bytes_by_link[link] = self._bytes_by_link.get(link, 0) + size
 
     def _enforce_limits(self, partial: _PartialMessage[_T], link: NodeId | None) -> None:
@@ -261,7 +261,7 @@ class ChunkBuffer(Generic[_T]):
         while self._bytes_by_origin.get(origin, 0) > max_origin_bytes:
             self._drop_oldest_of(origin)
         while link is not None and self._bytes_by_link.get(link, 0) > max_link_bytes:
-            oldest = next(other for other in self._partials.values() if link in other.by_link)
+            oldest = next(other for other in self._partials.values() if link in other.bytes_by_link)
             self._drop(oldest, DropReason.MEMORY)
         while self.bytes > max_node_bytes:
             self._drop_oldest_of(max(self._bytes_by_origin, key=self._bytes_by_origin.__getitem__))
@@ -290,7 +290,7 @@ class ChunkBuffer(Generic[_T]):
             del self._by_stream[partial.key[:2]]
         self.bytes -= partial.bytes
         _decrement(self._bytes_by_origin, partial.origin, partial.bytes)
-        for link, link_bytes in partial.by_link.items():
+        for link, link_bytes in partial.bytes_by_link.items():
             _decrement(self._bytes_by_link, link, link_bytes)
 
 

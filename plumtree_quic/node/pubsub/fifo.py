@@ -74,10 +74,10 @@ class _Stream(Generic[_T]):
     updated_at: float
     next_seq: int | None = None
     held: dict[int, tuple[int, Sequence[_T]]] = attrs.field(factory=dict)
-    starts: list[int] = attrs.field(factory=list)
+    held_starts: list[int] = attrs.field(factory=list)
     blocked_at: float = 0.0
-    reported: Intervals = attrs.field(factory=Intervals)
-    previous: Range | None = None
+    reported_missing: Intervals = attrs.field(factory=Intervals)
+    previous_end: Range | None = None
 
 
 @attrs.define(eq=False)
@@ -177,13 +177,13 @@ class HoldBackQueue(Generic[_T]):
             self.late += last - first + 1
             # Report the range as missing, unless it was already reported when it timed out. It is
             # still unreported if it was skipped on the assumption that it predated this node.
-            is_reported = stream.reported.covers(first, last)
+            is_reported = stream.reported_missing.covers(first, last)
             return [] if is_reported else [MissingRange(origin, epoch, first, last)]
         if first == 1:
             stream.next_seq = 1
-            self._record_previous(state, epoch, previous, now)
+            self._record_previous_end(state, epoch, previous, now)
         output: _Output[_T] = []
-        if epoch == state.current_epoch and stream.next_seq == first and not stream.starts:
+        if epoch == state.current_epoch and stream.next_seq == first and not stream.held_starts:
             stream.next_seq = last + 1
             state.has_started = True
             output += items
@@ -214,16 +214,16 @@ class HoldBackQueue(Generic[_T]):
         now: float,
     ) -> bool:
         """Hold back a range. Return False if it overlaps one that is already held."""
-        index = bisect_left(stream.starts, first)
-        if (index and stream.held[stream.starts[index - 1]][0] >= first) or (
-            index < len(stream.starts) and stream.starts[index] <= last
+        index = bisect_left(stream.held_starts, first)
+        if (index and stream.held[stream.held_starts[index - 1]][0] >= first) or (
+            index < len(stream.held_starts) and stream.held_starts[index] <= last
         ):
             self.late += last - first + 1
             return False
-        if not stream.starts:
+        if not stream.held_starts:
             stream.blocked_at = now
         stream.held[first] = (last, items)
-        stream.starts.insert(index, first)
+        stream.held_starts.insert(index, first)
         self._update_totals(state, items, 1)
         return True
 
@@ -288,9 +288,9 @@ class HoldBackQueue(Generic[_T]):
         """Advance toward the first held-back range. Return False if it is still blocked."""
         epoch = state.current_epoch
         stream = state.epochs[epoch]
-        if not stream.starts:
+        if not stream.held_starts:
             return self._step_to_next_epoch(origin, state, context, output)
-        first_held = stream.starts[0]
+        first_held = stream.held_starts[0]
         blocked_s = context.now - stream.blocked_at
         if stream.next_seq is None:
             seen_through = context.seen_through(origin, epoch, 1)
@@ -332,9 +332,9 @@ class HoldBackQueue(Generic[_T]):
                 # These messages were rejected, or predate this node.
                 stream.next_seq = seen_through + 1
                 return True
-            if next_stream.previous is not None or not next_stream.starts:
+            if next_stream.previous_end is not None or not next_stream.held_starts:
                 return False
-            is_start_missing = context.has_baseline and next_stream.starts[0] > 1
+            is_start_missing = context.has_baseline and next_stream.held_starts[0] > 1
             if is_start_missing and context.seen_through(origin, next_epoch, 1) == 0:
                 # Wait for the next epoch's first bundle, which may say where the current one ends.
                 return False
@@ -343,11 +343,11 @@ class HoldBackQueue(Generic[_T]):
                 return False
         return self._advance_epoch(origin, state, context.now, output)
 
-    def _record_previous(
+    def _record_previous_end(
         self, state: _Origin[_T], epoch: int, previous_end: Range | None, now: float
     ) -> None:
         """Record which epoch precedes `epoch`. If nothing from it has arrived yet, wait for it."""
-        state.epochs[epoch].previous = previous_end
+        state.epochs[epoch].previous_end = previous_end
         if previous_end is None or previous_end[0] in state.epochs or previous_end[0] >= epoch:
             return
         if previous_end[0] > state.current_epoch or not state.has_started:
@@ -358,9 +358,9 @@ class HoldBackQueue(Generic[_T]):
         """Return whether the current epoch has been delivered up to its stated end."""
         next_epoch = _following_epoch(state)
         stream = state.epochs.get(state.current_epoch)
-        if next_epoch is None or stream is None or stream.starts:
+        if next_epoch is None or stream is None or stream.held_starts:
             return False
-        previous_end = state.epochs[next_epoch].previous
+        previous_end = state.epochs[next_epoch].previous_end
         if previous_end is None or previous_end[0] > state.current_epoch:
             return False
         return previous_end[0] < state.current_epoch or (stream.next_seq or 1) > previous_end[1]
@@ -372,7 +372,7 @@ class HoldBackQueue(Generic[_T]):
         if next_epoch is None:
             return False
         old_stream = state.epochs.pop(state.current_epoch)
-        old_end = state.epochs[next_epoch].previous
+        old_end = state.epochs[next_epoch].previous_end
         next_seq = old_stream.next_seq or 1
         if old_end is not None and old_end[0] == state.current_epoch and next_seq <= old_end[1]:
             output.append(MissingRange(origin, state.current_epoch, next_seq, old_end[1]))
@@ -386,17 +386,17 @@ class HoldBackQueue(Generic[_T]):
     def _skip_missing(
         self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, output: _Output[_T]
     ) -> None:
-        first_held = stream.starts[0]
+        first_held = stream.held_starts[0]
         output.append(MissingRange(origin, epoch, first, first_held - 1))
-        stream.reported.add(first, first_held - 1)
+        stream.reported_missing.add(first, first_held - 1)
         stream.next_seq = first_held
 
     def _release(
         self, state: _Origin[_T], stream: _Stream[_T], now: float, output: _Output[_T]
     ) -> None:
         """Move the contiguous ranges starting at `next_seq` to `out`."""
-        while stream.starts and stream.starts[0] == stream.next_seq:
-            last, items = stream.held.pop(stream.starts.pop(0))
+        while stream.held_starts and stream.held_starts[0] == stream.next_seq:
+            last, items = stream.held.pop(stream.held_starts.pop(0))
             state.has_started = True
             stream.next_seq = last + 1
             stream.blocked_at = now
@@ -406,13 +406,13 @@ class HoldBackQueue(Generic[_T]):
     def _skip_first_gap(self, origin: MemberKey, now: float) -> _Output[_T]:
         output: _Output[_T] = []
         state = self._origins[origin]
-        while not state.epochs[state.current_epoch].starts:
+        while not state.epochs[state.current_epoch].held_starts:
             if not self._advance_epoch(origin, state, now, output):
                 break
         stream = state.epochs[state.current_epoch]
-        if stream.starts:
+        if stream.held_starts:
             first = stream.next_seq if stream.next_seq is not None else 1
-            if first < stream.starts[0]:
+            if first < stream.held_starts[0]:
                 self._skip_missing(origin, state.current_epoch, stream, first, output)
             self._release(state, stream, now, output)
         self._clean_up(origin)
@@ -420,7 +420,7 @@ class HoldBackQueue(Generic[_T]):
 
     def _clean_up(self, origin: MemberKey) -> None:
         state = self._origins[origin]
-        if not any(stream.starts for stream in state.epochs.values()):
+        if not any(stream.held_starts for stream in state.epochs.values()):
             self._blocked_origins.pop(origin, None)
             if state.has_left:
                 del self._origins[origin]

@@ -72,7 +72,7 @@ class SubscriptionRegistry:
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
         # The number of dot-separated pattern segments in use, by uid (None for the node's owner).
-        self._segments: Counter[int | None] = Counter()
+        self._segments_by_uid: Counter[int | None] = Counter()
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
         self._collected: deque[AnySubscription] = deque()
         self.catch_ups: list[CatchUp] = []
@@ -92,12 +92,12 @@ class SubscriptionRegistry:
         """
         segment_count = count_segments(subscription.patterns)
         limit, scope = (MAX_NODE_SEGMENTS, "node") if uid is None else (MAX_GUEST_SEGMENTS, "user")
-        if self._segments[uid] + segment_count > limit:
+        if self._segments_by_uid[uid] + segment_count > limit:
             raise ConfigError(
                 f"too many topics and patterns: the limit is {limit:,} segments across all "
                 f"subscriptions of a {scope}; close some, or use wildcards"
             )
-        self._segments[uid] += segment_count
+        self._segments_by_uid[uid] += segment_count
         waiters = subscription.attach(self._on_collected)
         entry = self._entries[id(subscription)] = _Entry(weakref.ref(subscription), waiters, uid)
         if isinstance(subscription, OrderedSubscription):
@@ -117,7 +117,7 @@ class SubscriptionRegistry:
         if entry is None:
             return
         if isinstance(subscription, AnySubscription):
-            self._segments[entry.uid] -= count_segments(subscription.patterns)
+            self._segments_by_uid[entry.uid] -= count_segments(subscription.patterns)
             self._dropped += subscription.dropped
             self._overflows += subscription.overflowed
         if isinstance(subscription, OrderedSubscription):

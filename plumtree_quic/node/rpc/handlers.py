@@ -189,7 +189,7 @@ class _Job:
     handler: _Handler
     seq: int
     request: Request
-    caller: _CallerState
+    caller_state: _CallerState
     timer: asyncio.TimerHandle
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
@@ -349,7 +349,7 @@ class Handlers:
 
     def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
-        if job.caller.is_gone:
+        if job.caller_state.is_gone:
             return
         job.handler.arriving.remove(job)
         if payload is None:
@@ -380,21 +380,21 @@ class Handlers:
 
     def _reject(self, job: _Job, reason: RejectReason) -> None:
         self._remove(job)
-        job.caller.is_gone = True
+        job.caller_state.is_gone = True
         self._release_memory(job)
         self._send_rejection(job.request.origin, job.seq, reason)
 
     def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[CallOutcome]) -> None:
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result):
-            if not (job.caller.is_gone or isinstance(future, asyncio.Task)):
+            if not (job.caller_state.is_gone or isinstance(future, asyncio.Task)):
                 job.future = task = job.handler.call_async(context, lambda: result)
                 task.add_done_callback(partial(self._on_outcome, job, context))
                 # Close the coroutine in case the task is canceled before it starts.
                 task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
-        if job.caller.is_gone:
+        if job.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._record_error(job, error)
             self._release_slot(job)
@@ -478,7 +478,7 @@ class Handlers:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         self._remove(job)
         self._counters.requests_abandoned += 1
-        job.caller.is_gone = True
+        job.caller_state.is_gone = True
         self._release_memory(job)
         if job in job.handler.arriving:
             job.handler.arriving.remove(job)

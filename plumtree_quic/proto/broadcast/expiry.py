@@ -58,7 +58,7 @@ class OriginExpiry:
     check_at: float = 0.0
     """When to call `check` next."""
     # How many new instances each identity may register before its departed ones are recounted.
-    _allowances: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
+    _instance_allowances: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
 
     def register(self, key: MemberKey, node_id: NodeId, effects: list[Effect]) -> None:
         """Register a bundle's origin, expiring old instances if its identity is at the limit.
@@ -71,7 +71,7 @@ class OriginExpiry:
             return
         identity = member_key(node_id.identity)
         if key != identity:
-            allowance = self._allowances.get(identity, MAX_DEPARTED)
+            allowance = self._instance_allowances.get(identity, MAX_DEPARTED)
             if not allowance:
                 departed = [
                     instance
@@ -79,7 +79,7 @@ class OriginExpiry:
                     if instance.identity == identity and self._is_departed_instance(instance)
                 ]
                 allowance = self._trim_instances(identity, departed, effects)
-            self._allowances[identity] = allowance - 1
+            self._instance_allowances[identity] = allowance - 1
         streams.set_identity(key, identity)
 
     def check(self, now: float) -> list[Effect]:
@@ -108,7 +108,7 @@ class OriginExpiry:
         if departed:
             self._raise_floor(max(origin.last_signed_ms for origin in departed), effects)
             self._expire(departed, effects)
-        self._allowances = {
+        self._instance_allowances = {
             identity: self._trim_instances(identity, origins, effects)
             for identity, origins in departed_by_identity.items()
         }

@@ -35,7 +35,7 @@ MAX_RECENT_REPAIRS = 256
 CHILD_LIMIT_BACKOFF_S = 10.0
 # The maximum number of origins that get a new parent immediately when their parent's link goes
 # down. This many fit in four frames. The rest get one on their next IHAVE.
-MAX_ORPHANS = 4 * MAX_GRAFT_RANGES
+MAX_REPARENTED_ORIGINS = 4 * MAX_GRAFT_RANGES
 # Number of IHAVEs sent without batching after a tree breaks, so that it converges again quickly
 # (see CONVERGENCE_BUNDLES in streams.py). Not tuned.
 RECONVERGENCE_BUNDLES = 8
@@ -349,7 +349,7 @@ class Grafter:
                 link.latency_s,
             ),
         )
-        for origin in active_origins[:MAX_ORPHANS]:
+        for origin in active_origins[:MAX_REPARENTED_ORIGINS]:
             for link in ranked_links:
                 if not (origin.eager_links | origin.child_limit_links) & link.bit:
                     origin.promoted_at = now

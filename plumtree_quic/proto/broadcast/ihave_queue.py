@@ -58,7 +58,7 @@ class IHaveQueue:
         key: StreamKey,
         first: int,
         last: int,
-        hop: int,
+        hop_count: int,
         mask: int,
         queued_at: float,
         *,
@@ -70,12 +70,12 @@ class IHaveQueue:
             if (
                 entry.last + 1 == first
                 and entry.mask == mask
-                and entry.hop == hop
+                and entry.hop == hop_count
                 and entry.queued_at <= queued_at
             ):
                 entry.last = last
                 return False
-        entry = PendingIHave(key, first, last, hop, mask, queued_at, pending, is_deferred)
+        entry = PendingIHave(key, first, last, hop_count, mask, queued_at, pending, is_deferred)
         pending.append(entry)
         self._entries.append(entry)
         return True

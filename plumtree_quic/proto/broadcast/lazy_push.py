@@ -33,10 +33,10 @@ URGENT_JITTER, LATE_JITTER = (0.5, 1.0), (0.7, 0.95)
 # These replace LATE_JITTER in a full mesh. Leaves announce before relays.
 LEAF_JITTER, RELAY_JITTER = (0.5, 0.65), (0.65, 0.8)
 # The late interval as a multiple of `ihave_interval`. Not tuned.
-LATE_INTERVALS = 4
+LATE_INTERVAL_FACTOR = 4
 # If another member has already announced a bundle, this node defers its own IHAVE by this many late
 # intervals. Not tuned.
-DEFER_INTERVALS = 10
+DEFERRAL_FACTOR = 10
 
 
 def late_interval_s(config: PlumtreeConfig) -> float:
@@ -45,13 +45,13 @@ def late_interval_s(config: PlumtreeConfig) -> float:
     It is capped at `ihave_interval + graft_timeout`. A longer delay would more than double the time
     it takes to repair a lost push.
     """
-    late_s = LATE_INTERVALS * config.ihave_interval
+    late_s = LATE_INTERVAL_FACTOR * config.ihave_interval
     return min(late_s, config.ihave_interval + config.graft_timeout)
 
 
 def max_ihave_delay_s(config: PlumtreeConfig) -> float:
     """Return the maximum delay of any IHAVE, including a deferred one."""
-    return (DEFER_INTERVALS + 2) * late_interval_s(config)
+    return (DEFERRAL_FACTOR + 2) * late_interval_s(config)
 
 
 class Announcer:
@@ -73,15 +73,15 @@ class Announcer:
         # Whether any queued bundle was also pushed to a child.
         self._has_pushed_to_children = False
         # The links to flush at `_urgent_at`, and the number of entries queued since the last flush.
-        self._urgent_batch = 0
-        self._urgent_entries = 0
+        self._urgent_batch_links = 0
+        self._urgent_entry_count = 0
         self._urgent_at = inf
         self._late_at = inf
 
     def remove_link(self, bit: int) -> None:
         """Drop the IHAVEs queued for a closed link."""
         self._queue.remove_link(bit)
-        self._urgent_batch &= ~bit
+        self._urgent_batch_links &= ~bit
 
     def add(
         self,
@@ -89,9 +89,9 @@ class Announcer:
         key: StreamKey,
         first: int,
         last: int,
-        hop: int,
+        hop_count: int,
         links: int,
-        urgent: int,
+        extra_urgent_links: int,
         now: float,
         *,
         is_pushed: bool = False,
@@ -106,21 +106,21 @@ class Announcer:
             is_announced: whether a peer has already announced the bundle.
         """
         is_deferred = is_announced and self.is_mesh
-        queued_at = now + DEFER_INTERVALS * self._late_interval_s if is_deferred else now
+        queued_at = now + DEFERRAL_FACTOR * self._late_interval_s if is_deferred else now
         if self._queue.add(
-            pending, key, first, last, hop, links, queued_at, is_deferred=is_deferred
+            pending, key, first, last, hop_count, links, queued_at, is_deferred=is_deferred
         ):
-            self._urgent_entries += 1
-        urgent |= links & self.urgent_links
-        if urgent:
-            self._schedule_urgent(urgent, now)
+            self._urgent_entry_count += 1
+        extra_urgent_links |= links & self.urgent_links
+        if extra_urgent_links:
+            self._schedule_urgent(extra_urgent_links, now)
         self._has_pushed_to_children |= is_pushed
-        if links != urgent and self._late_at > queued_at + self._late_interval_s:
+        if links != extra_urgent_links and self._late_at > queued_at + self._late_interval_s:
             self._late_at = queued_at + self._late_delay_s()
-        return urgent != 0 and self._urgent_entries >= self._batch_size
+        return extra_urgent_links != 0 and self._urgent_entry_count >= self._batch_size
 
     def _schedule_urgent(self, links: int, now: float) -> None:
-        self._urgent_batch |= links
+        self._urgent_batch_links |= links
         if self._urgent_at == inf:
             self._urgent_at = now + self._rng.uniform(*URGENT_JITTER) * self._urgent_interval_s
 
@@ -141,7 +141,7 @@ class Announcer:
 
         `next_at` is when this node received the bundle that follows the range, if known.
         """
-        self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_interval_s, next_at)
+        self._queue.defer(pending, first, last, DEFERRAL_FACTOR * self._late_interval_s, next_at)
         self._schedule_late()
 
     def next_deadline(self) -> float:
@@ -173,6 +173,6 @@ class Announcer:
         return self._queue.pop(self._close_urgent_batch())
 
     def _close_urgent_batch(self) -> int:
-        links, self._urgent_batch = self._urgent_batch, 0
-        self._urgent_entries, self._urgent_at = 0, inf
+        links, self._urgent_batch_links = self._urgent_batch_links, 0
+        self._urgent_entry_count, self._urgent_at = 0, inf
         return links

@@ -45,14 +45,14 @@ class MissingRange:
     first: int
     last: int
     announced_at: float
-    due: float
+    due_at: float
     announcers: dict[NodeId, int]
     graft_counts: dict[NodeId, int]
     grafted_peer: NodeId | None = None
     grafted_at: float = 0.0
     retries: int = 0
     awaiting_push: bool = True
-    is_open: bool = True
+    is_active: bool = True
 
 
 _FIRST, _LAST = attrgetter("first"), attrgetter("last")
@@ -73,9 +73,9 @@ class MissingRanges:
         self.by_stream: dict[StreamKey, list[MissingRange]] = {}
         self._heap: list[tuple[float, int, MissingRange]] = []
         self._tiebreaker = 0
-        self._announced_ids: dict[NodeId, int] = {}
-        self._digest_ranges: dict[NodeId, int] = {}
-        self._digest_ids: dict[NodeId, int] = {}
+        self._ihave_id_counts: dict[NodeId, int] = {}
+        self._digest_range_counts: dict[NodeId, int] = {}
+        self._digest_id_counts: dict[NodeId, int] = {}
 
     def __len__(self) -> int:
         """Return the number of ranges."""
@@ -87,15 +87,15 @@ class MissingRanges:
 
     def announced_id_count(self, peer: NodeId) -> int:
         """Return the number of missing messages announced in IHAVEs from `peer`."""
-        return self._announced_ids.get(peer, 0)
+        return self._ihave_id_counts.get(peer, 0)
 
     def digest_range_count(self, peer: NodeId) -> int:
         """Return the number of missing ranges listed in digests from `peer`."""
-        return self._digest_ranges.get(peer, 0)
+        return self._digest_range_counts.get(peer, 0)
 
     def digest_id_count(self, peer: NodeId) -> int:
         """Return the number of missing messages listed in digests from `peer`."""
-        return self._digest_ids.get(peer, 0)
+        return self._digest_id_counts.get(peer, 0)
 
     def untracked(self, key: StreamKey, first: int, last: int) -> list[Range]:
         """Return the parts of a range that are not tracked as missing."""
@@ -124,7 +124,7 @@ class MissingRanges:
         first, last = span
         ids_left = last - first + 1
         if hop != DIGEST_HOP:
-            ids_left = min(ids_left, MAX_ANNOUNCED_IDS - self._announced_ids.get(peer, 0))
+            ids_left = min(ids_left, MAX_ANNOUNCED_IDS - self._ihave_id_counts.get(peer, 0))
             if ids_left <= 0:
                 return False
         gaps = self.by_stream.setdefault(key, [])
@@ -148,7 +148,7 @@ class MissingRanges:
                 if end < gap.last:
                     self._split(gaps, gap, end + 1)
                 self._add_announcer(gap, peer, hop)
-                if gap.grafted_peer is None and due < gap.due:
+                if gap.grafted_peer is None and due < gap.due_at:
                     gap.awaiting_push = gap.awaiting_push and due > now
                     self.schedule(gap, due)
                 ids_left -= end - first + 1
@@ -269,9 +269,9 @@ class MissingRanges:
             for gap in gaps:
                 if peer in gap.announcers:
                     self._fail_over_from(gap, peer, now)
-        self._announced_ids.pop(peer, None)
-        self._digest_ranges.pop(peer, None)
-        self._digest_ids.pop(peer, None)
+        self._ihave_id_counts.pop(peer, None)
+        self._digest_range_counts.pop(peer, None)
+        self._digest_id_counts.pop(peer, None)
 
     def drop(self, gap: MissingRange) -> None:
         """Give up on a range. A later digest can add it again."""
@@ -290,13 +290,13 @@ class MissingRanges:
 
     def schedule(self, gap: MissingRange, due_at: float) -> None:
         """Set the timer of `gap`, replacing any existing timer."""
-        gap.due = due_at
+        gap.due_at = due_at
         self._push_timer(gap)
 
     def next_deadline(self) -> float | None:
         """Return the earliest timer, or None if there is none."""
         heap = self._heap
-        while heap and (not heap[0][2].is_open or heap[0][2].due != heap[0][0]):
+        while heap and (not heap[0][2].is_active or heap[0][2].due_at != heap[0][0]):
             heappop(heap)
         return heap[0][0] if heap else None
 
@@ -306,9 +306,9 @@ class MissingRanges:
         heap = self._heap
         while heap and heap[0][0] <= now:
             deadline, _, gap = heappop(heap)
-            if gap.is_open and gap.due == deadline:
+            if gap.is_active and gap.due_at == deadline:
                 # Invalidate any duplicate heap entry with the same deadline.
-                gap.due = -1.0
+                gap.due_at = -1.0
                 expired.append(gap)
         return expired
 
@@ -316,23 +316,27 @@ class MissingRanges:
 
     def _push_timer(self, gap: MissingRange) -> None:
         self._tiebreaker += 1
-        heappush(self._heap, (gap.due, self._tiebreaker, gap))
+        heappush(self._heap, (gap.due_at, self._tiebreaker, gap))
 
     def _add_announcer(self, gap: MissingRange, peer: NodeId, hop_count: int) -> None:
         gap.announcers[peer] = hop_count
         if hop_count == DIGEST_HOP:
-            self._digest_ranges[peer] = self._digest_ranges.get(peer, 0) + 1
-            self._digest_ids[peer] = self._digest_ids.get(peer, 0) + gap.last - gap.first + 1
+            self._digest_range_counts[peer] = self._digest_range_counts.get(peer, 0) + 1
+            self._digest_id_counts[peer] = (
+                self._digest_id_counts.get(peer, 0) + gap.last - gap.first + 1
+            )
         else:
-            self._announced_ids[peer] = self._announced_ids.get(peer, 0) + gap.last - gap.first + 1
+            self._ihave_id_counts[peer] = (
+                self._ihave_id_counts.get(peer, 0) + gap.last - gap.first + 1
+            )
 
     def _drop_announcer(self, gap: MissingRange, peer: NodeId) -> None:
         hop_count = gap.announcers.pop(peer, None)
         if hop_count == DIGEST_HOP:
-            self._digest_ranges[peer] -= 1
-            self._digest_ids[peer] -= gap.last - gap.first + 1
+            self._digest_range_counts[peer] -= 1
+            self._digest_id_counts[peer] -= gap.last - gap.first + 1
         elif hop_count is not None:
-            self._announced_ids[peer] -= gap.last - gap.first + 1
+            self._ihave_id_counts[peer] -= gap.last - gap.first + 1
 
     def _fail_over_from(self, gap: MissingRange, peer: NodeId, now: float) -> None:
         self._drop_announcer(gap, peer)
@@ -345,7 +349,7 @@ class MissingRanges:
     def _close(self, gap: MissingRange) -> None:
         for peer in list(gap.announcers):
             self._drop_announcer(gap, peer)
-        gap.is_open = False
+        gap.is_active = False
 
     def _split(self, gaps: list[MissingRange], gap: MissingRange, seq: int) -> MissingRange:
         """Split `gap` before `seq`, and return the right part with a copy of its state."""
@@ -355,7 +359,7 @@ class MissingRanges:
         insort(gaps, right, key=_FIRST)
         for peer, hop_count in right.announcers.items():
             if hop_count == DIGEST_HOP:
-                self._digest_ranges[peer] += 1
+                self._digest_range_counts[peer] += 1
         self._push_timer(right)
         return right
 
@@ -363,7 +367,7 @@ class MissingRanges:
         # Partial progress shows that the peer is responding, so reset the retry count.
         gap.retries = 0
         if gap.grafted_peer is not None and gap.grafted_peer == served_by:
-            self.schedule(gap, max(gap.due, now + self.timeout_s(gap)))
+            self.schedule(gap, max(gap.due_at, now + self.timeout_s(gap)))
 
     def _split_out_announced(
         self, key: StreamKey, first: int, last: int, peer: NodeId

@@ -22,7 +22,7 @@ from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 from plumtree_quic.proto.flow.receivers import MIN_PROBES, LiveMember, Receivers
-from plumtree_quic.proto.flow.window import MAX_FLOW_QUERY_IDS, SendWindow, SentRange
+from plumtree_quic.proto.flow.window import MAX_FLOW_QUERY_MESSAGES, SendWindow, SentRange
 
 QUERY_TIMEOUT_S = 2.0
 # Combined query rate of all publishers on a link: 20 a second if all neighbors speak wire version
@@ -86,7 +86,7 @@ class _LaneState:
 
     window: SendWindow
     query: FlowQuery | None = None
-    max_ids: int = MAX_FLOW_QUERY_IDS
+    max_messages: int = MAX_FLOW_QUERY_MESSAGES
     wide_until: float = -inf
     stalled_since: float = inf
 
@@ -120,7 +120,7 @@ class FlowController:
         self._lanes = {lane: _LaneState(SendWindow(cache_ttl_s)) for lane in _LANES}
         self._next_query_at = -inf
         # The latest confirmed range, used to probe lagging members.
-        self._last_confirmed: SentRange | None = None
+        self._last_confirmed_range: SentRange | None = None
         self.lagging_seq = 0
         self._next_probe_at = inf
         self._is_probing = False
@@ -180,8 +180,8 @@ class FlowController:
                 queries.append(state.query)
         if self._next_probe_at <= now and not self._is_probing:
             self._is_probing = True
-            assert self._last_confirmed is not None
-            span, lagging = self._last_confirmed, set(self.receivers.lagging)
+            assert self._last_confirmed_range is not None
+            span, lagging = self._last_confirmed_range, set(self.receivers.lagging)
             queries.append(FlowQuery(self, None, span, now, QUERY_TIMEOUT_S, lagging, wide=True))
         self.queries_sent += len(queries)
         return queries
@@ -194,12 +194,12 @@ class FlowController:
         return FlowQuery(
             self,
             lane,
-            window.oldest_range(state.max_ids),
+            window.oldest_range(state.max_messages),
             now,
             QUERY_TIMEOUT_S,
             self.receivers.refresh_required(window.oldest_sent_at or now),
             wide=now < state.wide_until,
-            is_full_size=state.max_ids == MAX_FLOW_QUERY_IDS,
+            is_full_size=state.max_messages == MAX_FLOW_QUERY_MESSAGES,
         )
 
     def on_query_finished(self, query: FlowQuery, now: float) -> list[Effect]:
@@ -225,17 +225,17 @@ class FlowController:
         unconfirmed -= lagging
         if lagging:
             # Restore the query size, which was reduced only because of the lagging members.
-            state.max_ids = MAX_FLOW_QUERY_IDS
+            state.max_messages = MAX_FLOW_QUERY_MESSAGES
         if unconfirmed:
             # Retry with half the range, on all links in case the tree misses these members.
             state.wide_until = now + WIDE_DURATION_S
             self._next_query_at = max(self._next_query_at, query.sent_at + RETRY_INTERVAL_S)
-            state.max_ids = max(1, (query.span.last - query.span.first + 1) // 2)
+            state.max_messages = max(1, (query.span.last - query.span.first + 1) // 2)
             window.shrink()
             return effects
-        state.max_ids = min(MAX_FLOW_QUERY_IDS, 2 * state.max_ids)
+        state.max_messages = min(MAX_FLOW_QUERY_MESSAGES, 2 * state.max_messages)
         window.confirm(query.span.last, query.sent_at, now)
-        self._last_confirmed = query.span
+        self._last_confirmed_range = query.span
         if window.rate >= MIN_BYTES_PER_S or not was_blocked:
             state.stalled_since = inf
         else:
@@ -260,7 +260,7 @@ class FlowController:
         if node_ids:
             self.lagging_total += len(node_ids)
             self.lagging_seq = span.last
-            self._last_confirmed = self._last_confirmed or span
+            self._last_confirmed_range = self._last_confirmed_range or span
             self._next_probe_at = now + self.receivers.max_lag_s / MIN_PROBES
         return [MemberLagging(node_id) for node_id in node_ids]
 

@@ -119,7 +119,7 @@ class _Query:
     pending: dict[NodeId, None]
     check_at: float = inf
     keys: dict[bytes, None] = attrs.field(factory=dict)
-    forwarded: int = 0
+    forwarded_count: int = 0
 
 
 class CoverageQueries:
@@ -143,7 +143,7 @@ class CoverageQueries:
         self._queries: dict[_QueryId, _Query] = {}
         self._finished: dict[_QueryId, None] = {}
         self._rate_limiters: dict[NodeId, TokenBucket] = {}
-        self._round = 0
+        self._query_number = 0
         self._key_count = 0
 
     # --- inputs ---------------------------------------------------------------------------------
@@ -156,9 +156,11 @@ class CoverageQueries:
         Returns the query number (`round` on the wire) and the effects. The result arrives later, as
         a `Covered` effect with the same number.
         """
-        self._round += 1
-        frame = CoverageQuery(self._local_key, epoch, seq, self._round, wide, timeout_s, last)
-        return self._round, self._start(frame, None, now)
+        self._query_number += 1
+        frame = CoverageQuery(
+            self._local_key, epoch, seq, self._query_number, wide, timeout_s, last
+        )
+        return self._query_number, self._start(frame, None, now)
 
     def query_range(
         self,
@@ -171,12 +173,12 @@ class CoverageQueries:
         wide: bool,
     ) -> list[Effect]:
         """Query which members have all of `span`, and stream the replies to `collector`."""
-        self._round += 1
+        self._query_number += 1
         first, last = span
         # Wire version 1.1 ignores `start_seq`, so those members check only `seq` through `last`.
         seq = max(first, last - MAX_QUERY_IDS + 1)
         frame = CoverageQuery(
-            self._local_key, epoch, seq, self._round, wide, timeout_s, last, start_seq=first
+            self._local_key, epoch, seq, self._query_number, wide, timeout_s, last, start_seq=first
         )
         return self._start(frame, None, now, collector)
 
@@ -308,8 +310,8 @@ class CoverageQueries:
         if has_message and local_prefix not in query.keys:
             query.keys[local_prefix] = None
             self._key_count += 1
-        keys = list(query.keys)[query.forwarded :]
-        query.forwarded += len(keys)
+        keys = list(query.keys)[query.forwarded_count :]
+        query.forwarded_count += len(keys)
         assert query.requester is not None
         for offset in range(0, max(len(keys), is_last), MAX_COVERAGE_KEYS):
             packed = b"".join(keys[offset : offset + MAX_COVERAGE_KEYS])

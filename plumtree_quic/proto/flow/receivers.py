@@ -32,7 +32,7 @@ MAX_SLOW_S = 5.0
 # Zones with fewer members than this are not checked for outliers.
 MIN_ZONE_MEMBERS = 3
 # Lower bound on the median, because shorter response times mostly reflect event loop jitter.
-MIN_ELAPSED_S = 0.03
+MIN_MEDIAN_RESPONSE_S = 0.03
 # Consecutive probes that a lagging member must confirm. The number doubles each time the member is
 # reinstated, so that a chronically slow member cannot keep stalling the publisher.
 MIN_PROBES = 3
@@ -180,7 +180,7 @@ class Receivers:
         outliers: set[bytes] = set()
         for prefixes in prefixes_by_zone.values():
             times_s = sorted(elapsed_s.get(prefix, inf) for prefix in prefixes)
-            limit_s = MAX_SLOWDOWN * max(times_s[(len(times_s) - 1) // 2], MIN_ELAPSED_S)
+            limit_s = MAX_SLOWDOWN * max(times_s[(len(times_s) - 1) // 2], MIN_MEDIAN_RESPONSE_S)
             if len(prefixes) >= MIN_ZONE_MEMBERS:
                 outliers |= {prefix for prefix in prefixes if elapsed_s.get(prefix, inf) > limit_s}
         return outliers

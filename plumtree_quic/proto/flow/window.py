@@ -31,7 +31,7 @@ MAX_WINDOW_BYTES = 48 << 20
 # machine, but short enough to be an acceptable wait behind a slow member.
 WINDOW_S = 1.0
 # Maximum messages per query: 20 s at the highest measured publish rate.
-MAX_FLOW_QUERY_IDS = 1 << 20
+MAX_FLOW_QUERY_MESSAGES = 1 << 20
 
 
 @attrs.frozen

@@ -11,7 +11,7 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.signed import Record
 
-_FULL_ID_MINOR = 2
+_UNRESTRICTED_ID_MINOR_VERSION = 2
 """The first minor version of wire protocol 1 that has no legacy restrictions on node IDs."""
 
 
@@ -43,7 +43,7 @@ class LegacyVisibility:
         self.on_member_gone(node_id)
         if not record.is_legacy_compatible:
             self.incompatible_ids.add(node_id)
-        if record.minor >= _FULL_ID_MINOR:
+        if record.minor >= _UNRESTRICTED_ID_MINOR_VERSION:
             return True
         self._legacy_ids.add(node_id)
         if self._local_record.is_legacy_compatible:

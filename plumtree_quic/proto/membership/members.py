@@ -106,9 +106,9 @@ class MemberTable:
             for record in directory.instance_records:
                 key = member_key(record.node_id)
                 self._instances.update(record.node_id, key, record.epoch, is_live=True)
-        self._all_hashes: bytes | None = None
+        self._concatenated_hashes: bytes | None = None
         # Members of the shared directory that have been removed from this table.
-        self._dropped: dict[MemberKey, None] = {}
+        self._removed_shared_keys: dict[MemberKey, None] = {}
         self._buckets: dict[int, dict[MemberKey, MemberInfo]] = {}
         self._count = self._live_count = len(self._shared_records) - (
             self.local_key in self._shared_records
@@ -129,7 +129,7 @@ class MemberTable:
     def get(self, key: MemberKey) -> MemberInfo | None:
         """Return the member with this key, or None."""
         member = self._members.get(key)
-        if member is None and key in self._shared_records and key not in self._dropped:
+        if member is None and key in self._shared_records and key not in self._removed_shared_keys:
             member = self._members[key] = _initial_member(key, self._shared_records[key])
             self._buckets.setdefault(key[0], {})[key] = member
         return member
@@ -138,7 +138,7 @@ class MemberTable:
         """Iterate over all members. Do not modify them: some may be temporary copies."""
         yield from self._members.values()
         for key, record in self._shared_records.items():
-            if key not in self._members and key not in self._dropped:
+            if key not in self._members and key not in self._removed_shared_keys:
                 yield _initial_member(key, record)
 
     def members(self) -> list[tuple[Record, MemberState]]:
@@ -182,7 +182,7 @@ class MemberTable:
         return member.record if member is not None else self._shared_record(key)
 
     def _shared_record(self, key: MemberKey) -> Record | None:
-        return None if key in self._dropped else self._shared_records.get(key)
+        return None if key in self._removed_shared_keys else self._shared_records.get(key)
 
     def node_id_of(self, key: MemberKey) -> NodeId | None:
         """Return the member's node ID, or None if it is unknown."""
@@ -272,7 +272,7 @@ class MemberTable:
         del self._members[key]
         del self._buckets[key[0]][key]
         if key in self._shared_records:
-            self._dropped[key] = None
+            self._removed_shared_keys[key] = None
         self._count -= 1
         self._invalidate_hash(key)
 
@@ -299,7 +299,7 @@ class MemberTable:
             self.remove(excess)
 
     def _invalidate_hash(self, key: MemberKey) -> None:
-        self._hashes[key[0]] = self._all_hashes = None
+        self._hashes[key[0]] = self._concatenated_hashes = None
 
     # --- hashes and entries for push-pull (anti-entropy) ------------------------------------------
 
@@ -309,11 +309,11 @@ class MemberTable:
         A member's bucket is the first byte of its key. Tombstones are excluded because new nodes
         never learn about them.
         """
-        if self._all_hashes is None:
-            self._all_hashes = b"".join(
+        if self._concatenated_hashes is None:
+            self._concatenated_hashes = b"".join(
                 [cached or self._hash_bucket(bucket) for bucket, cached in enumerate(self._hashes)]
             )
-        return self._all_hashes
+        return self._concatenated_hashes
 
     def _hash_bucket(self, bucket: int) -> bytes:
         digest = new_bucket_hasher()
@@ -327,7 +327,7 @@ class MemberTable:
         """Return a bucket's members sorted by key. Some may be temporary copies."""
         own = self._buckets.get(bucket, {})
         shared_keys = self._shared_buckets[bucket]
-        keys = sorted({*own, *(key for key in shared_keys if key not in self._dropped)})
+        keys = sorted({*own, *(key for key in shared_keys if key not in self._removed_shared_keys)})
         return [
             own[key] if key in own else _initial_member(key, self._shared_records[key])
             for key in keys

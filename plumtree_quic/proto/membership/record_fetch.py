@@ -18,7 +18,7 @@ from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 
 # The maximum number of unanswered record requests per link. The rest are queued.
-MAX_OUTSTANDING = 64
+MAX_OUTSTANDING_REQUESTS = 64
 REQUEST_TIMEOUT_S = 2.0
 MAX_QUEUED = 10_000
 # To spread the load, a joining node asks each neighbor for only this many records at a time.
@@ -85,7 +85,7 @@ class RecordFetcher:
         self._neighbor_deadline = float("-inf")
         self._offload_until = float("-inf")
         # Unknown members requested from a neighbor that may not have them.
-        self._speculative: dict[MemberKey, None] = {}
+        self._speculative_keys: dict[MemberKey, None] = {}
 
     # --- links ----------------------------------------------------------------------------------
 
@@ -187,8 +187,8 @@ class RecordFetcher:
 
     def request_from_known_holder(self, peer: NodeId, key: MemberKey, now: float) -> bool:
         """Like `request`, for a peer known to have the record. Overrides a speculative request."""
-        if key in self._speculative:
-            del self._speculative[key]
+        if key in self._speculative_keys:
+            del self._speculative_keys[key]
             self._in_flight.pop(key, None)
         return self.request(peer, key, now)
 
@@ -214,7 +214,7 @@ class RecordFetcher:
     def on_record(self, key: MemberKey, now: float) -> None:
         """Handle the arrival of a record from any source."""
         self._unknown.pop(key, None)
-        self._speculative.pop(key, None)
+        self._speculative_keys.pop(key, None)
         if key in self._fallbacks:
             # The fallback peers may have a newer record.
             self._try_fallbacks(key, now)
@@ -272,7 +272,7 @@ class RecordFetcher:
 
     def _flush_source(self, source: _Source, now: float) -> list[Effect]:
         keys: list[MemberKey] = []
-        while source.queue and len(source.outstanding) < MAX_OUTSTANDING:
+        while source.queue and len(source.outstanding) < MAX_OUTSTANDING_REQUESTS:
             key, rank = next(iter(source.queue.items()))
             del source.queue[key]
             record = self._table.record_of(key)
@@ -296,7 +296,7 @@ class RecordFetcher:
     def _try_fallbacks(self, key: MemberKey, now: float) -> None:
         """Queue the request for the fallback peers, preferring neighbors over seeds."""
         self._in_flight.pop(key, None)
-        self._speculative.pop(key, None)
+        self._speculative_keys.pop(key, None)
         fallbacks = [
             (self._sources[peer], rank)
             for peer, rank in self._fallbacks.pop(key, {}).items()
@@ -318,7 +318,7 @@ class RecordFetcher:
                 if self._table.get(key) is None and self._in_flight.get(key, now) <= now:
                     deadline = self._timer.set(now + SPECULATIVE_TIMEOUT_S)
                     source.outstanding[key] = self._in_flight[key] = deadline
-                    self._speculative[key] = None
+                    self._speculative_keys[key] = None
                     self._fallbacks.setdefault(key, {})[mentioned_by] = _ANY_RECORD
                     keys.append(key)
             if keys:

@@ -60,7 +60,7 @@ class _Seed:
         rejected: the handshake was rejected, by the seed or by this node. A later link clears it.
     """
 
-    due: float | None
+    dial_at: float | None
     attempts: int = 0
     responded: bool = False
     had_member: bool = False
@@ -73,10 +73,10 @@ class _DeadMember:
 
     addresses: tuple[str, ...]
     died_at: float
-    due: float
-    non_neighbor_due: float
+    dial_at: float
+    non_neighbor_dial_at: float
     backoff_steps: int = 0
-    dials: int = 0
+    dial_count: int = 0
 
 
 class _Redirects:
@@ -93,7 +93,7 @@ class _Redirects:
         self._known: dict[str, None] = {}
         self._suggested: dict[str, None] = {}
         self._tries = 0
-        self.due: float | None = None
+        self.dial_at: float | None = None
 
     def add(self, address: str, others: list[str], now: float) -> None:
         """Record that the node at `address` is overloaded and suggested `others`."""
@@ -103,7 +103,7 @@ class _Redirects:
         for other in others:
             if other not in self._known and len(self._suggested) < MAX_REDIRECTS:
                 self._suggested[other] = None
-        if self.due is None:
+        if self.dial_at is None:
             self._schedule(now)
 
     def clear(self) -> None:
@@ -111,17 +111,17 @@ class _Redirects:
         self._known.clear()
         self._suggested.clear()
         self._tries = 0
-        self.due = None
+        self.dial_at = None
 
     def _schedule(self, now: float) -> None:
         growth = REDIRECT_BACKOFF_FACTOR ** min(self._tries, 16)
         wait_s = self._rng.uniform(*REDIRECT_BACKOFF_S) * growth
         self._tries += 1
-        self.due = self._timer.set(now + min(wait_s, MAX_REDIRECT_BACKOFF_S))
+        self.dial_at = self._timer.set(now + min(wait_s, MAX_REDIRECT_BACKOFF_S))
 
     def advance(self, now: float) -> list[DialSeed]:
         """Dial the least recently tried address if an attempt is due."""
-        if self.due is None or self.due > now:
+        if self.dial_at is None or self.dial_at > now:
             return []
         use_suggested = bool(self._suggested) and (self._tries % 2 == 1 or not self._known)
         addresses = self._suggested if use_suggested else self._known
@@ -156,7 +156,7 @@ class Seeds:
         # The addresses of each live member, and the number of live members at each address.
         self._live_addresses: dict[NodeId, tuple[str, ...]] = {}
         self._address_counts: dict[str, int] = {}
-        self._is_shared = directory is not None
+        self._shares_directory_tables = directory is not None
         if directory is not None:
             self._live_addresses, self._address_counts = (
                 directory.addresses,
@@ -176,7 +176,7 @@ class Seeds:
         for address in addresses:
             if address in self._local_addresses:
                 continue
-            seed = self._seeds.setdefault(address, _Seed(due=now))
+            seed = self._seeds.setdefault(address, _Seed(dial_at=now))
             seed.attempts = 0
             # The node that responded earlier may be gone.
             seed.responded = seed.responded and address in self._address_counts
@@ -199,11 +199,11 @@ class Seeds:
         seed.responded = True
         seed.rejected = False
         seed.attempts = 0
-        seed.due = None
+        seed.dial_at = None
         if address not in self._address_counts:
             # The seed may be a DNS name that also resolves to nodes on the other side of a
             # partition, so dial it again occasionally.
-            seed.due = self._timer.set(now + MAX_JOINED_BACKOFF_S * self._rng.uniform(0.5, 1))
+            seed.dial_at = self._timer.set(now + MAX_JOINED_BACKOFF_S * self._rng.uniform(0.5, 1))
 
     def on_failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
         """Back off after a failed dial to a seed, by at least `min_wait_s`."""
@@ -215,7 +215,9 @@ class Seeds:
         backoff_s = min(cap_s, MIN_SEED_BACKOFF_S * 2.0 ** min(seed.attempts, 16))
         wait_s = self._rng.uniform(MIN_SEED_BACKOFF_S, backoff_s)
         # Many nodes may have been rejected at the same time, so add jitter to the minimum too.
-        seed.due = self._timer.set(now + (wait_s if wait_s > min_wait_s else min_wait_s + wait_s))
+        seed.dial_at = self._timer.set(
+            now + (wait_s if wait_s > min_wait_s else min_wait_s + wait_s)
+        )
 
     def on_rejected(self, address: str) -> None:
         """Record that a seed responded, but it or this node rejected the handshake."""
@@ -268,7 +270,7 @@ class Seeds:
             self._address_counts[address] = self._address_counts.get(address, 0) + 1
             seed = self._seeds.get(address)
             if seed is not None:
-                seed.due = None
+                seed.dial_at = None
                 seed.attempts = 0
                 seed.had_member = True
 
@@ -330,11 +332,11 @@ class Seeds:
             return []
         effects = self._dial_due(now) if self._next_dial_at <= now else []
         effects += self._redirects.advance(now)
-        dial_times = [seed.due for seed in self._seeds.values() if seed.due is not None]
-        dial_times += [dead.due for dead in self._dead.values()]
+        dial_times = [seed.dial_at for seed in self._seeds.values() if seed.dial_at is not None]
+        dial_times += [dead.dial_at for dead in self._dead.values()]
         self._timer.wake_at = max(min(dial_times), self._next_dial_at) if dial_times else None
-        if self._redirects.due is not None:
-            self._timer.set(self._redirects.due)
+        if self._redirects.dial_at is not None:
+            self._timer.set(self._redirects.dial_at)
         return effects
 
     def _dial_due(self, now: float) -> list[DialSeed]:
@@ -342,11 +344,13 @@ class Seeds:
             if now - dead.died_at > DEAD_TTL_S:
                 self._remove_dead(node_id)
         overdue: list[tuple[float, str, bool]] = [
-            (seed.due, address, False)
+            (seed.dial_at, address, False)
             for address, seed in self._seeds.items()
-            if seed.due is not None and seed.due <= now
+            if seed.dial_at is not None and seed.dial_at <= now
         ]
-        overdue += [(dead.due, peer, True) for peer, dead in self._dead.items() if dead.due <= now]
+        overdue += [
+            (dead.dial_at, peer, True) for peer, dead in self._dead.items() if dead.dial_at <= now
+        ]
         for _, address_or_id, is_dead in sorted(overdue):
             if is_dead:
                 effects = self._on_dead_due(NodeId(address_or_id), now)
@@ -359,10 +363,10 @@ class Seeds:
 
     def _dial(self, address: str, seed: _Seed, now: float) -> list[DialSeed]:
         if address in self._address_counts:
-            seed.due = None
+            seed.dial_at = None
             return []
         seed.attempts += 1
-        seed.due = self._timer.set(now + DIAL_TIMEOUT_S)
+        seed.dial_at = self._timer.set(now + DIAL_TIMEOUT_S)
         return [DialSeed(address)]
 
     def _add_dead(
@@ -384,16 +388,18 @@ class Seeds:
     def _on_dead_due(self, node_id: NodeId, now: float) -> list[DialSeed]:
         """Redial a dead member if this node is responsible for it; otherwise reschedule."""
         dead = self._dead[node_id]
-        if dead.non_neighbor_due <= now:
-            dead.non_neighbor_due = now + DEAD_BACKOFF_NON_NEIGHBOR_S * self._rng.uniform(0.5, 1.0)
+        if dead.non_neighbor_dial_at <= now:
+            dead.non_neighbor_dial_at = now + DEAD_BACKOFF_NON_NEIGHBOR_S * self._rng.uniform(
+                0.5, 1.0
+            )
         elif not self._is_neighbor(node_id):
             self._back_off(dead, now)
             return []
         return self._dial_dead(dead, now)
 
     def _dial_dead(self, dead: _DeadMember, now: float) -> list[DialSeed]:
-        address = dead.addresses[dead.dials % len(dead.addresses)]
-        dead.dials += 1
+        address = dead.addresses[dead.dial_count % len(dead.addresses)]
+        dead.dial_count += 1
         self._back_off(dead, now)
         # Skip an address that another member has taken over.
         if address in self._address_counts or address in self._local_addresses:
@@ -403,16 +409,16 @@ class Seeds:
     def _back_off(self, dead: _DeadMember, now: float) -> None:
         dead.backoff_steps += 1
         backoff_s = min(MAX_DEAD_BACKOFF_S, MIN_DEAD_BACKOFF_S * 2.0 ** min(dead.backoff_steps, 16))
-        dead.due = self._timer.set(now + self._rng.uniform(backoff_s / 2, backoff_s))
+        dead.dial_at = self._timer.set(now + self._rng.uniform(backoff_s / 2, backoff_s))
 
     def _remove_alive(self, node_id: NodeId) -> None:
         """Remove a live member's addresses, first copying the tables if they are shared."""
-        if self._is_shared:
+        if self._shares_directory_tables:
             self._live_addresses, self._address_counts = (
                 self._live_addresses.copy(),
                 self._address_counts.copy(),
             )
-            self._is_shared = False
+            self._shares_directory_tables = False
         for address in self._live_addresses.pop(node_id, ()):
             self._address_counts[address] -= 1
             if not self._address_counts[address]:
@@ -429,9 +435,9 @@ class Seeds:
             if address in self._address_counts:
                 continue
             if self._live_addresses and (
-                seed.due is not None or (seed.responded and not seed.had_member)
+                seed.dial_at is not None or (seed.responded and not seed.had_member)
             ):
                 continue
             retry_at = now + self._rng.uniform(1.0, 2.0) * MIN_SEED_BACKOFF_S
-            if seed.due is None or seed.due > retry_at:
-                seed.due = self._timer.set(retry_at)
+            if seed.dial_at is None or seed.dial_at > retry_at:
+                seed.dial_at = self._timer.set(retry_at)

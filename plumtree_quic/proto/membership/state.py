@@ -289,10 +289,12 @@ class StateMachine:
             # If this member has just joined, other nodes may hold an earlier record of it with
             # outdated metadata, so offer them this record.
             is_joining = peer == record.node_id or key in self._buffered
-            member.needs_offer = is_joining and record.incarnation > 0 and any(_app_fields(record))
+            member.needs_offer = (
+                is_joining and record.incarnation > 0 and any(_application_fields(record))
+            )
         elif record.rank > member.record.rank:
             has_changed = _reported_fields(record) != _reported_fields(member.record)
-            member.needs_offer |= _app_fields(record) != _app_fields(member.record)
+            member.needs_offer |= _application_fields(record) != _application_fields(member.record)
             self._replace_record(member, record, now)
         if member.record.rank == member.rank:
             self._fetcher.clear_stale(key)
@@ -434,7 +436,9 @@ class StateMachine:
         if multiplier == 1:
             return True
         min_s, votes, members = self._timeout_args(member, exclude=self._table.local_key)
-        expires_at = suspicion.counted_from + suspicion_timeout_s(min_s, votes, members, multiplier)
+        expires_at = suspicion.timeout_start + suspicion_timeout_s(
+            min_s, votes, members, multiplier
+        )
         # Check again sooner, in case local health recovers.
         suspicion.deadline = min(expires_at, now + self._interval_s)
         return expires_at <= now
@@ -558,7 +562,7 @@ def _rank(update: StateUpdate) -> tuple[int, int]:
     return update.epoch, update.incarnation
 
 
-def _app_fields(record: Record) -> tuple[object, ...]:
+def _application_fields(record: Record) -> tuple[object, ...]:
     """Return the fields set by the application, which refutations and renewals leave unchanged."""
     return record.meta, record.handlers
 

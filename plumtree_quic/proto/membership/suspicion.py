@@ -75,7 +75,7 @@ class Suspicion:
     key: MemberKey
     started_at: float
     deadline: float
-    counted_from: float
+    timeout_start: float
     report_at: float | None = None
 
     @property
@@ -85,12 +85,12 @@ class Suspicion:
 
     def confirm(self, min_s: float, votes: int, member_count: int) -> None:
         """Apply a confirmation, which can only shorten the timeout."""
-        deadline = self.counted_from + suspicion_timeout_s(min_s, votes, member_count)
+        deadline = self.timeout_start + suspicion_timeout_s(min_s, votes, member_count)
         self.deadline = min(self.deadline, deadline)
 
     def extend(self, seconds: float) -> None:
         """Extend the timeout by `seconds`."""
-        self.counted_from += seconds
+        self.timeout_start += seconds
         self.deadline += seconds
 
 

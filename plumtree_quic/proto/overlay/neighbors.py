@@ -70,7 +70,7 @@ class Overlay:
             self._max_neighbors = min(self._max_neighbors, self._max_mesh_links)
         # From here on, `degree` includes the random peers.
         degree += RANDOM_PEERS
-        self._max_desired = min(config.max_peers or degree, self._max_mesh_links or degree)
+        self._max_desired_links = min(config.max_peers or degree, self._max_mesh_links or degree)
         self._linked: dict[NodeId, None] = {}
         # `_desired` is the target set of neighbors. `_surplus` holds former neighbors, which are
         # kept until their replacements are connected. `_retained` is the union of the two.
@@ -320,7 +320,7 @@ class Overlay:
         random_peers = self._random_peers.select_peers(neighbors, self._addresses)
         if not random_peers:
             return neighbors
-        limit = min(self._max_neighbors, self._max_desired - len(random_peers))
+        limit = min(self._max_neighbors, self._max_desired_links - len(random_peers))
         return dict.fromkeys(random_peers) | self._find_neighbors(limit)
 
     def _find_neighbors(self, limit: int) -> dict[NodeId, None]:

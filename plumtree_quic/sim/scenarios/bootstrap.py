@@ -35,15 +35,15 @@ class BootstrapResult:
         false_positives: The number of suspicions and failure declarations. No node really fails.
     """
 
-    seconds: float | None
-    sizes: int
+    convergence_s: float | None
+    distinct_sizes: int
     seed_bytes_per_joiner: float
     max_seed_bytes: int
     bytes_per_node: float
     max_overlay_links: int
     max_join_links: int
-    shed: int
-    suspected: int
+    links_shed: int
+    false_positives: int
 
 
 def bootstrap(
@@ -84,13 +84,13 @@ def bootstrap(
     busiest_seed_bytes = max(bytes_sent.get(host.name, 0) for host in hosts[:seeds])
     events = [event for _, _, event in cluster.journal.member_events]
     return BootstrapResult(
-        seconds=convergence_s,
-        sizes=len(cluster_sizes),
+        convergence_s=convergence_s,
+        distinct_sizes=len(cluster_sizes),
         seed_bytes_per_joiner=busiest_seed_bytes / max(1, nodes - seeds),
         max_seed_bytes=max(join_link_bytes.values(), default=0),
         bytes_per_node=sum(bytes_sent.values()) / nodes,
         max_overlay_links=max(host.peak_overlay_links for host in hosts),
         max_join_links=max(host.peak_join_links for host in hosts),
-        shed=sum(host.core.links_shed for host in hosts),
-        suspected=sum(type(event) in (MemberSuspected, MemberFailed) for event in events),
+        links_shed=sum(host.core.links_shed for host in hosts),
+        false_positives=sum(type(event) in (MemberSuspected, MemberFailed) for event in events),
     )

@@ -184,7 +184,7 @@ def stable(run: ScenarioRun) -> ScenarioResult:
     result.metrics += [
         _reliability(report.delivered, report.expected),
         Metric("rmr", report.rmr, bound=0.02),
-        Metric("last delivery hop", report.hop_last, "links", bound=flood.hops + 2),
+        Metric("last delivery hop", report.max_hops, "links", bound=flood.hops + 2),
         Metric("max hops with flooding", flood.hops, "links"),
         Metric(
             "last delivery, median", 1e3 * median(max_latencies), "ms", bound=1.5e3 * flood.seconds
@@ -382,12 +382,12 @@ def borders(run: ScenarioRun) -> ScenarioResult:
     recovery_s = result.recovery_s if result.recovery_s is not None else float("inf")
     metrics = [
         # The bound is twice the optimum of three copies, one for each remote zone.
-        Metric("border crossings, median", median(result.crossed), bound=6.0),
-        Metric("border crossings, max", max(result.crossed)),
-        Metric("lost", result.lost + result.lost_after, bound=0),
-        Metric("bridges killed", result.bridges),
+        Metric("border crossings, median", median(result.cross_zone_copies), bound=6.0),
+        Metric("border crossings, max", max(result.cross_zone_copies)),
+        Metric("lost", result.lost_before + result.lost_after, bound=0),
+        Metric("bridges killed", result.bridges_killed),
         Metric("time to recover", recovery_s, "s", bound=10.0),
-        Metric("border crossings after that, median", median(result.crossed_after)),
+        Metric("border crossings after that, median", median(result.cross_zone_copies_after)),
     ]
     return ScenarioResult(metrics)
 
@@ -397,17 +397,17 @@ def cold_start(run: ScenarioRun) -> ScenarioResult:
     cluster = run.create_cluster()
     stats = bootstrap(cluster, run.nodes, timeout_s=BOOTSTRAP_TIMEOUT_S)
     rings = -(-(cluster.config.eager_fanout + cluster.config.lazy_fanout) // 2)
-    seconds = stats.seconds if stats.seconds is not None else float("inf")
+    seconds = stats.convergence_s if stats.convergence_s is not None else float("inf")
     metrics = [
         Metric("time to converge", seconds, "s", bound=BOOTSTRAP_TIMEOUT_S),
-        Metric("distinct sizes seen", stats.sizes),
+        Metric("distinct sizes seen", stats.distinct_sizes),
         Metric("seed traffic per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
         Metric("seed traffic to one joiner, max", stats.max_seed_bytes / 1e3, "KB", bound=200.0),
         Metric("traffic per node", stats.bytes_per_node / 1e3, "KB"),
         Metric("overlay links, max", stats.max_overlay_links, bound=3 * (2 * rings + 2)),
         Metric("join links, max", stats.max_join_links, bound=MAX_JOINERS),
-        Metric("links shed", stats.shed),
-        Metric("suspected or declared failed", stats.suspected, bound=0),
+        Metric("links shed", stats.links_shed),
+        Metric("suspected or declared failed", stats.false_positives, bound=0),
     ]
     return ScenarioResult(metrics + _link_metrics(cluster))
 

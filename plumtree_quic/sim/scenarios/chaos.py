@@ -42,7 +42,7 @@ CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss
 CHAOS_DURATION_S = 60.0
 # In the constants below, a pair is a range from which a value is drawn at random.
 PARTITION_S = (1.0, 30.0)
-DOWN_S = (0.5, 20.0)
+DOWNTIME_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
 # Long enough to reach the last stage of quota enforcement, a disconnect after 15 s.
 QUOTA_ABUSE_S = (5.0, 40.0)
@@ -80,9 +80,9 @@ class _ConsumerLog:
         acked_ids: The messages whose acknowledgment is durable.
     """
 
-    ids: dict[_MessageId, None] = attrs.field(factory=dict)
-    gaps: dict[_MessageId, None] = attrs.field(factory=dict)
-    acked: set[_MessageId] = attrs.field(factory=set)
+    received_ids: dict[_MessageId, None] = attrs.field(factory=dict)
+    lost_ids: dict[_MessageId, None] = attrs.field(factory=dict)
+    acked_ids: set[_MessageId] = attrs.field(factory=set)
     redelivered: int = 0
 
 
@@ -161,7 +161,7 @@ class _Consumer:
             origin = member_key(item.origin)
             if isinstance(item, Gap):
                 numbers = range(item.first, item.last + 1)
-                self._log.gaps |= {(origin, item.epoch, seq): None for seq in numbers}
+                self._log.lost_ids |= {(origin, item.epoch, seq): None for seq in numbers}
                 continue
             await asyncio.sleep(self._rng.uniform(*PROCESSING_S))
             message_id = (origin, item.epoch, item.seq)
@@ -172,22 +172,22 @@ class _Consumer:
             self._check_redelivery(item, message_id)
             received.add(message_id)
             newest[origin] = message_id[1:]
-            self._log.ids[message_id] = None
+            self._log.received_ids[message_id] = None
             self._host.loop.create_task(self._acknowledge(item, message_id))
 
     def _check_redelivery(self, message: Message, message_id: _MessageId) -> None:
         name, log = self._host.name, self._log
-        if message_id in log.ids:
+        if message_id in log.received_ids:
             log.redelivered += 1
             if not message.redelivered:
                 raise Violation(f"again: {name} got {message.id} again, not marked as redelivered")
-            if message_id in log.acked:
+            if message_id in log.acked_ids:
                 raise Violation(f"again: {name} got {message.id} after acknowledging it")
 
     async def _acknowledge(self, message: Message, message_id: _MessageId) -> None:
         await asyncio.sleep(self._rng.uniform(*ACK_DELAY_S))
         await message.ack()
-        self._log.acked.add(message_id)
+        self._log.acked_ids.add(message_id)
 
 
 class ConsumerLogs:
@@ -209,9 +209,9 @@ class ConsumerLogs:
     def missing(self) -> list[str]:
         """Describe each message that a consumer should have logged but has not."""
         required = dict.fromkeys(_message_ids(self._cluster.accepted), "accepted")
-        lost = {id_ for log in self._logs.values() for id_ in log.gaps if id_ not in required}
+        lost = {id_ for log in self._logs.values() for id_ in log.lost_ids if id_ not in required}
         for name, log in self._logs.items():
-            for id_ in log.ids:
+            for id_ in log.received_ids:
                 if id_ not in lost:
                     required.setdefault(id_, f"read by {name}")
         name_by_origin = {host.core.key: name for name, host in self._cluster.hosts.items()}
@@ -219,7 +219,7 @@ class ConsumerLogs:
             f"{name} is missing {name_by_origin.get(id_[0])}/{id_[1]}/{id_[2]}, {reason}"
             for name, log in self._logs.items()
             for id_, reason in required.items()
-            if id_ not in log.ids and name_by_origin.get(id_[0]) != name
+            if id_ not in log.received_ids and name_by_origin.get(id_[0]) != name
         ]
 
 
@@ -229,7 +229,7 @@ def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
     time = 0.0
     while (time := time + rng.expovariate(1 / 8)) < CHAOS_DURATION_S:
         for name in rng.sample(names, rng.choice((1, 1, 1, 2, len(names)))):
-            faults.append(Fault(time, "crash", (name,), rng.uniform(*DOWN_S)))
+            faults.append(Fault(time, "crash", (name,), rng.uniform(*DOWNTIME_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 20)) < CHAOS_DURATION_S:
         side = tuple(rng.sample(names, rng.randrange(1, len(names))))
@@ -271,7 +271,7 @@ def run_chaos(seed: int) -> RunResult:
     cluster = Cluster(config=config, conditions=CHAOS_CONDITIONS, seed=seed, disks=True)
     logs = ConsumerLogs(cluster)
     FifoChecker(cluster)
-    violation = catch_violation(lambda: _run(cluster, logs, rng, nodes))
+    violation = catch_violation(lambda: _simulate(cluster, logs, rng, nodes))
     description = (
         f"{len(cluster.identities)} nodes, {len(cluster.accepted)} bundles accepted, "
         f"{len(cluster.journal.crashes)} crashes, {logs.redelivered} redeliveries, cache TTL "
@@ -280,7 +280,7 @@ def run_chaos(seed: int) -> RunResult:
     return RunResult(seed, description, cluster.report(), violation, chaos=True)
 
 
-def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
+def _simulate(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
     cluster.start_many(nodes, seeds=3, interval_s=0.1)
     cluster.run(rng.choice((5.0, 15.0)))
     names = tuple(cluster.hosts)

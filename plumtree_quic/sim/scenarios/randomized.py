@@ -15,7 +15,7 @@ from plumtree_quic.config import PRESETS, PlumtreeConfig, SyncConfig
 from plumtree_quic.config.sources import make_preset
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import FaultSchedule, random_conditions
-from plumtree_quic.sim.fifo_check import HOLD_S, FifoChecker
+from plumtree_quic.sim.fifo_check import GAP_TIMEOUT_S, FifoChecker
 from plumtree_quic.sim.journal import Report, Violation
 
 FAULT_PHASE_S = (5.0, 60.0)
@@ -96,11 +96,13 @@ def run_randomized(seed: int) -> RunResult:
         f"{config.ihave_batch_size}, lane_window {config.lane_window}, {seconds:.0f} s, "
         f"{rate:g}/s of {size} bytes, {cluster.conditions}"
     )
-    violation = catch_violation(lambda: _run(cluster, rng, nodes, seconds, rate, size))
+    violation = catch_violation(lambda: _simulate(cluster, rng, nodes, seconds, rate, size))
     return RunResult(seed, description, cluster.report(), violation)
 
 
-def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float, size: int) -> None:
+def _simulate(
+    cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float, size: int
+) -> None:
     fifo_checker = FifoChecker(cluster)
     cluster.start_many(nodes, seeds=min(3, nodes), interval_s=rng.choice((0.0, 0.01, 0.5)))
     cluster.run(rng.choice((0.0, 1.0, 10.0)))
@@ -132,7 +134,7 @@ def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float,
             f"at {process.name}: {bundle.first}..{bundle.last} of epoch {bundle.epoch}"
         )
     # Within this time, FIFO subscriptions skip missing messages and release the ones behind them.
-    cluster.run(2 * HOLD_S, lambda: not fifo_checker.held_count(), poll_s=1.0)
+    cluster.run(2 * GAP_TIMEOUT_S, lambda: not fifo_checker.held_count(), poll_s=1.0)
     if fifo_checker.held_count():
         raise Violation(
             f"FIFO: {fifo_checker.held_count()} messages are still held back after recovery"

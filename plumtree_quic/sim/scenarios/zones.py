@@ -17,14 +17,14 @@ from plumtree_quic.sim.host import Host
 BROADCAST_INTERVAL_S = 0.05
 DRAIN_S = 3.0
 """The time allowed after the last broadcast for IHAVEs and the grafts they trigger."""
-HEAL_TIMEOUT_S = 60.0
+RECOVERY_TIMEOUT_S = 60.0
 """The deadline for a zone to recover after losing its bridges."""
 SETTLE_S = 20.0
 """The time for all nodes to detect the crashes and replace their links."""
 
 
 @attrs.frozen
-class Crossings:
+class CrossZoneResult:
     """The result of `measure_crossings`.
 
     Attributes:
@@ -34,11 +34,11 @@ class Crossings:
         cross_zone_copies_after: Like `cross_zone_copies`, for the broadcasts after the recovery.
     """
 
-    crossed: tuple[int, ...]
-    lost: int
-    bridges: int
+    cross_zone_copies: tuple[int, ...]
+    lost_before: int
+    bridges_killed: int
     recovery_s: float | None
-    crossed_after: tuple[int, ...]
+    cross_zone_copies_after: tuple[int, ...]
     lost_after: int
 
 
@@ -67,7 +67,7 @@ def measure_crossings(
     config: PlumtreeConfig | None = None,
     conditions: NetworkConditions = LAN_CONDITIONS,
     seed: int = 0,
-) -> Crossings:
+) -> CrossZoneResult:
     """Count each broadcast's cross-zone copies, then kill one zone's bridges and count again.
 
     The zones are of equal size. `origins` is the number of nodes that take turns publishing.
@@ -82,7 +82,7 @@ def measure_crossings(
     candidates = [name for name in cluster.hosts if zone_of(name) != target_zone]
     publishers = rng.sample(candidates, origins)
     _broadcast_round_robin(cluster, publishers, broadcasts)
-    cross_zone_copies = tuple(cluster.journal.crossings())
+    cross_zone_copies = tuple(cluster.journal.cross_zone_copies())
     lost_before = cluster.report().lost
 
     victims: dict[str, None] = {}
@@ -94,18 +94,18 @@ def measure_crossings(
     first_after_kill, killed_at = cluster.journal.published_count(), cluster.time.now
     for name in publishers:
         cluster.hosts[name].publish()
-    recovered = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
+    recovered = cluster.run(RECOVERY_TIMEOUT_S, lambda: cluster.all_delivered(first_after_kill))
     recovery_s = cluster.time.now - killed_at if recovered else None
     cluster.run(SETTLE_S)
 
     first_after_recovery = cluster.journal.published_count()
     _broadcast_round_robin(cluster, publishers, broadcasts // 2)
-    return Crossings(
-        crossed=cross_zone_copies,
-        lost=lost_before,
-        bridges=len(victims),
+    return CrossZoneResult(
+        cross_zone_copies=cross_zone_copies,
+        lost_before=lost_before,
+        bridges_killed=len(victims),
         recovery_s=recovery_s,
-        crossed_after=tuple(cluster.journal.crossings(first_after_recovery)),
+        cross_zone_copies_after=tuple(cluster.journal.cross_zone_copies(first_after_recovery)),
         lost_after=cluster.report(first_after_kill).lost,
     )
 

@@ -18,7 +18,7 @@ from plumtree_quic.cli.bench.cluster import (
     local_cluster,
     percentile_ms,
 )
-from plumtree_quic.cli.bench.worker import bucket_of, ranges_of
+from plumtree_quic.cli.bench.worker import latency_bucket, ranges_of
 from plumtree_quic.errors import PlumtreeError
 
 RESULT = {
@@ -78,7 +78,7 @@ async def test_second_sigterm_does_not_interrupt_cleanup(monkeypatch):
 
 def test_no_percentile_exceeds_the_maximum_latency():
     longest_s = 0.2054  # the midpoint of its bucket is 0.2055
-    latencies = Counter([bucket_of(0.009), bucket_of(longest_s)])
+    latencies = Counter([latency_bucket(0.009), latency_bucket(longest_s)])
     assert percentile_ms(latencies, 0.99, longest_s) == 205.4
     assert percentile_ms(latencies, 0.50, longest_s) == pytest.approx(9, rel=0.01)
 

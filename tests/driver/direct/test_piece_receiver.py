@@ -89,13 +89,13 @@ async def test_peer_with_many_transfers_is_limited_to_its_share(rig):
 async def test_stalled_transfer_loses_its_reservation(rig):
     slow, silent = rig.start(MAX), rig.start(MAX, peer=B)
     waiting = rig.start(3 * MAX, seq=2, peer=B)
-    assert rig.receiver.due == STALL_TIMEOUT_S
+    assert rig.receiver.next_check_at == STALL_TIMEOUT_S
     rig.receive(0, bytes(PIECE_BYTES), now=STALL_TIMEOUT_S - 1)
     rig.receiver.advance(STALL_TIMEOUT_S)
     assert silent.payload.result() is None
     assert not slow.payload.done()
     assert rig.requested == [slow, silent, waiting]
-    assert rig.receiver.due == 2 * STALL_TIMEOUT_S - 1
+    assert rig.receiver.next_check_at == 2 * STALL_TIMEOUT_S - 1
     assert rig.counters.pieces_stalled == 1
 
 

@@ -58,12 +58,12 @@ def test_parent_is_paused_until_the_child_stops_blocking(end, endpoint, backpres
         case "link down":
             backpressure.link_down(CHILD)
         case "timeout":
-            assert backpressure.due == BLOCKED_S
+            assert backpressure.next_check_at == BLOCKED_S
             assert backpressure.advance(BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
     assert not is_parent_paused(endpoint)
     assert backpressure.is_writable(Lane.GOSSIP)
     backpressure.advance(BLOCKED_S)
-    assert backpressure.due == float("inf")
+    assert backpressure.next_check_at == float("inf")
 
 
 def test_parent_is_paused_until_the_last_full_child_is_writable(endpoint, backpressure):

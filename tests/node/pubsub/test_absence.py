@@ -55,10 +55,13 @@ def test_tracked_members_are_bounded():
     detector = AbsenceDetector()
     for number in range(2 * MAX_TRACKED_MEMBERS):
         detector.on_event(MemberSuspected(f"{A}{number}"), 0.0, has_baseline=True)
-    assert len(detector._suspected_at) == MAX_TRACKED_MEMBERS
+    assert len(detector._first_suspected_at) == MAX_TRACKED_MEMBERS
     for number in range(2 * MAX_TRACKED_MEMBERS):
         detector.on_event(MemberFailed(f"{A}{number}"), 0.0, has_baseline=True)
-    assert (len(detector._suspected_at), len(detector._failed)) == (0, MAX_TRACKED_MEMBERS)
+    assert (len(detector._first_suspected_at), len(detector._failed_members)) == (
+        0,
+        MAX_TRACKED_MEMBERS,
+    )
 
 
 def test_absence_threshold_is_shorter_than_the_repair_window():

@@ -59,7 +59,7 @@ async def test_closed_or_collected_subscription_is_unregistered(pki):
         registry = inside.subscriptions(a)
         assert not registry.match_live(["a.b", "b"], is_own=False)
         assert not registry._ordered
-        assert not registry._by_topic._root.wild
+        assert not registry._by_topic._root.wildcard
 
 
 async def test_matching_cost_is_independent_of_unrelated_subscriptions(pki):

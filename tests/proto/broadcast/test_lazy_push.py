@@ -29,9 +29,9 @@ def ranges_by_link(frames):
 
 def test_consecutive_bundles_merge_into_one_announcement():
     subject, pending = announcer(), []
-    subject.add(pending, STREAM, 1, 3, hop=1, links=0b11, urgent=0b11, now=0.0)
-    subject.add(pending, STREAM, 4, 5, hop=1, links=0b01, urgent=0b01, now=0.0)
-    subject.add(pending, STREAM, 6, 6, hop=2, links=0b11, urgent=0b11, now=0.0)
+    subject.add(pending, STREAM, 1, 3, hop_count=1, links=0b11, extra_urgent_links=0b11, now=0.0)
+    subject.add(pending, STREAM, 4, 5, hop_count=1, links=0b01, extra_urgent_links=0b01, now=0.0)
+    subject.add(pending, STREAM, 6, 6, hop_count=2, links=0b11, extra_urgent_links=0b11, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 5), (6, 6)], 0b10: [(1, 3), (6, 6)]}
     assert len(subject._queue) == 0
     assert pending == []
@@ -39,15 +39,15 @@ def test_consecutive_bundles_merge_into_one_announcement():
 
 def test_urgent_frame_includes_everything_pending_for_its_link():
     subject, pending = announcer(), []
-    subject.add(pending, STREAM, 1, 1, hop=1, links=0b11, urgent=0, now=0.0)
-    subject.add(pending, STREAM, 2, 2, hop=1, links=0b11, urgent=0b01, now=0.0)
+    subject.add(pending, STREAM, 1, 1, hop_count=1, links=0b11, extra_urgent_links=0, now=0.0)
+    subject.add(pending, STREAM, 2, 2, hop_count=1, links=0b11, extra_urgent_links=0b01, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 2)]}
     assert ranges_by_link(subject._queue.pop(0b10)) == {0b10: [(1, 2)]}
 
 
 def test_expedite_makes_all_pending_ihaves_urgent():
     subject = announcer(config=attrs.evolve(LAN, ihave_interval=1.0, graft_timeout=60))
-    subject.add([], STREAM, 1, 1, hop=1, links=0b11, urgent=0, now=0.0)
+    subject.add([], STREAM, 1, 1, hop_count=1, links=0b11, extra_urgent_links=0, now=0.0)
     subject.remove_link(0b01)
     subject.expedite(0.0)
     assert subject.next_deadline() <= 1.0
@@ -85,9 +85,9 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
                 STREAM,
                 newest,
                 newest,
-                hop=1,
+                hop_count=1,
                 links=0b11111,
-                urgent=0,
+                extra_urgent_links=0,
                 now=now,
                 is_announced=was_announced,
             )
@@ -164,9 +164,9 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
                     stream,
                     first,
                     last,
-                    hop=hop,
+                    hop_count=hop,
                     links=mask,
-                    urgent=urgent,
+                    extra_urgent_links=urgent,
                     now=now,
                 ):
                     check_sent(subject.pop_urgent())

@@ -23,7 +23,7 @@ def test_timeout_never_grows_with_confirmations():
 
 
 def test_confirmation_only_brings_the_deadline_forward():
-    suspicion = Suspicion(MemberKey(bytes(16)), 100.0, 115.0, counted_from=100.0)
+    suspicion = Suspicion(MemberKey(bytes(16)), 100.0, 115.0, timeout_start=100.0)
     suspicion.confirm(5.0, 3, 100)
     assert suspicion.deadline == 105.0
     suspicion.confirm(5.0, 1, 100)

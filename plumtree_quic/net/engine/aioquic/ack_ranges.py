@@ -9,7 +9,7 @@ from typing import Any
 
 from aioquic.quic.recovery import MAX_ACK_RANGES
 
-_NONE = -1
+_NO_PACKET = -1
 
 
 class PacketTracker:
@@ -20,11 +20,11 @@ class PacketTracker:
             arrives, and calls `add` for any other packet.
     """
 
-    __slots__ = ("_first", "_space", "next_expected")
+    __slots__ = ("_range_start", "_space", "next_expected")
 
     def __init__(self, space: Any) -> None:
         self._space = space
-        self._first = self.next_expected = _NONE
+        self._range_start = self.next_expected = _NO_PACKET
 
     def add(self, number: int) -> bool:
         """Record an out-of-order packet. Return False if it is a duplicate."""
@@ -32,7 +32,7 @@ class PacketTracker:
         space = self._space
         if number in space.received_packets:
             return False
-        self._first, self.next_expected = number, number + 1
+        self._range_start, self.next_expected = number, number + 1
         if number < space.largest_received_packet:
             # This packet arrived late, so higher packet numbers may have been seen already. End the
             # range so that they go through the duplicate check too.
@@ -42,11 +42,11 @@ class PacketTracker:
     def end_range(self) -> None:
         """Flush and end the pending range, so that aioquic can record the next packet itself."""
         self.flush()
-        self._first = self.next_expected = _NONE
+        self._range_start = self.next_expected = _NO_PACKET
 
     def flush(self) -> None:
         """Record the pending range in the packet number space."""
-        first, end = self._first, self.next_expected
+        first, end = self._range_start, self.next_expected
         if first == end:
             return
         space = self._space
@@ -56,4 +56,4 @@ class PacketTracker:
         # aioquic remembers only the last 2 * MAX_ACK_RANGES packet numbers, so skip older ones.
         for number in range(max(first, end - 2 * MAX_ACK_RANGES), end):
             space.received_packets.add(number)
-        self._first = end
+        self._range_start = end

@@ -83,10 +83,10 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._jitter_s = 0.0
         # When the current queue appeared, and how many window reductions it has caused.
         self._queue_since = 0.0
-        self._reductions = 0
+        self._window_reductions = 0
         # While draining a queue: the rounds remaining, and the congestion window to resume with, as
         # (window if the queue persists, window if it clears).
-        self._drain_rounds = 0
+        self._drain_rounds_left = 0
         self._resume_windows = (0, 0)
 
     # --- callbacks --------------------------------------------------------------------------------
@@ -144,10 +144,10 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             self.bytes_in_flight -= packet.sent_bytes
             if packet.sent_time > self._congestion_recovery_start_time:
                 self._lost_bytes += packet.sent_bytes
-        if not self._lost_bytes or self._drain_rounds:
+        if not self._lost_bytes or self._drain_rounds_left:
             return
         if self._has_queue:
-            self._reductions += 1
+            self._window_reductions += 1
             self._reduce_window(now)
         elif self._lost_bytes > self._random_loss_threshold():
             self._reduce_window(now)
@@ -157,7 +157,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         super().on_persistent_congestion()
         if self._is_long_path:
             self.ssthresh = None
-            self._drain_rounds = 0
+            self._drain_rounds_left = 0
 
     def on_rtt_measurement(self, *, now: float, rtt: float) -> None:
         """Record an RTT sample."""
@@ -231,13 +231,13 @@ class LossTolerantCongestionControl(RenoCongestionControl):
                 self.ssthresh = self.congestion_window
         else:
             self._queue_since = now
-            self._reductions = 0
-        if self._drain_rounds:
-            self._drain_rounds -= 1
-            if not self._drain_rounds:
+            self._window_reductions = 0
+        if self._drain_rounds_left:
+            self._drain_rounds_left -= 1
+            if not self._drain_rounds_left:
                 self._end_drain(now)
         elif self._has_queue and (
-            now - self._queue_since > STANDING_QUEUE_S or self._reductions >= MAX_REDUCTIONS
+            now - self._queue_since > STANDING_QUEUE_S or self._window_reductions >= MAX_REDUCTIONS
         ):
             self._start_drain(min_rtt_s / self._round_min_rtt_s)
         elif self.ssthresh is not None and self._is_cwnd_limited():
@@ -262,7 +262,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         """
         bdp_bytes = int(self.congestion_window * rtt_ratio)
         self._resume_windows = (self.congestion_window, bdp_bytes)
-        self._drain_rounds = DRAIN_ROUNDS
+        self._drain_rounds_left = DRAIN_ROUNDS
         self._set_window(DRAIN_GAIN * bdp_bytes)
 
     def _end_drain(self, now: float) -> None:
@@ -277,7 +277,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             self._set_window(window_if_drained)
         self._packets_to_add = PACKETS_PER_ROUND
         self._queue_since = now
-        self._reductions = 0
+        self._window_reductions = 0
 
     def _update_baseline_loss(self) -> None:
         total_bytes = self._acked_bytes + self._lost_bytes

@@ -56,12 +56,12 @@ _RESET_TOKEN_PARAMETER = 0x02
 
 # A tuple rather than a set, because hashing an enum member is a slow Python-level call.
 _END_STATES = tuple(quic.END_STATES)
-_SILENT = logging.Logger("silent", logging.CRITICAL + 1)
+_SILENT_LOGGER = logging.Logger("silent", logging.CRITICAL + 1)
 
 
 def disable_logging(connection: quic.QuicConnection) -> None:
     """Disable aioquic's per-packet logging, which includes peer-supplied text."""
-    connection._logger = _SILENT  # type: ignore[assignment]
+    connection._logger = _SILENT_LOGGER  # type: ignore[assignment]
 
 
 class GuardedConnection(quic.QuicConnection):
@@ -84,13 +84,13 @@ class GuardedConnection(quic.QuicConnection):
         self._policy = policy
         self._settings = settings
         self.lanes: list[Any] = []
-        self._crypto_bytes: dict[tls.Epoch, int] = {}
+        self._highest_crypto_offsets: dict[tls.Epoch, int] = {}
         self._address_change_times: list[float] = []
         self.address_changes = 0
         self._known_addresses: list[Address] = []
-        self._received = 0
-        self._received_at_last_raise = 0
-        self._limits_due = False
+        self._datagram_count = 0
+        self._count_at_last_raise = 0
+        self._must_send_limits = False
         self.last_ack_at = 0.0
         self.tls: Any = None
         super().__init__(configuration=configuration, **kwargs)
@@ -184,7 +184,7 @@ class GuardedConnection(quic.QuicConnection):
         end_offset = buf.pull_uint_var() + buf.pull_uint_var()
         buf.seek(position)
         stream = self._crypto_streams[context.epoch]
-        highest_offsets = self._crypto_bytes
+        highest_offsets = self._highest_crypto_offsets
         highest_offsets[context.epoch] = max(highest_offsets.get(context.epoch, 0), end_offset)
         if (
             end_offset > stream.receiver.starting_offset() + MAX_CRYPTO_AHEAD_BYTES
@@ -235,14 +235,14 @@ class GuardedConnection(quic.QuicConnection):
             # aioquic would treat a Handshake packet as validating any address, but a client must
             # not migrate during the handshake (RFC 9000, section 9).
             return
-        self._received += 1
+        self._datagram_count += 1
         try:
             self._process_datagram(data, addr, now)
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
         if not self._is_client and (len(self._network_paths) > 1 or not self._known_addresses):
             self._check_addresses(now)
-        if self._received % TABLE_CHECK_INTERVAL == 0:
+        if self._datagram_count % TABLE_CHECK_INTERVAL == 0:
             self._check_tables()
 
     def _is_new_address(self, addr: Address) -> bool:
@@ -281,28 +281,28 @@ class GuardedConnection(quic.QuicConnection):
         The sender still has the other half, so it does not block. Smaller steps would cost extra
         packets (RFC 9000, section 4.2).
         """
-        if self._received == self._received_at_last_raise:
+        if self._datagram_count == self._count_at_last_raise:
             return
-        self._received_at_last_raise = self._received
+        self._count_at_last_raise = self._datagram_count
         window = self._settings.stream_window_bytes
         for stream in self._streams.values():
             delivered = stream.receiver._buffer_start
             limit = stream.max_stream_data_local
             if limit and delivered + window - limit >= window // 2:
                 stream.max_stream_data_local = delivered + window
-                self._limits_due = True
+                self._must_send_limits = True
         consumed, window = self._local_max_data_consumed, self._settings.connection_window_bytes
         if consumed + window - self._local_max_data.value >= window // 2:
             self._local_max_data.value = consumed + window
-            self._limits_due = True
+            self._must_send_limits = True
 
     def _on_connection_limit_delivery(self, delivery: QuicDeliveryState, limit: Any) -> None:
         super()._on_connection_limit_delivery(delivery, limit)
-        self._limits_due = self._limits_due or delivery is not QuicDeliveryState.ACKED
+        self._must_send_limits = self._must_send_limits or delivery is not QuicDeliveryState.ACKED
 
     def _on_max_stream_data_delivery(self, delivery: QuicDeliveryState, stream: Any) -> None:
         super()._on_max_stream_data_delivery(delivery, stream)
-        self._limits_due = self._limits_due or delivery is not QuicDeliveryState.ACKED
+        self._must_send_limits = self._must_send_limits or delivery is not QuicDeliveryState.ACKED
 
     def send_stream_data(self, stream_id: int, data: bytes) -> None:  # type: ignore[override]
         """See `Engine`.

@@ -96,7 +96,7 @@ class AioquicEngine(GuardedConnection):
     is_black_holed = False
 
     def __init__(self, **kwargs: Any) -> None:
-        self._queue: list[Any] = []
+        self._streams_by_priority: list[Any] = []
         self.received_since_ack = 0
         self.received_bytes_since_ack = 0
         self._ack_requested = False
@@ -150,8 +150,8 @@ class AioquicEngine(GuardedConnection):
             or any(packet[1:_SHORT_HEADER_BYTES] != self.host_cid for packet in packets)
         ):
             return False
-        previous_interval = self._received // TABLE_CHECK_INTERVAL
-        self._received += len(packets)
+        previous_interval = self._datagram_count // TABLE_CHECK_INTERVAL
+        self._datagram_count += len(packets)
         self.received_since_ack += len(packets)
         self.received_bytes_since_ack += len(batch)
         keys, space = self.keys, self.space
@@ -169,7 +169,7 @@ class AioquicEngine(GuardedConnection):
                     break
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
-        if self._received // TABLE_CHECK_INTERVAL != previous_interval:
+        if self._datagram_count // TABLE_CHECK_INTERVAL != previous_interval:
             self._check_tables()
         return True
 
@@ -309,7 +309,7 @@ class AioquicEngine(GuardedConnection):
         self._raise_limits()
         path = self._network_paths[0]
         if (
-            self._limits_due
+            self._must_send_limits
             or self._datagrams_pending
             or self._ping_pending
             or self._probe_pending
@@ -348,20 +348,20 @@ class AioquicEngine(GuardedConnection):
             self.ack_only_packets = 0
         super()._write_application(builder, network_path, now)
         # Pacing may have delayed the flow control updates.
-        self._limits_due = self._limits_due and self._pacing_at is not None
+        self._must_send_limits = self._must_send_limits and self._pacing_at is not None
 
     # aioquic schedules streams round-robin, but our streams have priorities. They are opened in
     # priority order, so sorting by stream ID puts the highest priority first.
 
     @property
     def _streams_queue(self) -> list[Any]:
-        queue = self._queue
+        queue = self._streams_by_priority
         queue.sort(key=_STREAM_ID)
         return queue
 
     @_streams_queue.setter
     def _streams_queue(self, value: list[Any]) -> None:
-        self._queue = value
+        self._streams_by_priority = value
 
     def on_ack_eliciting_sent(self, now: float) -> None:
         """Restart the idle timer on the first send after a receive (RFC 9000, section 10.1)."""

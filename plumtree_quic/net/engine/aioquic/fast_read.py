@@ -22,32 +22,32 @@ _HAS_OFFSET, _HAS_LENGTH, _FIN = 0x04, 0x02, 0x01
 class StreamCoalescer:
     """Merges consecutive chunks of one stream into a single event, to cut per-event overhead."""
 
-    __slots__ = ("_event", "_pieces", "events")
+    __slots__ = ("_chunks", "_last_event", "events")
 
     def __init__(self, events: Any) -> None:
         self.events = events
-        self._event: StreamDataReceived | None = None
-        self._pieces: list[bytes] = []
+        self._last_event: StreamDataReceived | None = None
+        self._chunks: list[bytes] = []
 
     def add(self, stream_id: int, data: bytes) -> None:
         """Append in-order stream data to the event queue."""
-        last_event = self._event
+        last_event = self._last_event
         if last_event is not None:
             if last_event.stream_id == stream_id and self.events and self.events[-1] is last_event:
-                self._pieces.append(data)
+                self._chunks.append(data)
                 return
             self.flush()
-        self._event = StreamDataReceived(data=data, end_stream=False, stream_id=stream_id)
-        self._pieces = [data]
-        self.events.append(self._event)
+        self._last_event = StreamDataReceived(data=data, end_stream=False, stream_id=stream_id)
+        self._chunks = [data]
+        self.events.append(self._last_event)
 
     def flush(self) -> None:
         """Store the merged data in the last event. Call this before reading events."""
-        if self._event is not None:
-            if len(self._pieces) > 1:
-                self._event.data = b"".join(self._pieces)
-            self._event = None
-            self._pieces = []
+        if self._last_event is not None:
+            if len(self._chunks) > 1:
+                self._last_event.data = b"".join(self._chunks)
+            self._last_event = None
+            self._chunks = []
 
 
 def read_frames(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:

@@ -56,13 +56,13 @@ class _Flight:
         recovery = connection._loss
         self._connection, self._now = connection, now
         self._pacer = recovery._pacer
-        self._size = connection._max_datagram_size
-        self._overhead = 1 + len(connection._peer_cid.cid) + _PACKET_NUMBER_BYTES + _TAG_BYTES
+        self._packet_bytes = connection._max_datagram_size
+        self._overhead_bytes = 1 + len(connection._peer_cid.cid) + _PACKET_NUMBER_BYTES + _TAG_BYTES
         self._window_left = recovery.congestion_window - recovery.bytes_in_flight
         self._payloads: list[bytes] = []
         self._packets: list[SentPacket] = []
         # The state of the packet being built. See `SentPacket` for the format of `_stream_ranges`.
-        self._parts: list[Any] = []
+        self._frame_parts: list[Any] = []
         self._stream_ranges: list[Any] = []
         self._largest_acked = -1
         self._has_ping = False
@@ -70,27 +70,27 @@ class _Flight:
 
     def start_packet(self) -> bool:
         """Start a packet, if pacing and the congestion window allow it."""
-        size = min(self._size, self._window_left)
-        if 2 * size < self._size:
+        size = min(self._packet_bytes, self._window_left)
+        if 2 * size < self._packet_bytes:
             # Wait until at least half a packet fits: small packets cost as much CPU as large ones.
             return False
         if self._pacer.packet_time is not None:
             self._connection._pacing_at = self._pacer.next_send_time(now=self._now)
             if self._connection._pacing_at is not None:
                 return False
-        self._free_bytes = size - self._overhead
+        self._free_bytes = size - self._overhead_bytes
         return True
 
     def start_unpaced_packet(self) -> None:
         """Start a packet for an ACK that is due, bypassing pacing."""
-        self._free_bytes = min(self._size, max(self._window_left, 0)) - self._overhead
+        self._free_bytes = min(self._packet_bytes, max(self._window_left, 0)) - self._overhead_bytes
 
     def add_ack(self) -> None:
         """Add an ACK frame for all received packets to the current packet."""
         connection, space = self._connection, self._connection.space
         delay_us = int((self._now - space.largest_received_time) * 1_000_000)
         frame = ack_frame(space.ack_queue, delay_us >> connection._local_ack_delay_exponent)
-        self._parts.append(frame)
+        self._frame_parts.append(frame)
         self._free_bytes -= len(frame)
         self._largest_acked = space.largest_received_packet
         if (
@@ -98,7 +98,7 @@ class _Flight:
             and connection._packet_number % _PING_INTERVAL_PACKETS == 0
             and self._free_bytes > 0
         ):
-            self._parts.append(_PING)
+            self._frame_parts.append(_PING)
             self._free_bytes -= 1
             self._has_ping = True
         space.ack_at = None
@@ -132,7 +132,7 @@ class _Flight:
                 available = self._free_bytes - len(header) - _LENGTH_BYTES
                 stop = min(end, offset + available, offset + _MAX_FRAME_DATA_BYTES)
                 header += (0x4000 | stop - offset).to_bytes(_LENGTH_BYTES, "big")
-                self._parts += (header, view[offset - buffer_start : stop - buffer_start])
+                self._frame_parts += (header, view[offset - buffer_start : stop - buffer_start])
                 self._stream_ranges += (sender, offset, stop)
                 self._free_bytes -= len(header) + stop - offset
                 offset = stop
@@ -161,8 +161,8 @@ class _Flight:
             offset_bytes, varint_tag = 4, 0x8000_0000
         else:
             return offset
-        size = self._size
-        data_per_packet = size - self._overhead - len(prefix) - offset_bytes - _LENGTH_BYTES
+        size = self._packet_bytes
+        data_per_packet = size - self._overhead_bytes - len(prefix) - offset_bytes - _LENGTH_BYTES
         count = min((end - offset) // data_per_packet, self._window_left // size)
         if count <= 0 or data_per_packet > _MAX_FRAME_DATA_BYTES:
             return offset
@@ -190,13 +190,13 @@ class _Flight:
         return starts.stop
 
     def _end_packet(self) -> None:
-        if not self._parts:
+        if not self._frame_parts:
             return
-        connection, parts, ranges = self._connection, self._parts, self._stream_ranges
+        connection, parts, ranges = self._connection, self._frame_parts, self._stream_ranges
         number = connection._packet_number + len(self._packets)
         is_ack_eliciting = self._has_ping or bool(ranges)
         payload = b"".join(parts)
-        size = len(payload) + self._overhead
+        size = len(payload) + self._overhead_bytes
         on_ack = None
         if self._largest_acked >= 0:
             on_ack = (connection._on_ack_delivery, connection.space, self._largest_acked)
@@ -209,7 +209,7 @@ class _Flight:
             connection.ack_only_packets += 1
         if self._pacer.packet_time is not None:
             self._pacer.update_after_send(now=self._now)
-        self._parts, self._stream_ranges, self._free_bytes = [], [], 0
+        self._frame_parts, self._stream_ranges, self._free_bytes = [], [], 0
         self._largest_acked, self._has_ping = -1, False
 
     def finish(self) -> list[tuple[bytes, Any]]:

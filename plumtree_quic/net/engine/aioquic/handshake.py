@@ -32,7 +32,7 @@ class Handshake(AioquicEngine):
         self._secrets: dict[tls.Direction, bytes] = {}
         self._cipher_suite: tls.CipherSuite | None = None
         self._flight_sent_at = 0.0
-        self._flights = 0
+        self._flights_sent = 0
         # The Retry exchange measures the RTT and confirms the largest datagram that gets through.
         # Later handshake packets would overstate the RTT, because they are delayed by signing.
         self._retry_rtt_s = 0.0
@@ -45,18 +45,23 @@ class Handshake(AioquicEngine):
         Servers ignore the padding. If the flight is lost, it is resent without the extra padding.
         """
         datagrams = super().datagrams_to_send(now)
-        if datagrams and self._is_client and not self._flights and not self._handshake_complete:
+        if (
+            datagrams
+            and self._is_client
+            and not self._flights_sent
+            and not self._handshake_complete
+        ):
             datagrams = [
                 (data.ljust(PADDED_INITIAL_BYTES, b"\0"), addr) for data, addr in datagrams
             ]
         if datagrams:
-            self._flights += 1
+            self._flights_sent += 1
             self._flight_sent_at = now
         return datagrams
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """See `Engine`. A coalesced short header packet is passed to the successor engine."""
-        offset = _find_short_packet(data)
+        offset = _find_short_header_packet(data)
         if offset == len(data):
             super().receive_datagram(data, addr, now)
             return
@@ -72,7 +77,7 @@ class Handshake(AioquicEngine):
         super()._receive_retry_packet(header, packet_without_tag, now)
         if self._retry_count > retries_before:
             self._retry_rtt_s = now - self._flight_sent_at
-            if self._flights == 1:
+            if self._flights_sent == 1:
                 self._confirmed_bytes = PADDED_INITIAL_BYTES
 
     def _update_traffic_key(
@@ -153,7 +158,7 @@ def take_over(handover: Handover, _path_settings: PathSettings, _now: float) -> 
     return handshake
 
 
-def _find_short_packet(data: bytes) -> int:
+def _find_short_header_packet(data: bytes) -> int:
     """Return the offset of a coalesced short header packet, or `len(data)` if there is none."""
     buf, offset, size = Buffer(data=data), 0, len(data)
     while offset < size and data[offset] & _LONG_HEADER:

@@ -22,7 +22,7 @@ from plumtree_quic.net.engine import limits
 
 # How long old read keys are retained, in probe timeouts (RFC 9001, section 6.5).
 KEY_RETENTION_PTOS = 3
-_PHASE_SHIFT, _LENGTH_BITS = 2, 0x03
+_KEY_PHASE_SHIFT, _NUMBER_LENGTH_MASK = 2, 0x03
 # In a short header's first byte: the fixed bit, and the protected bits (RFC 9001, section 5.4).
 _SHORT_FORM, _PROTECTED_BITS = 0x40, 0x1F
 # We send two-byte packet numbers. The header protection sample starts four bytes after the start of
@@ -44,10 +44,10 @@ class PacketKeys(CryptoPair):
         self._next: CryptoContext | None = None
         self._previous_expires_at: float | None = None
         # The lowest packet number received with the current read keys.
-        self._lowest_number = 0
+        self._lowest_received_number = 0
         # When the current write keys took effect.
         self._updated_at: float | None = None
-        self._first_packet = 0  # the first packet number sent with the current write keys
+        self._first_sent_number = 0  # the first packet number sent with the current write keys
         self._recorded_phase = 0  # the key phase of those keys
         self._is_update_due = False
         # The earliest time for the next key update. None until the peer confirms the previous one.
@@ -95,7 +95,7 @@ class PacketKeys(CryptoPair):
         # Equivalent to aioquic's `HeaderProtection.remove`, without copying the whole packet.
         offset = encrypted_offset
         first_byte = packet[0] ^ mask[0] & _PROTECTED_BITS
-        number_size = (first_byte & _LENGTH_BITS) + 1
+        number_size = (first_byte & _NUMBER_LENGTH_MASK) + 1
         end = offset + number_size
         if number_size == _PACKET_NUMBER_BYTES:
             truncated = (packet[offset] ^ mask[1]) << 8 | packet[offset + 1] ^ mask[2]
@@ -109,10 +109,10 @@ class PacketKeys(CryptoPair):
         if truncated != number & 0xFFFF or number_size != _PACKET_NUMBER_BYTES:
             number = decode_packet_number(truncated, 8 * number_size, number)
         ciphertext = packet[end:]
-        if first_byte >> _PHASE_SHIFT & 1 == read_keys.key_phase:
+        if first_byte >> _KEY_PHASE_SHIFT & 1 == read_keys.key_phase:
             payload = read_keys.aead.decrypt(ciphertext, header, number)
-            self._lowest_number = min(self._lowest_number, number)
-        elif number < self._lowest_number:
+            self._lowest_received_number = min(self._lowest_received_number, number)
+        elif number < self._lowest_received_number:
             if self._previous is None or self._previous.aead is None:
                 raise CryptoError("The keys for this packet have been discarded")
             payload = self._previous.aead.decrypt(ciphertext, header, number)
@@ -162,7 +162,7 @@ class PacketKeys(CryptoPair):
         self._previous, self._previous_expires_at = previous, None
         apply_key_phase(self.recv, self._next, trigger="remote_update")
         self._next = None
-        self._lowest_number = number
+        self._lowest_received_number = number
         self._read_generation += 1
         if self._write_generation < self._read_generation:
             self._update_key("remote_update")
@@ -186,7 +186,7 @@ class PacketKeys(CryptoPair):
             # timer, since both sides use the same limits.
             self._record_update(now, next_number)
         elif not self._is_update_due and (
-            next_number - self._first_packet >= limits.KEY_UPDATE_PACKETS
+            next_number - self._first_sent_number >= limits.KEY_UPDATE_PACKETS
             or now - self._updated_at >= limits.KEY_UPDATE_S
         ):
             self._is_update_due = True
@@ -195,7 +195,7 @@ class PacketKeys(CryptoPair):
             peer_has_updated = (
                 self._read_generation == self._write_generation and not self._update_key_requested
             )
-            if peer_has_updated and largest_acked >= self._first_packet:
+            if peer_has_updated and largest_acked >= self._first_sent_number:
                 # Wait while packets with the old keys may still arrive (RFC 9001, section 6.5).
                 self._may_update_at = now + KEY_RETENTION_PTOS * pto_s()
         elif self._is_update_due and now >= self._may_update_at:
@@ -203,7 +203,7 @@ class PacketKeys(CryptoPair):
             self._record_update(now, next_number)
 
     def _record_update(self, now: float, next_number: int) -> None:
-        self._updated_at, self._first_packet = now, next_number
+        self._updated_at, self._first_sent_number = now, next_number
         self._recorded_phase = self.key_phase
         self._is_update_due, self._may_update_at = False, None
 

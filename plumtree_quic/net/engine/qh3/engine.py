@@ -97,14 +97,14 @@ class Qh3Engine:
         self._unacked_packets = self._unacked_bytes = 0
         self._ack_at: float | None = None
         self._recheck_at: float | None = None
-        self._in_flight = 0
-        self._has_received = not self._is_client
+        self._bytes_in_flight = 0
+        self._has_received_packet = not self._is_client
         self.address_changes = 0
         # How the connection ended, and when the closing or draining period ends. Tracked here
         # because the core would restart that period with every packet.
         self._termination: ConnectionTerminated | None = None
         self.close_pending = False
-        self._ends_at: float | None = None
+        self._closing_ends_at: float | None = None
         self.terminated = False
         self._packets_sent = self._sent_at_key_update = 0
         self._key_updated_at = now
@@ -159,11 +159,11 @@ class Qh3Engine:
         self._unacked_bytes += size
         if self._ack_at is None:
             self._ack_at = now + ACK_DELAY_S
-        if self._in_flight:
+        if self._bytes_in_flight:
             in_flight = self._core.bytes_in_flight
-            if in_flight < self._in_flight:
+            if in_flight < self._bytes_in_flight:
                 # Between transmits, only ACKs reduce the bytes in flight.
-                self._in_flight = in_flight
+                self._bytes_in_flight = in_flight
                 self.last_ack_at = self._ack_wait_since = now
                 if not in_flight:
                     self._send_queue.on_nothing_in_flight()
@@ -275,8 +275,8 @@ class Qh3Engine:
         return datagrams
 
     def _send_close(self, now: float, datagrams: list[tuple[bytes, Address]]) -> None:
-        if self._ends_at is None:
-            self._ends_at = now + CLOSING_PERIOD_PTOS * self.path().pto_s
+        if self._closing_ends_at is None:
+            self._closing_ends_at = now + CLOSING_PERIOD_PTOS * self.path().pto_s
         self._poll(now, datagrams)
         self.close_pending = False
 
@@ -342,9 +342,9 @@ class Qh3Engine:
         self._unacked_packets = self._unacked_bytes = 0
         self._ack_at = None
         in_flight = core.bytes_in_flight
-        if not self._in_flight:
+        if not self._bytes_in_flight:
             self._ack_wait_since = now
-        self._in_flight = in_flight
+        self._bytes_in_flight = in_flight
         window_open = in_flight + self._max_packet_bytes <= core.congestion_window
         was_recovering = self._send_queue.on_transmitted(window_open=window_open)
         # After a loss, the core is slow to report that everything has been acknowledged. The link
@@ -362,9 +362,9 @@ class Qh3Engine:
             # The core may have discovered a larger path MTU.
             self._max_packet_bytes = core.active_path[5]
         if self._packets_sent >= self._next_table_check:
-            self._check_tables()
+            self._check_sent_packet_table()
 
-    def _check_tables(self) -> None:
+    def _check_sent_packet_table(self) -> None:
         self._next_table_check = self._packets_sent + TABLE_CHECK_INTERVAL
         unacked_packets = len(self._core.outstanding_application_packets)
         if unacked_packets > MAX_SENT_PACKETS:
@@ -433,9 +433,11 @@ class Qh3Engine:
     def get_timer(self) -> float | None:
         if self._termination is not None:
             # None until the CONNECTION_CLOSE has been sent.
-            return self._ends_at
+            return self._closing_ends_at
         earliest = None if self._is_confirmed else self._handshake.get_timer()
-        timer = self._core.get_timer() if self._has_received or self._timers_enabled() else None
+        timer = (
+            self._core.get_timer() if self._has_received_packet or self._timers_enabled() else None
+        )
         if timer is not None:
             kind, fires_at = timer
             if kind == "ack_application":
@@ -451,15 +453,19 @@ class Qh3Engine:
         If a probe timeout fired before that packet arrived, the core would be stuck at 1,200-byte
         packets forever, and would fail on larger frames.
         """
-        if not self._has_received:
-            self._has_received = self._core.received_authenticated_packet
-        return self._has_received
+        if not self._has_received_packet:
+            self._has_received_packet = self._core.received_authenticated_packet
+        return self._has_received_packet
 
     def handle_timer(self, now: float) -> None:
         self._now = now
         self._must_poll = True
         if self._termination is not None:
-            if not self.terminated and self._ends_at is not None and self._ends_at <= now:
+            if (
+                not self.terminated
+                and self._closing_ends_at is not None
+                and self._closing_ends_at <= now
+            ):
                 self.terminated = True
                 self._events.append(self._termination)
             return
@@ -470,7 +476,7 @@ class Qh3Engine:
             return
         try:
             self._core.handle_timer(now)
-            self._in_flight = self._core.bytes_in_flight
+            self._bytes_in_flight = self._core.bytes_in_flight
             self._drain_events()
         except BaseException as error:
             raise wrap_error("timer handling", error)

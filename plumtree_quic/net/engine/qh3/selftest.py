@@ -25,7 +25,7 @@ from plumtree_quic.net.engine.selftest import temporary_credentials
 
 _DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DROP_INTERVAL = 7
-_MAX_ROUNDS = 3_000
+_MAX_STEPS = 3_000
 _CLOSE_CODE = 0x15
 
 
@@ -95,7 +95,7 @@ class _SelfTest:
         return "" if received == sent else "data was corrupted"
 
     def _run_until(self, is_done: Callable[[], bool]) -> bool:
-        for _ in range(_MAX_ROUNDS):
+        for _ in range(_MAX_STEPS):
             if is_done():
                 return True
             self._now += 0.001

@@ -34,16 +34,16 @@ class FirstSync:
     source: NodeId | None = None
     deadline: float = inf
     _awaited_peer: NodeId | None = None
-    _final_deadline: float = inf
+    _overall_deadline: float = inf
     # Digest pages to process once the baseline is set.
-    _buffered: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
+    _buffered_pages: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
     # The first digest from each peer that is also joining.
-    _joiners: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
-    _member_deadline: float = inf
+    _joiner_pages: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
+    _member_wait_deadline: float = inf
 
     def link_up(self, peer: NodeId, now: float) -> bool:
         """Return whether to request the baseline on this new link."""
-        if self._awaited_peer is not None or peer in self._joiners:
+        if self._awaited_peer is not None or peer in self._joiner_pages:
             return False
         self._select_source(peer, now)
         return True
@@ -67,15 +67,17 @@ class FirstSync:
         only if no established member connects in time.
         """
         peers_to_ask: list[NodeId] = []
-        if peer not in self._joiners:
-            self._joiners[peer] = []
+        if peer not in self._joiner_pages:
+            self._joiner_pages[peer] = []
             peers_to_ask.append(peer)
-        if self._member_deadline == inf:
-            self._member_deadline = now + MEMBER_WAIT_S
+        if self._member_wait_deadline == inf:
+            self._member_wait_deadline = now + MEMBER_WAIT_S
         if self._awaited_peer == peer:
-            next_source = next((other for other in neighbors if other not in self._joiners), None)
+            next_source = next(
+                (other for other in neighbors if other not in self._joiner_pages), None
+            )
             if next_source is None:
-                self._awaited_peer, self.deadline = None, self._member_deadline
+                self._awaited_peer, self.deadline = None, self._member_wait_deadline
             else:
                 self._select_source(next_source, now)
                 peers_to_ask.append(next_source)
@@ -83,7 +85,7 @@ class FirstSync:
 
     def on_digest(self, peer: NodeId, page: Digest, now: float) -> bool:
         """Return whether `page` is part of the baseline. Other pages are buffered."""
-        pages = self._joiners.get(peer)
+        pages = self._joiner_pages.get(peer)
         if pages is not None and not (pages and pages[-1].is_last):
             if len(pages) < MAX_BUFFERED_PAGES:
                 pages.append(page)
@@ -91,23 +93,25 @@ class FirstSync:
         is_baseline = peer == self._awaited_peer
         # If other peers are joining too, buffer the baseline pages as well: messages that those
         # peers published are excluded from the baseline, and must be fetched later.
-        if (not is_baseline or self._joiners) and len(self._buffered) < MAX_BUFFERED_PAGES:
-            self._buffered.append((peer, page))
+        if (not is_baseline or self._joiner_pages) and len(
+            self._buffered_pages
+        ) < MAX_BUFFERED_PAGES:
+            self._buffered_pages.append((peer, page))
         if is_baseline:
-            self.deadline = min(now + DIGEST_TIMEOUT_S, self._final_deadline)
+            self.deadline = min(now + DIGEST_TIMEOUT_S, self._overall_deadline)
         return is_baseline
 
     def joiners(self) -> set[MemberKey]:
         """Return the keys of the peers that are also joining."""
-        return {member_key(peer) for peer in self._joiners}
+        return {member_key(peer) for peer in self._joiner_pages}
 
     def finish(self, *, from_member: bool) -> tuple[list[Digest], list[tuple[NodeId, Digest]]]:
         """End the first sync, and return (fallback baseline pages, buffered pages by sender).
 
         `from_member` is true if an established member supplied the baseline.
         """
-        joiners, self._joiners = self._joiners, {}
-        buffered, self._buffered = self._buffered, []
+        joiners, self._joiner_pages = self._joiner_pages, {}
+        buffered, self._buffered_pages = self._buffered_pages, []
         fallback_pages: list[Digest] = []
         if joiners and not from_member:
             # Without an established member, fall back to the first joiner.
@@ -120,5 +124,5 @@ class FirstSync:
     def _select_source(self, peer: NodeId, now: float) -> None:
         self._awaited_peer = self.source = peer
         self.deadline = now + DIGEST_TIMEOUT_S
-        if self._final_deadline == inf:
-            self._final_deadline = now + FIRST_SYNC_TIMEOUT_S
+        if self._overall_deadline == inf:
+            self._overall_deadline = now + FIRST_SYNC_TIMEOUT_S

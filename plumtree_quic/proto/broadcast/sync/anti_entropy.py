@@ -106,13 +106,13 @@ class _SyncLink:
     wants_peer_hashes: bool = False
     first_sync_started: bool = False
     reply_round: int = 0
-    buckets: list[int] = attrs.field(factory=list)
+    unsent_buckets: list[int] = attrs.field(factory=list)
     cursor: StreamKey | None = None
     include_seen_only: bool = False
     is_replying: bool = False
     next_page_at: float = -inf
     compared_at: float = -inf
-    deferred: DigestHashes | None = None
+    deferred_request: DigestHashes | None = None
     joined_at: float = -inf
     synced_until: float = inf
     first_sync_done: bool = False
@@ -135,10 +135,10 @@ class AntiEntropy:
     _counters: Counters
     _links: dict[NodeId, _SyncLink] = attrs.field(factory=dict, init=False)
     # Start times of on-demand syncs.
-    _scheduled: dict[NodeId, float] = attrs.field(factory=dict, init=False)
+    _scheduled_syncs: dict[NodeId, float] = attrs.field(factory=dict, init=False)
     # Peers with digest pages left to send, in round-robin order.
-    _replying: dict[NodeId, None] = attrs.field(factory=dict, init=False)
-    _deferred: dict[NodeId, None] = attrs.field(factory=dict, init=False)
+    _replying_to: dict[NodeId, None] = attrs.field(factory=dict, init=False)
+    _peers_with_deferred_request: dict[NodeId, None] = attrs.field(factory=dict, init=False)
     _digest_limiter: TokenBucket = attrs.field(
         factory=lambda: TokenBucket(DIGEST_BYTES_PER_S, DIGEST_BYTES_BURST), init=False
     )
@@ -160,9 +160,9 @@ class AntiEntropy:
     def link_down(self, peer: NodeId) -> None:
         """Discard the sync state of a closed link."""
         del self._links[peer]
-        self._scheduled.pop(peer, None)
-        self._replying.pop(peer, None)
-        self._deferred.pop(peer, None)
+        self._scheduled_syncs.pop(peer, None)
+        self._replying_to.pop(peer, None)
+        self._peers_with_deferred_request.pop(peer, None)
 
     def start_first_sync(
         self, peer: NodeId, now: float, effects: list[Effect], *, is_joining: bool
@@ -236,45 +236,45 @@ class AntiEntropy:
         self._counters.digest_hashes_received += 1
         link = self._links[peer]
         if link.is_replying or now - link.compared_at < REPLY_INTERVAL_S:
-            link.deferred = frame
-            self._deferred[peer] = None
+            link.deferred_request = frame
+            self._peers_with_deferred_request[peer] = None
         else:
             self._compare(link, frame, now, effects)
 
     def _compare(
         self, link: _SyncLink, frame: DigestHashes, now: float, effects: list[Effect]
     ) -> None:
-        link.deferred = None
-        self._deferred.pop(link.peer, None)
+        link.deferred_request = None
+        self._peers_with_deferred_request.pop(link.peer, None)
         # Ignore the cutoff for a joiner, because its baseline must include idle origins.
         link.oldest_ms, link.compared_at = 0 if frame.is_joining else frame.oldest_ms, now
         differing = self._hashes.differing_buckets(frame.hashes, link.oldest_ms)
         if frame.wants_reply and differing:
             self._send_hashes(link, now, effects)
         link.reply_round = frame.round
-        link.buckets, link.cursor, link.include_seen_only = differing, None, frame.is_joining
+        link.unsent_buckets, link.cursor, link.include_seen_only = differing, None, frame.is_joining
         if frame.is_joining:
             link.joined_at = now
             if not differing and not self.has_baseline:
                 link.next_page_at = now + JOINER_REPLY_DELAY_S
         link.is_replying = True
-        self._replying[link.peer] = None
+        self._replying_to[link.peer] = None
         self._send_pages(now, effects)
 
     def _send_pages(self, now: float, effects: list[Effect]) -> None:
         """Send one page on each link with a reply in progress, subject to the rate limit."""
         self._digest_limiter.refill(now)
-        for peer in tuple(self._replying):
+        for peer in tuple(self._replying_to):
             if self._digest_limiter.level <= 0:
                 return
             link = self._links[peer]
             if now < link.next_page_at:
                 continue
-            del self._replying[peer]
+            del self._replying_to[peer]
             self._digest_limiter.level -= self._send_page(link, effects)
             link.next_page_at = now + PAGE_INTERVAL_S
             if link.is_replying:
-                self._replying[peer] = None
+                self._replying_to[peer] = None
             elif link.synced_until < inf:
                 link.synced_until, link.wants_peer_hashes = inf, True
                 self.schedule(peer, now, 0.0)
@@ -284,8 +284,10 @@ class AntiEntropy:
         seen_only: list[DigestEntry] = []
         bytes_left = DIGEST_PAGE_BYTES
         is_full = False
-        while link.buckets and not is_full:
-            for key in self._hashes.streams_in_bucket(link.buckets[0], link.cursor, link.oldest_ms):
+        while link.unsent_buckets and not is_full:
+            for key in self._hashes.streams_in_bucket(
+                link.unsent_buckets[0], link.cursor, link.oldest_ms
+            ):
                 entries = self._entries_for(key, link)
                 size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
                 if size > bytes_left or len(held) + len(seen_only) + 2 > MAX_DIGEST_ENTRIES:
@@ -297,9 +299,9 @@ class AntiEntropy:
                     if entry is not None:
                         page.append(entry)
             else:
-                del link.buckets[0]
+                del link.unsent_buckets[0]
                 link.cursor = None
-        is_last = not link.buckets
+        is_last = not link.unsent_buckets
         link.is_replying = not is_last
         if seen_only:
             digest = Digest(
@@ -352,11 +354,13 @@ class AntiEntropy:
         """Schedule a sync with `peer` after `delay_s`, subject to the link's backoff."""
         if self._config.enabled:
             link = self._links[peer]
-            self._scheduled.setdefault(peer, max(now + delay_s, link.requested_at + link.backoff_s))
+            self._scheduled_syncs.setdefault(
+                peer, max(now + delay_s, link.requested_at + link.backoff_s)
+            )
 
     def has_scheduled(self) -> bool:
         """Return whether an on-demand sync is scheduled."""
-        return bool(self._scheduled)
+        return bool(self._scheduled_syncs)
 
     def record_progress(self, peer: NodeId) -> None:
         """Record that a sync with `peer` yielded a new message, and reset the backoff."""
@@ -391,13 +395,13 @@ class AntiEntropy:
         effects.append(Send(link.peer, frame))
 
     def _start_scheduled(self, now: float, delay_s: float, effects: list[Effect]) -> None:
-        for peer, start_at in list(self._scheduled.items()):
+        for peer, start_at in list(self._scheduled_syncs.items()):
             if start_at > now:
                 continue
             if self._missing.announced_id_count(peer) > MAX_ANNOUNCED_IDS // 2:
-                self._scheduled[peer] = now + delay_s
+                self._scheduled_syncs[peer] = now + delay_s
                 continue
-            del self._scheduled[peer]
+            del self._scheduled_syncs[peer]
             link = self._links[peer]
             factor = 1 if link.made_progress else 2
             link.backoff_s = min(MAX_SYNC_DELAY_S, factor * link.backoff_s)
@@ -417,15 +421,15 @@ class AntiEntropy:
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""
         deadline = self._periodic_sync_at
-        if self._scheduled:
-            deadline = min(deadline, *self._scheduled.values())
-        for peer in self._deferred:
+        if self._scheduled_syncs:
+            deadline = min(deadline, *self._scheduled_syncs.values())
+        for peer in self._peers_with_deferred_request:
             link = self._links[peer]
             # A deferred request also waits for the reply in progress.
             if not link.is_replying:
                 deadline = min(deadline, link.compared_at + REPLY_INTERVAL_S)
-        if self._replying:
-            send_at = min(self._links[peer].next_page_at for peer in self._replying)
+        if self._replying_to:
+            send_at = min(self._links[peer].next_page_at for peer in self._replying_to)
             limiter = self._digest_limiter
             if limiter.updated_at is not None and limiter.level <= 0:
                 # Wait until the level reaches one token rather than zero, to allow for rounding.
@@ -438,15 +442,15 @@ class AntiEntropy:
 
         A sync is postponed by `delay_s` while many messages that the peer announced are missing.
         """
-        if self._deferred:
-            for peer in tuple(self._deferred):
+        if self._peers_with_deferred_request:
+            for peer in tuple(self._peers_with_deferred_request):
                 link = self._links[peer]
                 reply_at = link.compared_at + REPLY_INTERVAL_S
-                if link.deferred is not None and not link.is_replying and now >= reply_at:
-                    self._compare(link, link.deferred, now, effects)
-        if self._replying:
+                if link.deferred_request is not None and not link.is_replying and now >= reply_at:
+                    self._compare(link, link.deferred_request, now, effects)
+        if self._replying_to:
             self._send_pages(now, effects)
-        if self._scheduled:
+        if self._scheduled_syncs:
             self._start_scheduled(now, delay_s, effects)
         if self._periodic_sync_at <= now:
             self._schedule_periodic(now)

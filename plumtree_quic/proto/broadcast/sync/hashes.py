@@ -41,7 +41,7 @@ class _Hashes:
     """Cached hashes for one cutoff: per bucket, and concatenated."""
 
     buckets: list[bytes | None]
-    joined: bytes | None = None
+    concatenated: bytes | None = None
 
 
 class SeenHashes:
@@ -75,7 +75,7 @@ class SeenHashes:
         """Return the 256 hashes of 8 bytes each, concatenated."""
         if self._dirty:
             for cached in self._hashes.values():
-                cached.joined = None
+                cached.concatenated = None
                 for bucket in self._dirty:
                     cached.buckets[bucket] = None
             self._dirty.clear()
@@ -84,12 +84,12 @@ class SeenHashes:
             if len(self._hashes) >= MAX_CUTOFFS:
                 del self._hashes[next(iter(self._hashes))]
             hashes = self._hashes[oldest_ms] = _Hashes([None] * BUCKETS)
-        if hashes.joined is None:
+        if hashes.concatenated is None:
             for bucket, bucket_hash in enumerate(hashes.buckets):
                 if bucket_hash is None:
                     hashes.buckets[bucket] = self._hash_bucket(bucket, oldest_ms)
-            hashes.joined = b"".join(cast(list[bytes], hashes.buckets))
-        return hashes.joined
+            hashes.concatenated = b"".join(cast(list[bytes], hashes.buckets))
+        return hashes.concatenated
 
     def _hash_bucket(self, bucket: int, oldest_ms: int) -> bytes:
         if not self._buckets[bucket]:
