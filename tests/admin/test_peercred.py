@@ -23,7 +23,7 @@ from tests.rigs.waiting import WAIT_S
 NODE = """
 import asyncio, json, os, subprocess, sys, tempfile
 from plumtree_quic import AsyncClient, ConfigError, Node, QuicConfig
-from plumtree_quic.admin.control_client import NodeFrozen, send_request
+from plumtree_quic.admin.control_client import NodeUnresponsive, send_request
 from plumtree_quic.admin.control_server import ControlServer
 
 CONNECT = '''
@@ -51,7 +51,7 @@ async def main(state):
             found["members"] = len(await client.members())
         try:
             send_request(control.path, {"op": "status"}, timeout_s=0.05)  # blocks the event loop
-        except NodeFrozen as error:
+        except NodeUnresponsive as error:
             found["frozen"] = str(error)
         await control.close()
     print(json.dumps(found))

@@ -168,9 +168,12 @@ def test_checker_detects_a_store_that_loses_acknowledgments(monkeypatch):
 
 @pytest.mark.slow
 def test_checker_detects_a_node_that_recovers_no_state(monkeypatch):
-    violations = violations_with(
-        monkeypatch, Persistence, "recover", lambda self, recovered: Recovered()
-    )
+    attach = Persistence.attach
+
+    def attach_empty(self, recovered, on_commit):
+        attach(self, Recovered(chains=recovered.chains), on_commit)
+
+    violations = violations_with(monkeypatch, Persistence, "attach", attach_empty)
     assert any(violations)
 
 
