@@ -14,7 +14,7 @@ PACKAGE = ROOT / "plumtree_quic"
 # Home directories, temporary directories and drive letters, which exist on one machine only.
 LOCAL_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]:\\\\)")
 # Every match of LOCAL_PATH contains one of these, which are much faster to search for.
-LOCAL_PATH_HINTS = ("/home/", "/root/", "/Users/", "/work/", "/tmp/venv/", ":\\\\")
+LOCAL_PATH_HINTS = (*(f"/{name}/" for name in ("home", "root", "Users", "work", "venv")), ":\\\\")
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s*[A-Za-z0-9+/=]{16}")
 SOURCE_DIRECTORIES = (
     ".ci", ".site", "benchmarks", "deploy", "docs", "plumtree_quic", "scripts", "tests",
