@@ -248,7 +248,7 @@ def test_revoke_usage_error_is_one_line(out, capsys, arguments):
 def test_revoke_help_explains_the_workflow(capsys):
     assert run(["certs", "revoke", "--help"]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    for expected in ("--crl DIR/ca.crl", "before you overwrite it by reissuing NAME", "--days"):
+    for expected in ("--crl DIR/ca.crl", "revoke it first: reissuing NAME", "--days"):
         assert expected in text
 
 

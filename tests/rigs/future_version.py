@@ -50,10 +50,10 @@ class Encoder(wire.LinkEncoder):
 
 def extend_signed_header(fields):
     """Append unknown fields to the signed header of a record or a bundle."""
-    if isinstance(fields, tuple) and fields:
+    if isinstance(fields, tuple | list) and fields:
         if len(fields) == RECORD_FIELDS and str(fields[0]).startswith("spiffe://"):
             return (*fields, *EXTRA_FIELDS)
-        if len(fields) >= BUNDLE_FIELDS and isinstance(fields[4], tuple):
+        if len(fields) >= BUNDLE_FIELDS and isinstance(fields[4], tuple | list):
             previous = () if len(fields) > BUNDLE_FIELDS else (None, None)
             return (*fields, *previous, *EXTRA_FIELDS)
     return fields

@@ -13,7 +13,7 @@ from tests.rigs import future_version
 @pytest.mark.slow
 def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
     real_init = LinkEnd.__init__
-    records = []
+    records, headers = [], []
 
     def is_newer(node_id):
         return int(node_id[-1]) % 2 == 1
@@ -29,6 +29,8 @@ def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
             if not is_newer(fields[0]):
                 return pack(fields)
             records.append(fields[0])
+        elif longer is not fields:
+            headers.append(longer)
         return pack(longer)
 
     monkeypatch.setattr(LinkEnd, "__init__", init)
@@ -45,5 +47,6 @@ def test_old_and_new_wire_versions_form_one_cluster(monkeypatch):
     assert cluster.run(30.0, cluster.views_agree)
     assert cluster.report().lost == 0
     assert len(set(records)) == 9
+    assert len(headers) == len(hosts)
     # Old nodes relayed signed data with unknown fields without invalidating it.
     assert not any(host.strikes or host.rejections for host in cluster.hosts.values())
