@@ -48,6 +48,11 @@ def files(tmp_path):
     return tmp_path
 
 
+def pytest_configure(config):
+    # Hypothesis looks for references to its own generator, and cannot see the frozen ones.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
 def pytest_collection_finish():
     # Otherwise every full garbage collection would scan the modules and items of all tests.
     gc.collect()
