@@ -34,7 +34,13 @@ def _run() -> int:
         return 1
     from plumtree_quic.cli.main import run
 
-    return run(sys.argv[1:])
+    exit_code = run(sys.argv[1:])
+    try:
+        sys.stderr.flush()
+    except OSError:
+        # The terminal is gone. Discard the buffered log lines, or Python would exit with code 120.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
+    return exit_code
 
 
 def _reopen_closed_stdio() -> None:

@@ -378,7 +378,8 @@ def signal_disposition(number, action):
 
 
 @pytest.mark.parametrize("number", rest_slow([signal.SIGTERM, signal.SIGINT, signal.SIGHUP]))
-def test_signal_makes_the_node_leave_gracefully(files, number):
+def test_signal_makes_the_node_leave_gracefully(files, number, monkeypatch):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     # The tests themselves may be running under `nohup`.
     with (
         local_peer(files, "a") as a,
