@@ -79,7 +79,8 @@ def test_large_rsa_exponent_is_rejected_in_leaf_and_issuer():
 
 @pytest.mark.parametrize("year", [b"0001", b"1940", b"9999"])
 def test_extreme_years_fail_with_check_failed(year):
-    then = utc().replace(year=2060)
+    # A fixed time, because the digits of 12:06:05 contain "2060" too.
+    then = utc().replace(year=2060, month=1, day=1, hour=0, minute=0, second=0)
     der = PKI.node("a", not_before=then, not_after=then.replace(year=2061)).der
     der = der.replace(b"2060", year).replace(b"2061", year)
     (cert,) = parse_certificates([der])
