@@ -49,6 +49,9 @@ def files(tmp_path):
 
 
 def pytest_configure(config):
+    config.addinivalue_line(
+        "markers", "threat(category): backs the threat model; see .site/evidence.py for categories"
+    )
     # Hypothesis looks for references to its own generator, and cannot see the frozen ones.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 

@@ -40,8 +40,12 @@ def test_record_is_one_json_object_with_its_fields():
     }
 
 
+@pytest.mark.threat("disclosure")
 @pytest.mark.parametrize("hostile", ["a\nERROR forged", "\x1b[2J", "\u202egnp.exe", "\u2028x", "é"])
 def test_peer_input_cannot_break_out_of_its_line(hostile):
+    """A peer's text contains newlines or control characters. It cannot break out of its log
+    line.
+    """
     line = JsonLines().format(record("%s", hostile, event="x", reason=hostile))
     assert line.isascii()
     assert line.isprintable()

@@ -2,6 +2,17 @@
 
 `Revocation.check` makes this decision for handshakes, signatures, stored messages, the node's own
 chain and the CLI. crl.py parses CRLs, and policy.py implements the deny lists.
+
+With crl_on_stale="closed", the check is stricter than ``openssl verify -crl_check_all`` in that:
+
+- OpenSSL picks one CRL per CA. Here, any CRL signed with the CA's key revokes the certificates that
+  it lists, even if it is older or has another scope or issuer name.
+- A damaged or forged file causes a rejection, unless an earlier version of it is still in use.
+- A delta CRL, a CRL signed with SHA-1 and one without nextUpdate can revoke a certificate, but
+  never show that it is good.
+
+It is more lenient in two ways: the topmost CA needs no CRL, and thisUpdate may be up to a minute
+ahead of the clock. tests/security/test_revocation_openssl.py compares the two.
 """
 
 import datetime

@@ -154,7 +154,9 @@ async def test_stale_socket_is_replaced(node, control, path):
     await again.close()
 
 
+@pytest.mark.threat("local-user")
 async def test_connection_from_another_user_is_closed_without_a_response(path, monkeypatch):
+    """Another user connects to the control socket. The connection is closed without a response."""
     other_user = permissions.PeerUser(os.getuid() + 1, frozenset())
     monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: other_user)
     with pytest.raises(LinkError, match="closed"):

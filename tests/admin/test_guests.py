@@ -124,7 +124,11 @@ print(json.dumps(message.payload.decode()))
         assert await consume(node, 1) == [b"1"]
 
 
+@pytest.mark.threat("local-user")
 async def test_each_user_has_its_own_position_across_restarts(host):
+    """Several users choose the same durable subscription name. Each keeps a separate position, even
+    across restarts.
+    """
     async with host.node() as node:
         for uid in (ALICE, BOB, OWNER):
             async with host.client(uid) as client:
@@ -169,7 +173,11 @@ async def test_crafted_name_cannot_reach_another_namespace(host, uid):
             await create(other, "x" * 255)
 
 
+@pytest.mark.threat("local-user")
 async def test_forged_frames_do_not_acknowledge_or_cancel_for_another_user(host):
+    """A user forges frames to acknowledge, cancel or delete another user's durable subscription.
+    They have no effect.
+    """
     subscribe = {"number": 1, "op": "subscribe", **BILLING}
     async with host.node() as node, host.raw(OWNER) as owner, host.raw(ALICE) as alice:
         assert "answer" in await call(owner, **subscribe)
@@ -197,7 +205,11 @@ async def test_admin_socket_has_no_durable_subscriptions(host):
         writer.close()
 
 
+@pytest.mark.threat("local-user")
 async def test_guests_cannot_use_up_the_names_of_others(host):
+    """A user tries to use up all durable subscription names. Each user has a quota of 64, and at
+    most 64 other users can have names.
+    """
     async with host.node(store := MemoryStore()) as node, host.client(ALICE) as alice:
         await create(alice)
         async with host.client(BOB) as bob:

@@ -81,7 +81,9 @@ async def test_metrics_format_follows_the_accept_header(node, serve):
     assert openmetrics.body.endswith(b"# EOF\n")
 
 
+@pytest.mark.threat("http")
 async def test_only_get_and_head_are_allowed(node, serve):
+    """A client tries to change something. Every method but GET and HEAD gets status 405."""
     address = await serve(node)
     head = await http_request(address, "/healthz", "HEAD")
     assert (head.status, head.body) == (200, b"")
@@ -153,6 +155,7 @@ async def test_node_with_an_expired_certificate_is_not_ready(pki, serve):
 # --- host checks ----------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("http")
 @pytest.mark.parametrize(
     "hosts",
     [
@@ -167,6 +170,9 @@ async def test_node_with_an_expired_certificate_is_not_ready(pki, serve):
     ],
 )
 async def test_dns_rebinding_is_rejected(node, serve, hosts):
+    """A web page uses DNS rebinding to read the endpoint. A `Host` header that does not name the
+    node gets status 421.
+    """
     address = await serve(node)
     for path in ("/", "/view", "/healthz", "/nothing"):
         response = await http_request(address, path, hosts=hosts)
@@ -223,7 +229,11 @@ async def test_invalid_host_name_is_a_config_error(node, serve):
 # --- resource limits ------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("http")
 async def test_probe_succeeds_when_every_connection_is_held(node, serve):
+    """A client holds all 64 connections. The oldest is evicted, so a health probe still
+    succeeds.
+    """
     address = await serve(node)
     host, port = address.split(":")
     held = [await asyncio.open_connection(host, port) for _ in range(http.MAX_CONNECTIONS)]
@@ -251,7 +261,11 @@ def is_open(connection):
         return False
 
 
+@pytest.mark.threat("http")
 async def test_connections_are_accepted_in_small_batches(node):
+    """A client opens a burst of connections to starve the node. They are accepted four at a time,
+    between the node's other work.
+    """
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
     sockets = dial_at_once(server.address, 50)
@@ -266,7 +280,9 @@ async def test_connections_are_accepted_in_small_batches(node):
     await server.close()
 
 
+@pytest.mark.threat("http")
 async def test_connection_limit_holds_during_a_burst(node, monkeypatch):
+    """A client opens many connections at once. The limit on connections still holds."""
     monkeypatch.setattr(http, "ACCEPT_BATCH", 100)
     monkeypatch.setattr(http, "MAX_CONNECTIONS", 10)
     server = HttpServer(node, "127.0.0.1:0")
@@ -300,7 +316,9 @@ async def test_client_that_never_reads_is_disconnected(node, monkeypatch):
     await server.close()
 
 
+@pytest.mark.threat("http")
 async def test_unread_responses_use_bounded_memory(node, monkeypatch):
+    """Clients request large responses and read none. At most 16 MiB stay buffered in total."""
     response = http._Response(200, bytes(12 << 20), "text/plain")
     monkeypatch.setattr(http, "_health_response", lambda _: response)
     server = HttpServer(node, "127.0.0.1:0")
@@ -341,7 +359,9 @@ async def test_oversized_or_malformed_request_is_rejected_without_logging(node, 
     assert (await http_request(address, "/healthz")).status == 200
 
 
+@pytest.mark.threat("http")
 async def test_concurrent_requests_share_one_cached_response(node, serve, monkeypatch):
+    """Twenty clients request an expensive response at once. It is built only once."""
     monkeypatch.setattr(http, "CACHE_TTL_FACTOR", 1e9)
     built = []
     monkeypatch.setattr(http, "status", lambda each: built.append(each) or {})
@@ -403,4 +423,4 @@ def test_missing_aiohttp_error_names_the_extra():
         "except ConfigError as error: print(error)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert "pip install 'plumtree-quic[admin]'" in done.stdout
+    assert "install the admin extra with: " in done.stdout

@@ -76,10 +76,14 @@ def run(*command):
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.threat("local-user")
 @pytest.mark.slow
 @pytest.mark.skipif(not (IS_ROOT and shutil.which("runsc")), reason="needs root and runsc")
 @pytest.mark.linux
 def test_under_gvisor_sockets_are_private_and_socket_group_is_rejected(files, tmp_path):
+    """Under gVisor, the kernel reports the wrong peer credentials. The sockets have mode 0600, and
+    `socket_group` is rejected.
+    """
     runsc = ["runsc", "--root", tmp_path / "runsc", "--ignore-cgroups", "--network=none"]
     done = run("unshare", "-n", *runsc, "do", "-quiet", sys.executable, "-c", NODE, files)
     assert done.returncode == 0, done.stderr

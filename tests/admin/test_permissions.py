@@ -69,6 +69,7 @@ async def serve(pki, state_dir):
         await (each.close() if isinstance(each, ControlServer) else each.shutdown())
 
 
+@pytest.mark.threat("local-user")
 @pytest.mark.parametrize(
     ("permission", "allowed"),
     [
@@ -81,6 +82,9 @@ async def serve(pki, state_dir):
 async def test_group_has_only_its_permissions_plus_status(
     serve, state_dir, monkeypatch, permission, allowed
 ):
+    """A user tries more than their group may do. The operation is denied, and the error names the
+    missing permission.
+    """
     await serve(f"{GROUP}={permission}")
     # Tests a primary group. The next test covers a supplementary one.
     found = await other_user.run(monkeypatch, TRY_ALL, state_dir, group=GROUP)
@@ -100,8 +104,10 @@ async def test_default_permissions_are_publish_subscribe_and_request(serve, stat
     ]
 
 
+@pytest.mark.threat("local-user")
 @pytest.mark.linux
 async def test_user_outside_the_groups_is_denied_with_a_hint(serve, state_dir, monkeypatch):
+    """A user outside every `socket_group` tries each operation. All raise `NotAllowed`."""
     await serve(GROUP, f"{OTHER}=operate")
     found = await other_user.run(monkeypatch, TRY_ALL, state_dir)
     for result in found.values():
@@ -109,7 +115,11 @@ async def test_user_outside_the_groups_is_denied_with_a_hint(serve, state_dir, m
         assert "usermod -aG" in result
 
 
+@pytest.mark.threat("local-user")
 async def test_other_files_in_the_state_directory_stay_private(serve, state_dir, monkeypatch):
+    """A user with access to the sockets tries to read the state directory. It cannot be listed, and
+    its files have mode 0600.
+    """
     await serve(GROUP)
     files = {each.name: each.lstat() for each in state_dir.iterdir()}
     sockets = {name for name, info in files.items() if stat.S_ISSOCK(info.st_mode)}
@@ -201,7 +211,9 @@ async def test_payload_of_a_denied_request_is_never_parsed_as_a_command(
     writer.close()
 
 
+@pytest.mark.threat("local-user")
 async def test_unauthorized_user_cannot_hold_a_connection(serve, state_dir, monkeypatch):
+    """A user without any permission holds a connection open. It is closed after 5 s."""
     await serve(GROUP, OTHER)
     peer = permissions.PeerUser(os.getuid() + 1, frozenset())
     monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: peer)
@@ -229,7 +241,11 @@ async def test_unauthorized_user_cannot_hold_a_connection_by_not_reading(
             )
 
 
+@pytest.mark.threat("local-user")
 async def test_guest_connection_limit_does_not_affect_the_owner(serve, state_dir, monkeypatch):
+    """Other users occupy their 240 connections. The next is closed, and the node's owner can still
+    connect.
+    """
     await serve(GROUP)
     monkeypatch.setattr(permissions, "MAX_GUEST_CONNECTIONS", 0)
     own, guest = (

@@ -25,11 +25,13 @@ def shown(capsys, members, peers=(), reasons=(), console=None, **more):
     return capsys.readouterr().out
 
 
+@pytest.mark.threat("disclosure")
 @pytest.mark.parametrize(
     ("zone", "address"),
     [("[red]eu[/]", "x:1"), ("", "[/x]:1"), ("", "[link=http://evil]x:1"), ("", "[fd00::bee:1]:1")],
 )
 def test_zones_and_addresses_are_not_parsed_as_markup(capsys, monkeypatch, zone, address):
+    """A member puts markup in its zone or address. The terminal shows it as text."""
     monkeypatch.setenv("COLUMNS", "120")
     printed = shown(capsys, [{"node_id": "a", "zone": zone, "addresses": [address]}])
     assert zone in printed

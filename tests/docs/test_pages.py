@@ -11,6 +11,7 @@ from tests.rigs.pages import PAGES, Block, PageRunner, blocks, matches, page_id,
 INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
 # These pages start many processes.
 SLOW_PAGES = {
+    "certificates.md",
     "api.md", "deployment.md", "embedding.md", "examples.md", "quickstart.md", "service.md",
     "sizing.md", "testing.md", "upgrading.md",
 }  # fmt: skip

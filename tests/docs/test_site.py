@@ -21,7 +21,7 @@ def load(name):
     return module
 
 
-@pytest.mark.parametrize("name", ["api", "fields"])
+@pytest.mark.parametrize("name", ["api", "evidence", "fields"])
 def test_generated_page_is_up_to_date(name):
     generator = load(name)
     assert generator.PAGE.read_text() == generator.render(), "run scripts/site"

@@ -3,6 +3,8 @@
 import asyncio
 import os
 
+import pytest
+
 from plumtree_quic import MemberState
 from plumtree_quic.messages.membership import Ping
 from plumtree_quic.proto.membership import probing
@@ -41,7 +43,11 @@ async def storm(node, target):
             await asyncio.sleep(0)
 
 
+@pytest.mark.threat("member")
 async def test_probe_flood_is_rate_limited_without_affecting_other_peers(pki):
+    """A member floods a node with probes. The node answers 100 per second on that link, and still
+    answers other peers.
+    """
     async with running(node(pki, "a"), node(pki, "b"), node(pki, "evil")) as (a, b, evil):
         before = a.stats()
         prober = Prober(b, a.id)

@@ -14,7 +14,7 @@ from tests.rigs.evil_quic import Initials, crypto_frame, header_of
 HALF_OPEN = 3_000
 GARBAGE_BYTES = 200_000_000
 MEMORY_MIB = 32
-NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
+NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 
 
 def resident_mib(worker):
@@ -76,9 +76,13 @@ def send_garbage(address, size):
     return sent
 
 
+@pytest.mark.threat("unauthenticated")
 @pytest.mark.slow
 @pytest.mark.linux
 async def test_handshake_and_garbage_flood_loses_nothing_and_bounds_memory():
+    """A node under load is flooded with about 3,000 half-open handshakes and 200 MB of garbage. Its
+    memory grows by less than 32 MiB, every message is delivered, and no member is declared failed.
+    """
     async with local_cluster() as cluster:
         await cluster.start(4)
         target = cluster.workers[0]

@@ -48,8 +48,13 @@ def test_granted_credit_allows_more_data(established):
         entry.granted = entry.consumed
 
 
+@pytest.mark.threat("member")
 def test_redundant_credit_and_goodbye_frames_are_limited(established):
-    """The link consumes these frames itself, so the peer's quota never sees them."""
+    """A member keeps repeating Credit or Goodbye frames. More than 64 redundant frames are a
+    protocol error, which closes the link.
+
+    The link consumes these frames itself, so the peer's quota never sees them.
+    """
     control = 3 + 4 * Lane.CONTROL
     receive(established, control, bytes((Lane.CONTROL,)))
     out = inside.outgoing_lane(established, Lane.GOSSIP)

@@ -713,8 +713,13 @@ def test_send_on_a_closed_link_is_ignored():
     assert not a.send(b, direct(1))
 
 
+@pytest.mark.threat("member")
 def test_links_per_identity_are_bounded(monkeypatch):
-    """Repeated dials cannot exhaust the link table, and one link survives."""
+    """A member dials repeatedly to fill the link table. It holds at most 32 links besides the one
+    in use, and the extra links soon close.
+
+    Repeated dials cannot exhaust the link table, and one link survives.
+    """
     monkeypatch.setattr(peer_links, "MAX_LINKS_PER_PEER", 3)
     net = Net()
     a, b = net.linked()

@@ -446,9 +446,13 @@ def test_clock_jump_past_expiry_is_noticed_within_a_ping_interval():
 TWO_YEARS_S = 2 * 365 * 86_400.0
 
 
+@pytest.mark.threat("rotation")
 @pytest.mark.parametrize("jump_s", [3_600.0, TWO_YEARS_S, -TWO_YEARS_S, -3_600.0], ids=str)
 @pytest.mark.parametrize("noticed_by", rest_slow(["timer", "dial", "accept"]))
 def test_clock_jump_is_logged_once_and_closes_expired_links(jump_s, noticed_by):
+    """The wall clock jumps by an hour or more. The node logs it, closes links that have now
+    expired, and rechecks the others for revocation.
+    """
     net = Net()
     a, b = net.pair()
     b.creds = credentials_of(PKI.node("b", not_after=utc(seconds=60 * 86_400)))
@@ -491,7 +495,9 @@ def test_clock_that_is_years_off_rejects_handshakes_in_both_roles(years, wrong):
     assert (event.fields["step"], event.fields["alert"]) == (8, 45)
 
 
+@pytest.mark.threat("rotation")
 def test_clock_before_the_release_date_rejects_every_certificate():
+    """A node's clock is set before 2026. It rejects every certificate and makes no new links."""
     net = Net()
     a, b = net.pair()
     lifelong = {"not_before": utc(days=-3_650), "not_after": utc(days=3_650)}

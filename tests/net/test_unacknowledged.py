@@ -63,8 +63,13 @@ def test_peer_that_withholds_acks_is_disconnected_with_bounded_memory(live, ackn
     assert_unaffected(net, a, b)
 
 
+@pytest.mark.threat("member")
 def test_optimistic_acks_cannot_exceed_the_lane_window(live):
-    """Optimistic ACKs keep QUIC's window open, but only credit opens the lane window."""
+    """A member acknowledges packets that it never received. It gets no data beyond its credit, and
+    acknowledging an unsent packet closes the link.
+
+    Optimistic ACKs keep QUIC's window open, but only credit opens the lane window.
+    """
     net, a, b = live
     evil = EvilNode(net, a).up()
     link = evil.link()

@@ -80,11 +80,15 @@ async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path
             await a.broadcast(b"lost")
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("on_stale", rest_slow(["open", "closed"]))
 @pytest.mark.parametrize("damage", rest_slow(["truncated", "missing"]))
 async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
     tmp_path, monkeypatch, on_stale, damage
 ):
+    """A CRL is truncated or deleted while nodes run. They log `crl.unusable`, and the revoked
+    member stays locked out.
+    """
     # A rejected node backs off for 30 s, so a busy machine could miss its only dial before that.
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
@@ -128,8 +132,12 @@ async def test_stale_crl_is_reported_and_closes_all_links_in_closed_mode(tmp_pat
         await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.slow
 async def test_crl_becomes_stale_without_a_file_change(tmp_path):
+    """A CRL becomes stale while nodes run with `crl_on_stale="closed"`. They log `crl.unusable` and
+    close their links.
+    """
     site = Site(tmp_path, "a", "b")
     write_crl(site, 3600)
     async with running(*(site.node(name, "closed") for name in "ab")) as (a, b):
@@ -205,7 +213,9 @@ async def test_issuer_without_a_crl_is_logged_and_rejected_in_closed_mode(tmp_pa
         assert event["reason"].startswith("no usable CRL from 'CN=below'")
 
 
+@pytest.mark.threat("revocation")
 async def test_health_reports_a_revoked_intermediate_in_ca_path(tmp_path, pki):
+    """A node's own intermediate CA is revoked. The node reports that it is unhealthy, and why."""
     intermediate = pki.authority("below")
     crls = [crl(pki, intermediate.cert), crl(pki, ca=intermediate)]
     a, _ = two_level_node(tmp_path, pki, intermediate, "a", trusted=[intermediate], crls=crls)

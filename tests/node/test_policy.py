@@ -26,7 +26,9 @@ def fast_reload(monkeypatch):
 # --- joining ------------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("policy")
 async def test_denied_identity_is_rejected_in_the_handshake(tmp_path):
+    """An identity that may not join connects. The handshake fails with `access_denied`."""
     site = Site(tmp_path, "a", "b")
     site.rule('[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
     async with site.node("a") as a, site.node("b", policy=None) as b:
@@ -72,7 +74,11 @@ async def test_rejecting_seed_is_not_counted_though_another_member_accepts(tmp_p
         assert await b.join([c.address]) == 1
 
 
+@pytest.mark.threat("policy")
 async def test_policy_change_closes_and_restores_links(tmp_path):
+    """The policy changes while nodes run. A newly denied member loses its links, and regains them
+    when the rule is removed.
+    """
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         site.rule('[[deny]]\nidentities = ["/node/c"]\nmay = ["join"]\n')
@@ -101,6 +107,7 @@ def test_missing_policy_file_is_named_at_construction(tmp_path):
         site.node("a", policy=tmp_path / "nowhere.toml")
 
 
+@pytest.mark.threat("policy")
 @pytest.mark.parametrize("sign", rest_slow(["all", "off"]))
 @pytest.mark.parametrize(
     "rule",
@@ -111,6 +118,9 @@ def test_missing_policy_file_is_named_at_construction(tmp_path):
     ids=["rule", "deny list"],
 )
 async def test_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, rule, sign):
+    """An identity that may not join publishes through a relay with a laxer policy. Its messages are
+    not delivered.
+    """
     site = Site(tmp_path, "hub", "vault", "old")
     config, options = PlumtreeConfig.lan(sign=sign), {"listen": "127.0.0.1:0"}
     hub, old = (Node(site.quic(name), config, **options) for name in ("hub", "old"))
@@ -149,9 +159,13 @@ async def test_policy_digest_in_members_follows_a_rollout(tmp_path):
 # --- publishing and relaying --------------------------------------------------------------------
 
 
+@pytest.mark.threat("policy")
 async def test_forbidden_topic_is_rejected_by_the_origin_and_every_hop(
     tmp_path,
 ):
+    """A member publishes to a forbidden topic. Other nodes reject the bundle, and on an honest node
+    `broadcast()` raises `NotAllowed`.
+    """
     site = Site(tmp_path, "a", "b", "c")
     everything = Policy.from_toml(ALLOW_ALL, "none", site.quic("a").node_id)
     site.rule('[[deny]]\nidentities = ["/node/a"]\nmay = ["publish"]\ntopics = ["orders"]\n')
@@ -178,7 +192,9 @@ async def test_forbidden_topic_is_rejected_by_the_origin_and_every_hop(
                 await honest.broadcast(b"no", topic="orders")
 
 
+@pytest.mark.threat("policy")
 async def test_peer_that_may_not_relay_can_send_only_its_own_messages(tmp_path):
+    """A member relays without permission. Its peers accept only its own messages from it."""
     site = Site(tmp_path, "a", "b", "c")
     site.rule('[[deny]]\nidentities = ["/node/b"]\nmay = ["relay"]\n')
     everything = Policy.from_toml(ALLOW_ALL, "none", site.quic("b").node_id)
@@ -206,8 +222,12 @@ async def test_peer_that_may_not_relay_can_send_only_its_own_messages(tmp_path):
         assert c.stats()["strikes"] == 0
 
 
+@pytest.mark.threat("policy")
 @pytest.mark.parametrize("since", ["start", "reload"])
 async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_path, since):
+    """A node that may not relay is asked for other members' messages. It forwards none, and still
+    publishes its own.
+    """
     site = Site(tmp_path, "a", "edge", "c")
     rule = '[[deny]]\nidentities = ["/node/edge"]\nmay = ["relay"]\n'
     site.rule(rule if since == "start" else "")
@@ -242,8 +262,12 @@ async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_
 # --- revocation ---------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("how", rest_slow(["crl", "certificate", "identity"], quick=2))
 async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, monkeypatch, how):
+    """A running member is revoked by a CRL or a deny list. It loses its links, and its new
+    handshakes are rejected.
+    """
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
@@ -271,7 +295,11 @@ async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path
         await asyncio.gather(*(each.shutdown() for each in (a, b, c)))  # `leave` would wait for c
 
 
+@pytest.mark.threat("revocation")
 async def test_message_signed_with_a_revoked_key_is_rejected_from_any_relay(tmp_path):
+    """A relay forwards a message that was signed before its key was revoked. It is rejected, and
+    the relay is not penalized.
+    """
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         await c.broadcast(b"before")

@@ -73,7 +73,11 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+@pytest.mark.threat("rotation")
 def test_files_written_one_by_one_are_loaded_silently_when_complete(site):
+    """A certificate, key and CA are written one at a time. The node loads them only when they are
+    complete, and reports no error.
+    """
     new = Pki("test", common_name="next CA")
     issued = new.node("a")
     steps = [
@@ -106,7 +110,11 @@ def test_half_written_ca_bundle_removes_no_trust_anchor(site):
     assert len(site.quic.credentials.anchors) == 2
 
 
+@pytest.mark.threat("rotation")
 def test_broken_files_are_reported_once_and_flagged_until_fixed(site):
+    """A new key does not match the certificate. The node reports it once, and flags the problem
+    until it is fixed.
+    """
     good = site.key.read_bytes()
     site.key.write_bytes(site.pki.node("b").key_pem)
     assert [site.poll() for _ in range(4)] == [[], ["credentials.refused"], [], []]
@@ -136,7 +144,9 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(site, monkeypatch)
     assert site.poll() == ["credentials.rotated"]
 
 
+@pytest.mark.threat("rotation")
 def test_expired_ca_is_reported_without_a_file_change(tmp_path, monkeypatch):
+    """A node's CA expires while it runs. The node reports it, although no file has changed."""
     site = Site(tmp_path)
     old = Pki("test", not_after=utc(seconds=600))
     issued = old.node("a", not_after=utc(days=1))

@@ -104,7 +104,11 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
         await until(lambda: inside.link(a, b.id) is None)
 
 
+@pytest.mark.threat("member")
 async def test_disconnected_peer_is_banned_until_the_cooldown_ends(pki, monkeypatch):
+    """A member commits three protocol violations. It is disconnected, and its handshakes are
+    rejected until the 30 s ban ends.
+    """
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)

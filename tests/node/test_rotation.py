@@ -128,9 +128,13 @@ class Traffic:
             assert len(received) == len(set(received)), "delivered twice"
 
 
+@pytest.mark.threat("rotation")
 async def test_new_certificate_replaces_links_without_losing_a_message(
     tmp_path,
 ):
+    """Every node's certificate is renewed under load. Links are replaced, and no broadcast is
+    lost.
+    """
     site = Site(tmp_path, "a", "b", "c")
     async with running(*site.nodes()) as nodes, Traffic(nodes):
         before = {node.id: inside.quic(node).credentials.leaf.serial_number for node in nodes}
@@ -170,7 +174,11 @@ async def test_replicas_renew_at_different_times_without_losing_a_message(
         assert watch.of("signature.refused") == []
 
 
+@pytest.mark.threat("rotation")
 async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
+    """The CA is rotated in three steps under load. No broadcast is lost, and no member is declared
+    failed.
+    """
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
     async with running(*site.nodes()) as nodes, Traffic(nodes):
@@ -191,7 +199,11 @@ async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
         assert watch.of("signature.refused") == []
 
 
+@pytest.mark.threat("rotation")
 async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_path, monkeypatch):
+    """A member's CA is no longer trusted. Its links close after 10 s, and it reconnects once it has
+    a new certificate.
+    """
     monkeypatch.setattr("plumtree_quic.net.revalidation.UNTRUSTED_GRACE_S", 1.0)
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
@@ -218,6 +230,7 @@ async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_pat
         await until(lambda: len(a.peers()) == len(b.peers()) == 2)
 
 
+@pytest.mark.threat("rotation")
 @one_engine
 @pytest.mark.parametrize(
     "defect",
@@ -236,6 +249,9 @@ async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_pat
     ),
 )
 async def test_bad_new_credentials_are_rejected_and_reported_once(tmp_path, defect):
+    """A renewed certificate or key is invalid. The node keeps its previous credentials and its
+    links, and reports the problem once.
+    """
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
         other = Pki("test")
@@ -342,8 +358,10 @@ async def test_broadcast_fails_while_the_ca_is_expired(tmp_path):
         await a.broadcast(b"at once")
 
 
+@pytest.mark.threat("rotation")
 @pytest.mark.slow
 async def test_link_never_outlives_the_earlier_of_its_two_certificates(tmp_path):
+    """A node's certificate expires. Its links close, and return when it is renewed."""
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
 

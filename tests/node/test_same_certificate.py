@@ -55,8 +55,12 @@ async def test_all_waiters_learn_that_another_process_took_over(pki, caplog):
     assert error_lines(caplog) == [str(error)]
 
 
+@pytest.mark.threat("rotation")
 @pytest.mark.parametrize("initiator", ["older", "newer"])
 async def test_conflict_is_detected_without_a_third_node(pki, caplog, initiator):
+    """Two processes run with the same node ID. When they meet, the older one stops with
+    `IdentityConflict`.
+    """
     watch = RecordingDelegate()
     first, second = node(pki, "a", delegate=watch), node(pki, "a")
     await first.start()

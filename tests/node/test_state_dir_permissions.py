@@ -101,8 +101,12 @@ def test_root_of_a_kubernetes_volume_may_be_a_parent(tmp_path, in_pod, name, cou
     assert int(subprocess.check_output(["unshare", "-m", *command], env=environ)) == count
 
 
+@pytest.mark.threat("local-user")
 @pytest.mark.parametrize("node_has_it", [True, False])
 async def test_start_logs_one_warning(pki, state, caplog, node_has_it):
+    """Other users can write to the state directory, and could replace its files. The node starts,
+    but logs a warning.
+    """
     state.chmod(0o777)
     async with nodes.node(pki, state_dir=state if node_has_it else None) as node:
         control = ControlServer(node, state)

@@ -50,8 +50,12 @@ def test_equivocation_proof_is_not_truncated():
     assert {name: record.fields[name] for name in proof} == proof
 
 
+@pytest.mark.threat("disclosure")
 @pytest.mark.parametrize("field", ["peer", "origin", "address"])
 def test_source_is_rate_limited_and_suppressed_records_are_counted(field):
+    """One source floods the security log. Ten records per minute are written, and the next one
+    reports how many were suppressed.
+    """
     log = audit()
     emitted = [
         log.record("limit.hit", {field: "198.51.100.7:1"}, second / 10) for second in range(100)
@@ -81,7 +85,9 @@ def test_number_of_tracked_sources_is_bounded(monkeypatch):
     assert len(log._limiters) == 10
 
 
+@pytest.mark.threat("disclosure")
 def test_file_is_json_lines_with_mode_0600(tmp_path):
+    """The security log has one JSON object per line, and mode 0600."""
     path = tmp_path / "security.jsonl"
     log = audit(path)
     log.record("policy.changed", {"file": "p.toml"}, 0.0)

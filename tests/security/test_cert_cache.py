@@ -383,7 +383,11 @@ def test_signature_outside_the_certificate_validity_is_rejected():
         assert verdicts(cache, one, signed_at) == [verdict] * 4, signed_at
 
 
+@pytest.mark.threat("rotation")
 def test_expired_certificate_verifies_its_earlier_signatures():
+    """A certificate expires. Signatures made before then stay valid, and later ones are
+    rejected.
+    """
     one = member(not_after=at(seconds=10))
     cache = Cache(LOCAL, one)
     statements = one.bundle(), one.record(), one.update()
@@ -417,7 +421,11 @@ def test_chain_is_validated_as_of_the_signing_time():
         assert cache.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
 
 
+@pytest.mark.threat("rotation")
 def test_stolen_key_is_useless_a_day_after_it_expires():
+    """A stolen key that expired more than a day ago signs with backdated timestamps. Its records,
+    updates and bundles are rejected.
+    """
     one = member(not_before=at(hours=-30), not_after=at(hours=-26))
     cache = Cache(LOCAL, one)
     for signed_at in (ms(at(hours=-30)), ms(at(hours=-26)), NOW_MS - LIFETIME_MS, NOW_MS):

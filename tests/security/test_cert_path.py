@@ -236,8 +236,12 @@ def test_valid_chain_is_accepted_everywhere(name, tmp_path):
     assert accepting_validators(pki, leaf, tmp_path) == VALIDATORS
 
 
+@pytest.mark.threat("certificate")
 @pytest.mark.parametrize("name", BAD)
 def test_invalid_chain_is_rejected_everywhere_with_a_hint(name, tmp_path):
+    """A chain with a short RSA key, a SHA-1 signature, a CA meant for email, a violated constraint
+    or a similar defect is rejected, and the error names the defect.
+    """
     make, words = BAD[name]
     pki, leaf = make()
     with pytest.raises(CredentialsError) as caught:

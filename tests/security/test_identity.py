@@ -62,14 +62,20 @@ def test_expired_or_untrusted_chain_is_rejected():
     assert failure(check_chain, PKI.node("a").cert, [], [Pki("x").ca.cert], utc()) == (9, 48)
 
 
+@pytest.mark.threat("certificate")
 def test_supported_keys_pass_and_unreadable_keys_fail():
+    """P-256, P-384, P-521, Ed25519 and RSA keys are accepted. An unreadable key is rejected."""
     for kind in ("p256", "p384", "p521", "ed25519", "rsa"):
         check_key(make_key(kind).public_key())
     assert failure(check_key, ValueError("unreadable")) == (5, 43)
     assert public_key_of(PKI.ca.cert) == PKI.ca.key.public_key()
 
 
+@pytest.mark.threat("certificate")
 def test_large_rsa_exponent_is_rejected_in_leaf_and_issuer():
+    """An RSA key with a huge exponent, which is expensive to verify, is rejected in a node's
+    certificate and in its issuer's.
+    """
     key = make_key("rsa-exponent").public_key()
     assert failure(check_key, key) == (5, 43)
     expensive = PKI.authority("dear", key_type="rsa-exponent")

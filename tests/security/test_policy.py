@@ -303,6 +303,7 @@ def test_input_that_overwhelms_the_parser_is_a_config_error():
     assert "not valid TOML" in error_for("x = " + "9" * 5_000)
 
 
+@pytest.mark.threat("policy")
 @pytest.mark.parametrize(
     ("pattern", "topic"),
     [
@@ -312,6 +313,9 @@ def test_input_that_overwhelms_the_parser_is_a_config_error():
     ],
 )
 def test_hostile_topic_does_not_cause_exponential_matching(pattern, topic):
+    """A member chooses a topic that would make pattern matching backtrack. Matching still finishes
+    promptly.
+    """
     # With backtracking at every star, this would never finish.
     parsed = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n'

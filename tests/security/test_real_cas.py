@@ -22,7 +22,7 @@ from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
-RECIPES = [each.text for each in blocks(ROOT / "docs/certificates.md") if each.language == "bash"]
+RECIPES = [each.text for each in blocks(ROOT / "docs/certificates.md") if "real_cas" in each.mark]
 OPENSSL, VAULT = RECIPES[:4], RECIPES[4:]
 # Debian does not put it on PATH.
 EASY_RSA = shutil.which("easyrsa", path=f"{os.environ['PATH']}:/usr/share/easy-rsa")

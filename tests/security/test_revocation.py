@@ -71,8 +71,12 @@ def load(pki, *contents, **options):
     return load_files(named, [pki.ca.cert], **options)
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
 def test_only_listed_certificates_are_revoked(pki, encoding):
+    """A certificate that a current CRL lists is rejected, and others from the same CA are
+    accepted.
+    """
     bad, good = pki.node("a").cert, pki.node("b").cert
     revocation = load(pki, crl(pki, bad, encoding=encoding))
     assert revocation.problems == ()
@@ -117,8 +121,12 @@ def test_valid_crl_does_not_excuse_a_forged_one_when_closed(pki):
         assert rejects(revocation, [pki.node("a").cert], NOW) is (on_stale == "closed")
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
 def test_stale_crl_still_revokes_and_rejects_all_only_when_closed(pki, on_stale):
+    """A stale CRL still revokes the certificates that it lists. The others are rejected only with
+    `crl_on_stale="closed"`.
+    """
     bad, good = pki.node("a").cert, pki.node("b").cert
     yesterday = NOW - datetime.timedelta(days=1)
     revocation = load(pki, crl(pki, bad, next_update=yesterday), on_stale=on_stale)
@@ -348,8 +356,12 @@ def test_revoked_intermediate_revokes_its_leaves(pki, below):
     assert rejects(revocation, [leaf, below.cert, pki.ca.cert], NOW)
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("missing", ["root", "below"])
 def test_each_ca_on_the_path_needs_a_crl(pki, below, missing):
+    """The CRL of the root or of an intermediate is missing. The status is unknown, which
+    `crl_on_stale="closed"` rejects.
+    """
     path = [pki.node("a", issuer=below).cert, below.cert, pki.ca.cert]
     contents = {"root": crl(pki), "below": crl(pki, ca=below)}
     name = {"root": "test CA", "below": "below"}[missing]
@@ -422,9 +434,13 @@ def test_crl_of_the_previous_local_intermediate_still_applies(pki, below):
 # --- reloading ------------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
 @pytest.mark.parametrize("fault", ["half", "empty", "another CA's"])
 def test_previous_crl_applies_while_its_file_is_damaged(pki, on_stale, fault):
+    """A CRL file is truncated, emptied or replaced with a forgery. The previous CRL stays in
+    effect.
+    """
     bad, good = pki.node("a").cert, pki.node("b").cert
     content = crl(pki, bad)
     previous = load(pki, content)
@@ -582,7 +598,9 @@ def test_crl_with_another_scope_supersedes_if_it_has_all_revocations(pki):
     assert (revocation.problems, len(revocation.crls)) == ((), 1)
 
 
+@pytest.mark.threat("revocation")
 def test_rolled_back_crl_does_not_undo_revocations(pki):
+    """A CRL is replaced with an older one. No revocation is undone."""
     first, second, third = (pki.node(name).cert for name in "abc")
     revocation = load(pki, crl(pki, first, second, last_update=days(-2)))
     for age in (-3, -4, -5):

@@ -166,9 +166,13 @@ def openssl_status(folder, path, anchors, crls):
     return "revoked" if REVOKED in codes else "unknown" if codes else "good"
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_closed_agrees_with_openssl_or_is_stricter(tmp_path):
+    """Over 800 generated PKIs, `crl_on_stale="closed"` agrees with `openssl verify -crl_check_all`
+    or is stricter, except that the topmost CA needs no CRL.
+    """
     outcomes = collections.Counter()
     for seed in range(PKIS):
         rng = Random(seed)

@@ -103,6 +103,7 @@ def clean_log(caplog, tmp_path, monkeypatch):
 # --- files --------------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("disclosure")
 @pytest.mark.parametrize(
     "content",
     [
@@ -131,6 +132,7 @@ def clean_log(caplog, tmp_path, monkeypatch):
     ],
 )
 def test_syntax_error_names_the_file_without_quoting_it(content):
+    """A file that contains a secret fails to parse. The error names the file without quoting it."""
     content = re.sub(r"\bS\b", SECRET, content)
     Path("app.toml").write_bytes(content.encode("utf-8", "surrogateescape"))
     message = rejected(PlumtreeConfig.from_toml, "app.toml")
@@ -317,7 +319,9 @@ def test_request_repr_hides_header_values():
     assert_hidden(repr(Request(b"", headers={"authorization": SECRET})))
 
 
+@pytest.mark.threat("disclosure")
 def test_no_class_has_headers_or_a_secret_in_its_repr():
+    """No class shows header values or a secret field in its `repr`."""
     shown = [
         f"{cls.__name__}.{field.name}"
         for module in pkgutil.walk_packages(plumtree_quic.__path__, "plumtree_quic.")

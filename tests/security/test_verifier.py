@@ -221,7 +221,11 @@ def test_at_most_64_bundles_are_pending_per_link(rig):
     assert len(out.frames) == 64
 
 
+@pytest.mark.threat("member")
 def test_at_most_1_mib_is_pending_per_link(rig):
+    """A member sends bundles whose certificate the node does not have yet. At most 1 MiB per link
+    waits for verification.
+    """
     for first in range(1, 20):
         rig.verifier.admit(B, Gossip(1, rig.bundle(C, first, bytes(60_000))), 0.0)
     assert rig.verifier.counters.gate_wait_refused == 2
@@ -366,7 +370,11 @@ def test_hello_with_a_record_signed_by_another_member_is_rejected(rig):
     )
 
 
+@pytest.mark.threat("member")
 def test_our_record_in_a_hello_is_dropped_unless_we_signed_it(rig):
+    """A member shows a node a forged record of that node's own past. It is dropped, because the
+    node did not sign it.
+    """
     for forged in (rig.record(ME, by=A), rig.record(A)):
         hello, verdict = rig.verifier.check_hello(ME, rig.hello(rig.record(A), yours=forged), 0.0)
         assert (hello.receiver_record, verdict) == (None, SignatureVerdict.GOOD)
@@ -375,7 +383,11 @@ def test_our_record_in_a_hello_is_dropped_unless_we_signed_it(rig):
 # --- revocation ---------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("revocation")
 def test_revoked_key_is_rejected_in_every_frame_type(rig):
+    """A revoked key's signature is rejected on bundles, membership updates, records and Hello
+    frames.
+    """
     rig.knows(A)
     bundle, update, record = rig.bundle(A), rig.update(A), rig.record(A)
     rig.verifier.admit(B, StateUpdates((update,)), 0.0)

@@ -83,8 +83,12 @@ def missing(cluster, since):
 # --- membership -----------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("state", [ALIVE, LEFT])
 def test_forged_alive_or_leave_update_is_rejected(attacked, state):
+    """A member announces that a member of another identity is alive or has left. The update is
+    rejected.
+    """
     cluster, attacker = attacked
     for incarnation in (0, 5):
         for of in (None, VICTIM):
@@ -108,8 +112,13 @@ def test_forged_update_piggybacked_on_a_probe_is_rejected(attacked):
     assert count_rejections(cluster, SignatureVerdict.BAD_SIGNATURE) > 0
 
 
+@pytest.mark.threat("member")
 def test_single_attacker_cannot_evict_a_responsive_member(attacked):
-    """The attacker repeatedly suspects every member at its current incarnation."""
+    """A member repeatedly suspects every other member. Each refutes the suspicion in time, and none
+    is evicted.
+
+    The attacker repeatedly suspects every member at its current incarnation.
+    """
     cluster, attacker = attacked
     rounds = 4
     for _ in range(rounds):
@@ -127,7 +136,11 @@ def test_single_attacker_cannot_evict_a_responsive_member(attacked):
     assert worst <= rounds
 
 
+@pytest.mark.threat("member")
 def test_forged_suspicions_do_not_count_as_confirmations(attacked):
+    """A member forges suspicions in other members' names to speed up an eviction. None of them
+    counts.
+    """
     cluster, attacker = attacked
     others = [name for name in cluster.hosts if name not in (ATTACKER, VICTIM)]
     for of in (None, True):
@@ -152,7 +165,9 @@ def test_suspicion_of_a_future_incarnation_is_ignored(attacked):
     assert all(host.state_of(VICTIM) is ALIVE for host in honest(cluster) if host.name != VICTIM)
 
 
+@pytest.mark.threat("member")
 def test_replayed_updates_do_not_revive_a_dead_member(attacked):
+    """A member replays old updates of a dead member. Nodes that remember the death ignore them."""
     cluster, attacker = attacked
     # Provoke a refutation to replay later.
     attacker.send(StateUpdates((attacker.update(VICTIM, SUSPECT),)))
@@ -167,7 +182,11 @@ def test_replayed_updates_do_not_revive_a_dead_member(attacked):
     assert all(host.state_of(VICTIM) is DEAD for host in honest(cluster))
 
 
+@pytest.mark.threat("member")
 def test_replayed_leave_does_not_remove_a_rejoined_member(attacked):
+    """A member replays the leave announcement of a member that has since rejoined. It is
+    ignored.
+    """
     cluster, attacker = attacked
     cluster.hosts[VICTIM].leave()
     cluster.run(3.0)
@@ -198,7 +217,11 @@ def test_replayed_record_does_not_replace_a_newer_one(attacked):
     )
 
 
+@pytest.mark.threat("member")
 def test_records_of_invented_members_are_rejected(attacked):
+    """A member invents members of other identities. Their records have no valid certificate and are
+    rejected.
+    """
     cluster, attacker = attacked
     invented = tuple(attacker.record(f"ghost{number}") for number in range(20))
     attacker.send(Records(invented))
@@ -208,7 +231,11 @@ def test_records_of_invented_members_are_rejected(attacked):
     assert count_rejections(cluster, SignatureVerdict.UNTRUSTED) >= 20
 
 
+@pytest.mark.threat("member")
 def test_forged_record_does_not_change_member_addresses(attacked):
+    """A member forges another identity's record to change its address. Every node keeps the real
+    address.
+    """
     cluster, attacker = attacked
     attacker.send(Records((attacker.record(VICTIM), attacker.record(VICTIM, of=VICTIM))))
     cluster.run(3.0)
@@ -219,7 +246,11 @@ def test_forged_record_does_not_change_member_addresses(attacked):
     )
 
 
+@pytest.mark.threat("member")
 def test_incarnation_increase_per_update_is_bounded(attacked):
+    """A member tries to exhaust its incarnation numbers. Within an epoch, increases of more than
+    65,536 are ignored.
+    """
     cluster, attacker = attacked
     high = attacker.update(ATTACKER, ALIVE, incarnation=MAX_INCARNATION_STEP + 1_000)
     attacker.send(StateUpdates((high,)), Records((attacker.record(ATTACKER, incarnation=1 << 40),)))
@@ -241,8 +272,13 @@ def test_inflated_attacker_incarnation_does_not_affect_other_members(attacked):
     assert all_alive(cluster)
 
 
+@pytest.mark.threat("member")
 def test_false_suspicions_cannot_inflate_the_victim_incarnation(attacked):
-    """A victim that refuted above every claimed incarnation would exceed the step limit."""
+    """A member sends suspicions with inflated incarnation numbers. The victim stays alive, and its
+    incarnation stays low.
+
+    A victim that refuted above every claimed incarnation would exceed the step limit.
+    """
     cluster, attacker = attacked
     attacker.send(
         StateUpdates((attacker.update(VICTIM, SUSPECT, incarnation=MAX_INCARNATION_STEP),))
@@ -264,7 +300,11 @@ def test_false_suspicions_cannot_inflate_the_victim_incarnation(attacked):
     assert cluster.hosts[VICTIM].core.record.incarnation < 250
 
 
+@pytest.mark.threat("member")
 def test_conflicting_records_do_not_penalize_honest_relays(attacked):
+    """A member sends each peer a different record of itself. Honest nodes that relay those records
+    are not penalized.
+    """
     cluster, attacker = attacked
     epoch = attacker.host.epoch + 1
     peers = sorted(peer.name for peer in attacker.host.links)
@@ -278,8 +318,11 @@ def test_conflicting_records_do_not_penalize_honest_relays(attacked):
     assert {strike.peer for host in honest(cluster) for strike in host.strikes} <= {attacker.id}
 
 
+@pytest.mark.threat("member")
 def test_leave_with_a_far_future_epoch_is_ignored(attacked):
-    """Otherwise a stolen key could lock the identity's owner out forever."""
+    """A stolen key announces a leave in a far-future epoch, to lock out the identity's owner.
+    Epochs more than 24 hours ahead are ignored.
+    """
     cluster, attacker = attacked
     attacker.send(StateUpdates((attacker.update(ATTACKER, LEFT, epoch=(1 << 48) - 1),)))
     cluster.run(2.0)
@@ -290,9 +333,13 @@ def test_leave_with_a_far_future_epoch_is_ignored(attacked):
 # --- broadcast ------------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("of", [None, VICTIM])
 @pytest.mark.parametrize("frame_type", [Gossip, Repair])
 def test_bundle_with_a_forged_origin_is_never_delivered(attacked, of, frame_type):
+    """A member forges bundles in another identity's name. None is delivered, and the victim's own
+    messages still are.
+    """
     cluster, attacker = attacked
     for first in range(1, 6):
         attacker.send(frame_type(1, attacker.bundle(VICTIM, first, of=of)))
@@ -302,7 +349,11 @@ def test_bundle_with_a_forged_origin_is_never_delivered(attacked, of, frame_type
     publish_and_deliver(cluster, [VICTIM], 6)
 
 
+@pytest.mark.threat("member")
 def test_tampered_bundles_are_rejected_and_fetched_from_other_peers(attacked):
+    """A relay alters the bundles that it forwards. They spread no further, and nodes fetch the
+    originals from other peers.
+    """
     cluster, attacker = attacked
     attacker.intercept(alter_bodies)
     publish_and_deliver(cluster, ["n000", VICTIM, "n001"], 10)
@@ -311,7 +362,11 @@ def test_tampered_bundles_are_rejected_and_fetched_from_other_peers(attacked):
         assert all(peer == attacker.id for host in honest(cluster) for peer, _ in host.rejections)
 
 
+@pytest.mark.threat("member")
 def test_false_ihave_does_not_delay_delivery(attacked):
+    """A member announces messages that do not exist. Real messages still arrive promptly, and the
+    table of missing messages stays bounded.
+    """
     cluster, attacker = attacked
     host = cluster.hosts[VICTIM]
     publish_and_deliver(cluster, [VICTIM], 1)
@@ -324,7 +379,11 @@ def test_false_ihave_does_not_delay_delivery(attacked):
         assert each.core.broadcasts.stats()["missing_ranges"] <= 1_000
 
 
+@pytest.mark.threat("member")
 def test_withheld_bundle_costs_one_graft_timeout_per_attempt(attacked):
+    """A relay withholds bundles. Nodes fetch them from other peers within ten times
+    `graft_timeout`.
+    """
     cluster, attacker = attacked
     attacker.intercept(withhold)
     config = cluster.config
@@ -336,9 +395,14 @@ def test_withheld_bundle_costs_one_graft_timeout_per_attempt(attacked):
     assert cluster.run(10 * config.graft_timeout, lambda: not missing(cluster, since))
 
 
+@pytest.mark.threat("member")
 @pytest.mark.slow
 def test_deliberately_slow_parent_cannot_stretch_the_graft_delay():
-    """The delay grows in small steps, each within what the receivers last waited for."""
+    """A relay slows down gradually, so that its children adapt to the delay. Delivery still takes
+    less than 1.5 times `graft_timeout`.
+
+    The delay grows in small steps, each within what the receivers last waited for.
+    """
     cluster = Cluster(seed=18)
     cluster.start_converged(18)
     attacker = ByzantineNode(cluster, ATTACKER)
@@ -365,14 +429,21 @@ def test_deliberately_slow_parent_cannot_stretch_the_graft_delay():
     assert slowest < 1.5 * cluster.config.graft_timeout
 
 
+@pytest.mark.threat("member")
 def test_garbage_replies_to_grafts_do_not_prevent_delivery(attacked):
+    """A member answers repair requests with garbage. Every message is still delivered."""
     cluster, attacker = attacked
     attacker.intercept(reply_with_garbage)
     publish_and_deliver(cluster, ["n000", VICTIM, "n001"], 10)
 
 
+@pytest.mark.threat("member")
 def test_false_join_baseline_cannot_hide_later_messages(attacked):
-    """A joiner uses the first digest as its baseline, and the attacker's claims everything."""
+    """A seed tells a joining node that all future messages are old. The node still receives them
+    through its other links.
+
+    A joiner uses the first digest as its baseline, and the attacker's claims everything.
+    """
     cluster, attacker = attacked
     publish_and_deliver(cluster, ["n000", VICTIM], 2)
     attacker.intercept(claim_to_hold_everything)
@@ -382,10 +453,13 @@ def test_false_join_baseline_cannot_hide_later_messages(attacked):
     publish_and_deliver(cluster, ["n000", VICTIM, "n001"], 5)
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("reply", [ignore_grafts, reply_busy, reply_gone])
 @pytest.mark.slow
 def test_false_digest_claims_cause_few_grafts_and_hide_nothing(reply):
-    """The attacker claims every possible message in each anti-entropy round."""
+    """A member claims every possible message in each anti-entropy round and serves none. Its peers
+    back off, and all messages arrive.
+    """
     config = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=2.0))
     cluster = Cluster(config=config, seed=8)
     cluster.start_converged(6)
@@ -411,7 +485,11 @@ def test_false_digest_claims_cause_few_grafts_and_hide_nothing(reply):
     assert len([at for at in grafted_at if at > cluster.time.now - 80.0]) <= links
 
 
+@pytest.mark.threat("member")
 def test_equivocation_is_reported_with_proof_and_first_bundle_wins(attacked):
+    """A member signs two messages with one sequence number. Nodes keep the first, and report both
+    if it is still cached.
+    """
     cluster, attacker = attacked
     names = [host.name for host in honest(cluster)]
     reports = []

@@ -34,8 +34,12 @@ def publish(cluster, hosts, count=90):
         cluster.run(0.05)
 
 
+@pytest.mark.threat("on-path")
 @pytest.mark.parametrize("seed", rest_slow(range(2)))
 def test_each_origin_is_delivered_in_order_under_packet_loss(seed):
+    """The network loses packets for a while. Every broadcast is still delivered once, in each
+    publisher's order.
+    """
     cluster, hosts, checker = lossy_cluster(8, seed)
     publish(cluster, hosts[:3])
     cluster.heal_network()

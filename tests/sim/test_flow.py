@@ -126,11 +126,15 @@ def test_light_traffic_sends_no_coverage_queries():
     assert [host.core.tracker.flow.queries_sent for host in hosts] == [0] * 4
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize(
     ("zone", "longest_s"),
     rest_slow([("eu", MAX_SLOW_S + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)]),
 )
 def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
+    """A member stops confirming messages. Publishers wait for a bounded time, about half of
+    `message_cache_ttl` at most, and then continue without it.
+    """
     cluster = Cluster(seed=2, zone_of=lambda _name: zone)
     hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
@@ -147,7 +151,11 @@ def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     ]
 
 
+@pytest.mark.threat("member")
 def test_false_lag_notice_is_ignored_by_an_up_to_date_member():
+    """A member falsely tells another that a publisher continued without it. A notice about a
+    message that was received is ignored; one about an unseen message causes a false warning.
+    """
     cluster = Cluster(seed=2)
     origin, member, attacker = start_with_trees(cluster, 3)
 

@@ -282,8 +282,11 @@ def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
     assert member_events(cluster, MemberSuspected, MemberFailed) == []
 
 
+@pytest.mark.threat("member")
 def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
-    """Attackers occupy all join links of the only seed and stay silent."""
+    """Silent members occupy all of a seed's 64 slots for joining nodes. A new node still joins, and
+    the silent links close after 5 s.
+    """
     monkeypatch.setattr(core_module, "MAX_JOINERS", 4)
     cluster = Cluster(seed=16)
     cluster.start_converged(30)
@@ -322,7 +325,11 @@ def malicious_seed(cluster, name, *forged):
     return attacker
 
 
+@pytest.mark.threat("member")
 def test_seed_that_always_claims_to_be_busy_cannot_block_a_joiner(monkeypatch):
+    """A seed always claims to be busy and redirects to hosts that do not exist. The node joins
+    through its other seed.
+    """
     cluster = Cluster(seed=17)
     cluster.start_converged(24)
     forged = [
@@ -338,8 +345,12 @@ def test_seed_that_always_claims_to_be_busy_cannot_block_a_joiner(monkeypatch):
     assert cluster.run(15.0, lambda: len(late.alive_names()) == 25)
 
 
+@pytest.mark.threat("member")
 @pytest.mark.slow
 def test_busy_reply_from_a_neighbor_affects_only_that_link():
+    """A neighbor sends an unsolicited busy reply with a redirect. Only that link is affected, and
+    the redirect is not followed.
+    """
     cluster = Cluster(seed=18)
     cluster.start_converged(24)
     victim = cluster.hosts["n005"]
@@ -361,8 +372,12 @@ def test_busy_reply_from_a_neighbor_affects_only_that_link():
     assert member_events(cluster, MemberSuspected, MemberFailed) == []
 
 
+@pytest.mark.threat("member")
 @pytest.mark.slow
 def test_seed_inventing_members_cannot_block_a_joiner_or_fill_memory():
+    """A seed lists 15,000 invented members. The joining node queues at most 10,000, and joins
+    through its other seed.
+    """
     cluster = Cluster(seed=20)
     cluster.start_converged(24)
     entries = [
@@ -387,9 +402,14 @@ def test_seed_inventing_members_cannot_block_a_joiner_or_fill_memory():
     assert sum(late.core.overlay.wants(peer) for peer in late.links) >= 8
 
 
+@pytest.mark.threat("member")
 @pytest.mark.slow
 def test_seed_claiming_an_empty_cluster_cannot_block_a_joiner():
-    """An empty table completes the first sync; entries from other nodes arrive later."""
+    """A seed claims that the cluster is empty. The joining node learns of all members through its
+    other seed.
+
+    An empty table completes the first sync; entries from other nodes arrive later.
+    """
     cluster = Cluster(seed=20)
     cluster.start_converged(24)
     malicious_seed(cluster, "n000", MemberEntries((), (), False))

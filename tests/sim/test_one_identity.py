@@ -62,8 +62,12 @@ def missing(cluster, since):
     ]
 
 
+@pytest.mark.threat("sybil")
 @pytest.mark.slow
 def test_eclipsed_member_still_sends_and_receives_broadcasts(surrounded):
+    """200 instances with chosen names surround a member and forward nothing (an eclipse attack). It
+    keeps at least two links to other identities, and no broadcast is lost.
+    """
     cluster, _ = surrounded
     since = cluster.journal.published_count()
     for name in ("n000", VICTIM, "n010"):
@@ -74,8 +78,12 @@ def test_eclipsed_member_still_sends_and_receives_broadcasts(surrounded):
     assert len(others) >= 2
 
 
+@pytest.mark.threat("sybil")
 @pytest.mark.slow
 def test_instances_of_one_identity_cannot_evict_a_responsive_member(surrounded):
+    """The 200 instances that surround a healthy member suspect it. It refutes the suspicions and is
+    not evicted.
+    """
     cluster, attackers = surrounded
     overlay = cluster.hosts["n000"].core.overlay
     monitors = [each for each in attackers if overlay.is_monitor(each.id, sim_id(VICTIM))]
@@ -89,7 +97,11 @@ def test_instances_of_one_identity_cannot_evict_a_responsive_member(surrounded):
     assert cluster.hosts[VICTIM].core.record.incarnation > 0
 
 
+@pytest.mark.threat("sybil")
 def test_instance_flood_leaves_member_tables_bounded():
+    """One identity announces 600 instances, far more than the test's `max_instances`. Member tables
+    stay bounded, and keep all honest members.
+    """
     config = PlumtreeConfig.lan(max_instances=10)
     cluster = Cluster(seed=2, config=config)
     cluster.start_converged(5, "shop")
@@ -107,8 +119,12 @@ def test_instance_flood_leaves_member_tables_bounded():
         assert all(host.core.table.is_live(member_key(each.id)) for each in honest(cluster))
 
 
+@pytest.mark.threat("sybil")
 @pytest.mark.slow
 def test_crash_of_an_eclipsed_member_is_detected(surrounded):
+    """A member crashes while surrounded by 200 instances that never report it. The other members
+    still detect the failure.
+    """
     cluster, _ = surrounded
     cluster.crash(VICTIM)
     dead = MemberState.DEAD

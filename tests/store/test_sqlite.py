@@ -56,7 +56,9 @@ def umask(request):
     os.umask(before)
 
 
+@pytest.mark.threat("disclosure")
 def test_files_are_private_regardless_of_umask(tmp_path, umask):
+    """The store's files have mode 0600, whatever the umask."""
     directory = tmp_path / "new"
     with opened(sqlite_store(directory)) as store:
         store.put(signed(1))

@@ -54,8 +54,12 @@ async def scene(pki):
         yield Scene(*nodes, watch)
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("state", [ALIVE, LEFT])
 async def test_member_cannot_forge_updates_for_another(scene, state):
+    """A member forges another identity's state over a real QUIC link. The updates are rejected, and
+    the victim stays alive.
+    """
     inside.send(scene.evil, scene.a.id, StateUpdates((scene.forged_update(state),)))
     inside.send(scene.evil, scene.a.id, StateUpdates((scene.forged_update(state, key_of=scene.b),)))
     await until(lambda: len(scene.rejections()) == 2)
@@ -77,7 +81,11 @@ async def test_forged_update_on_a_probe_is_dropped_and_the_probe_answered(scene)
     assert scene.member().state is ALIVE
 
 
+@pytest.mark.threat("member")
 async def test_claiming_another_members_address_does_not_affect_that_member(scene):
+    """A member advertises another member's address as its own. That member stays alive and
+    reachable.
+    """
     moved = wire.build_record(
         node_id=scene.evil.id,
         epoch=inside.signer(scene.evil).epoch,

@@ -3,6 +3,8 @@
 import asyncio
 import functools
 
+import pytest
+
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
 from plumtree_quic.messages.direct import Direct
@@ -14,9 +16,13 @@ from tests.rigs.nodes import RecordingDelegate, cluster, joined, node, running
 from tests.rigs.waiting import until
 
 
+@pytest.mark.threat("member")
 async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(
     pki, monkeypatch, tmp_path
 ):
+    """A member keeps exceeding a frame quota. The excess is dropped; the member is demoted from
+    parent after 5 s and disconnected after 15 s. Other peers are unaffected.
+    """
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 1.0)
     watch, log = RecordingDelegate(), tmp_path / "security.jsonl"
@@ -62,8 +68,11 @@ async def test_quotas_do_not_throttle_honest_traffic(pki):
         assert a.stats()["frames_throttled"] == b.stats()["frames_throttled"] == 0
 
 
+@pytest.mark.threat("member")
 async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
-    """Both belong to the peer, not to its link."""
+    """A member reconnects to clear its quota and its strikes (recorded violations). Both carry over
+    to the new link.
+    """
     watch = RecordingDelegate()
     async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
         link = inside.link(evil, a.id)
@@ -83,7 +92,11 @@ async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
         await until(lambda: watch.of("limit.hit"))
 
 
+@pytest.mark.threat("sybil")
 async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypatch):
+    """A banned member returns under a new instance name. It is rejected, because bans apply to the
+    certificate.
+    """
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     monkeypatch.setattr("plumtree_quic.driver.dialer.MIN_REJECTED_BACKOFF_S", 0.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_backoff_s=(0.1, 0.2))
@@ -107,8 +120,12 @@ async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypa
             await until(lambda: second.id in [each.node_id for each in a.peers()])
 
 
+@pytest.mark.threat("member")
 async def test_requests_over_the_quota_are_slowed_but_all_answered(pki, monkeypatch):
-    """Both directions exceed the quota, and need several windows of credit."""
+    """A member exceeds its quota of RPC requests. It is slowed down, and every request is answered.
+
+    Both directions exceed the quota, and need several windows of credit.
+    """
     monkeypatch.setitem(LIMITS, Direct, (500.0, 50.0))
     payload = bytes(1_000)
     async with cluster(pki, "ab") as (a, b):
@@ -129,7 +146,11 @@ async def test_requests_over_the_quota_are_slowed_but_all_answered(pki, monkeypa
             assert (stats["frames_throttled"], stats["links_down"]) == (0, 0)
 
 
+@pytest.mark.threat("member")
 async def test_paused_peer_cannot_send_more_than_its_window(pki, monkeypatch):
+    """A member exceeds 20,000 direct messages per second. It gets no more flow-control credit on
+    that lane; other lanes keep working, and nothing is dropped.
+    """
     monkeypatch.setitem(LIMITS, Direct, (0.001, 1.0))
     got, watch = [], RecordingDelegate()
     watch.on_direct = lambda _sender, payload: got.append(payload)

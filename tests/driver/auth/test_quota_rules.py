@@ -137,7 +137,11 @@ def test_peer_that_ignores_a_pause_is_throttled_and_disconnected(monkeypatch):
     )
 
 
+@pytest.mark.threat("member")
 def test_excess_signature_checks_throttle_signed_frames():
+    """A member causes more than 2,000 signature checks per second, after a burst of 20,000. Its
+    signed frames are throttled.
+    """
     limiter = PeerQuota()
     rate, burst = quota.SIGNATURES_PER_S
     limiter.charge_signatures(int(burst) - 1, 0.0)
@@ -186,7 +190,9 @@ PEER = NodeId.parse("spiffe://test/node/peer")
 KEY, NEXT_KEY = b"one certificate.", b"another of PEER."
 
 
+@pytest.mark.threat("member")
 def test_reconnecting_keeps_the_same_quota():
+    """A member reconnects shortly after its link closed. It keeps the same quota."""
     accounts = PeerAccounts()
     accounts.link_up(PEER, KEY)
     before = accounts.quota(PEER)

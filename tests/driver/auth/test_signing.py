@@ -27,7 +27,11 @@ async def test_all_four_key_types_interoperate(pki):
         assert all(each.stats()["gate_refused"] == 0 for each in nodes)
 
 
+@pytest.mark.threat("member")
 async def test_forged_bundles_are_rejected_and_three_disconnect_the_relay(pki):
+    """A member sends three forged bundles. The first honest node rejects and logs them, then
+    disconnects the sender.
+    """
     watch = RecordingDelegate()
     a, evil, c = nodes = [node(pki, "a"), node(pki, "evil"), node(pki, "c", delegate=watch)]
     async with running(*nodes):
@@ -80,7 +84,11 @@ async def test_altered_copy_of_a_cached_bundle_is_rejected(pki):
         assert not watch.of("origin.equivocated")
 
 
+@pytest.mark.threat("member")
 async def test_equivocation_is_reported_with_both_signatures(pki):
+    """A member signs two messages with one sequence number. The security event contains both
+    signatures, and only the first message is delivered.
+    """
     watch = RecordingDelegate()
     a, b = nodes = [node(pki, "a"), node(pki, "b", delegate=watch)]
     async with running(*nodes):

@@ -54,7 +54,9 @@ async def test_reordered_and_duplicate_pieces_yield_one_payload(rig):
     assert rig.receiver.reserved_bytes() == 0
 
 
+@pytest.mark.threat("member")
 async def test_piece_with_the_wrong_length_is_dropped(rig):
+    """A member sends pieces with the wrong length or index. They are dropped."""
     transfer = rig.start(PIECE_BYTES + 10)
     for index, size in ((0, 10), (0, PIECE_BYTES - 1), (1, 9), (1, PIECE_BYTES), (2, 1), (99, 10)):
         assert not rig.receive(index, bytes(size))
@@ -73,7 +75,11 @@ async def test_unrequested_pieces_are_dropped(rig):
     assert rig.receiver.reserved_bytes() == 0
 
 
+@pytest.mark.threat("member")
 async def test_peer_with_many_transfers_is_limited_to_its_share(rig):
+    """A member starts 100 large requests and finishes none. It gets only its share of memory, and
+    another member's request proceeds.
+    """
     transfers = [rig.start(MAX, seq) for seq in range(100)]
     assert rig.requested == transfers[:3]
     other = rig.start(MAX, peer=B)

@@ -91,9 +91,13 @@ def live():
     return (net, *net.linked())
 
 
+@pytest.mark.threat("unauthenticated")
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("follow_up", FOLLOW_UPS)
 def test_follow_up_packets_get_at_most_one_reply_and_no_state(live, state, follow_up):
+    """A peer reuses a Retry token, or sends it late or from another address. Each packet gets at
+    most one reply and creates no state.
+    """
     net, a, b = live
     peer, replies = state(net, b)
     before = b.tables()
@@ -128,7 +132,11 @@ def test_token_rejected_by_a_limit_is_not_spent(live):
     assert b.endpoint.counters.accepted == accepted_before + 1
 
 
+@pytest.mark.threat("unauthenticated")
 def test_one_address_holds_at_most_half_of_the_half_open_connections():
+    """One address opens handshakes and never finishes them. It gets 32 of the 64 half-open slots,
+    and other peers still connect. The per-address limit does not apply on loopback.
+    """
     net = Net(3)
     b = net.node("b", settings=NetSettings(rate_limits=False))
     half = b.settings.max_half_open // 2

@@ -213,8 +213,12 @@ STALLS = {
 }
 
 
+@pytest.mark.threat("unauthenticated")
 @pytest.mark.parametrize("stall", STALLS)
 def test_stalled_handshakes_count_as_half_open_and_expire(stall):
+    """Peers stall partway through a ClientHello. Their connections count against the half-open
+    limit and expire.
+    """
     arm, part = STALLS[stall]
     net = Net()
     b = net.node("b", settings=NetSettings(max_half_open=8))

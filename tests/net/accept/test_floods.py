@@ -164,7 +164,11 @@ def random_frames(rng):
 # --- unauthenticated peers ------------------------------------------------------------------------
 
 
+@pytest.mark.threat("unauthenticated")
 def test_spoofed_initials_cause_only_rate_limited_retries(live):
+    """8,000 Initial packets arrive from spoofed addresses. The node keeps no state and sends at
+    most 5,000 Retry packets per second.
+    """
     net, a, b = live
     before, retries = b.tables(), b.endpoint.counters.retries
     for number in range(8_000):
@@ -240,9 +244,14 @@ def signature_check_s():
     return cpu_s(lambda: public.verify(signature, b"x", ec.ECDSA(hashes.SHA256())))
 
 
+@pytest.mark.threat("unauthenticated")
 @pytest.mark.parametrize("size", [1_200, 64_000])
 def test_garbage_costs_less_than_half_a_signature_check(live, size):
-    """Measured: 7 us, against 62 us for a signature check."""
+    """A peer sends garbage to burn CPU. Outside a handshake, a datagram costs less than half a
+    signature check.
+
+    Measured: 7 us, against 62 us for a signature check.
+    """
     net, _, b = live
     tiny = bytes([0xC3, 0, 0, 0, 1, 8]) + b"garbage!" + b"\x08sourceid\0\x15"
     data = (tiny + os.urandom(21)) * (size // 44)
@@ -381,7 +390,11 @@ def test_random_unauthenticated_frames_leave_no_state(live, caplog):
 # --- authenticated peers --------------------------------------------------------------------------
 
 
+@pytest.mark.threat("unauthenticated")
 def test_address_churn_closes_the_link_without_amplification(live):
+    """A peer spoofs 1,000 source addresses to reflect traffic at them. Each receives at most three
+    times the bytes that came from it, and the link is closed.
+    """
     net, a, b = live
     evil = EvilNode(net, b).up()
     link = evil.link()
@@ -457,8 +470,12 @@ FLOODS = {
 }
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("frame", rest_slow(FLOODS, quick=2))
 def test_control_frame_floods_are_bounded_or_end_the_link(live, frame):
+    """A member floods a link with QUIC control frames. The node's tables stay bounded, and other
+    links keep working.
+    """
     net, a, b = live
     evil = EvilNode(net, b).up()
     link = evil.link()
@@ -527,7 +544,11 @@ def test_junk_expired_and_foreign_tokens_are_dropped_silently(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.threat("unauthenticated")
 def test_rejection_logs_are_rate_limited_and_escaped(live, caplog):
+    """Rejected certificates carry newlines and terminal escapes. The text is escaped, ten events
+    per minute are logged, and a counter includes the rest.
+    """
     net, _, b = live
     hostile = "spiffe://test/node/x\n2026 ERROR forged \x1b[31mline"
     with caplog.at_level(logging.DEBUG):

@@ -513,8 +513,12 @@ def test_ack_with_gaps_is_validated_against_fast_path_packets():
     assert ours.close_event.error_code == PROTOCOL_VIOLATION
 
 
+@pytest.mark.threat("on-path")
 @pytest.mark.aioquic
 def test_more_than_four_addresses_a_minute_end_the_connection():
+    """A link's source address keeps changing. With aioquic, the fifth change within a minute closes
+    the link.
+    """
     outcome, send = evil_link()
     for port in range(5):
         assert not outcome.ours.ended
@@ -625,7 +629,9 @@ def test_send_buffer_is_limited_to_4_mib():
 # --- on-path attackers ----------------------------------------------------------------------------
 
 
+@pytest.mark.threat("on-path")
 def test_replayed_packet_is_delivered_once():
+    """A replayed packet is delivered only once."""
     outcome, send = evil_link()
     packet = send(datagram_frame(b"probe"))
     for _ in range(5):
@@ -696,8 +702,11 @@ def test_oversized_retry_token_is_ignored():
     assert not dialer.ended
 
 
+@pytest.mark.threat("on-path")
 def test_forged_close_ends_one_dial_and_the_next_succeeds():
-    """Initial keys are public, so an observer can abort a dial. The peer must not be blamed."""
+    """An attacker aborts a handshake with a forged close, which is possible because Initial keys
+    are public. The next dial succeeds, and the peer is not blamed.
+    """
     net = Net(7)
     a, b = net.node("a"), net.node("b")
     carry, forged = net.carry, []

@@ -109,9 +109,11 @@ def test_self_test_passes_and_runs_once_per_process(monkeypatch):
     selftest.self_test()
 
 
+@pytest.mark.threat("certificate")
 @pytest.mark.aioquic
 @pytest.mark.parametrize("check", ["check_chain", "check_expected_peer"])
 def test_self_test_fails_if_a_check_is_disabled(check, monkeypatch):
+    """A certificate check is disabled. The startup self-test fails."""
     monkeypatch.setattr(f"plumtree_quic.net.engine.aioquic.tls.{check}", lambda *args: None)
     selftest.self_test.cache_clear()
     with pytest.raises(ConfigError, match=r"self-test.* ACCEPTED"):
@@ -157,14 +159,21 @@ def test_aioquic_version_with_a_suffix_is_accepted(version, monkeypatch):
 # --- missing certificates and certificate requests ------------------------------------------------
 
 
+@pytest.mark.threat("unauthenticated")
 def test_dialer_without_a_certificate_is_rejected():
+    """A peer connects without a certificate. The handshake fails, and it receives no application
+    data.
+    """
     outcome = handshake_with(None, evil_is="dialer")
     outcome.assert_rejected(NO_CERTIFICATE, step=4)
     # The stock dialer considers itself connected, but never receives data.
     assert "StreamDataReceived" not in outcome.pair.kinds("dialer")
 
 
+@pytest.mark.threat("unauthenticated")
 def test_acceptor_without_a_certificate_is_rejected():
+    """A peer without a certificate answers a node's dial. The handshake fails."""
+
     def send_none(original, buf, certificate):
         certificate.certificates = []
         original(buf, certificate)
@@ -194,8 +203,10 @@ def test_acceptor_without_a_common_signature_scheme_is_rejected():
 # --- issuers and trust domains --------------------------------------------------------------------
 
 
+@pytest.mark.threat("unauthenticated")
 @both_roles
 def test_certificate_of_another_ca_is_rejected_on_the_wire(evil_is):
+    """A peer presents a certificate from another CA. The handshake fails with `unknown_ca`."""
     handshake_with(OTHER_PKI.node("evil"), evil_is=evil_is).assert_rejected(UNKNOWN_CA, step=9)
 
 
@@ -260,9 +271,11 @@ def test_expiry_during_the_handshake_is_left_to_the_link():
 # --- key usage ------------------------------------------------------------------------------------
 
 
+@pytest.mark.threat("certificate")
 @both_roles
 @pytest.mark.parametrize("eku", [(SERVER,), (CLIENT,), (ANY,)])
 def test_both_extended_key_usages_are_needed(evil_is, eku):
+    """A certificate whose extendedKeyUsage lacks serverAuth or clientAuth is rejected."""
     handshake_with(PKI.node("evil", eku=eku), evil_is=evil_is).assert_rejected(UNSUPPORTED, step=9)
 
 
@@ -336,8 +349,10 @@ def test_list_of_200_certificates_is_rejected_by_message_length(evil_is):
     outcome.assert_rejected(ILLEGAL, step=1)
 
 
+@pytest.mark.threat("certificate")
 @both_roles
 def test_chain_has_at_most_three_intermediates(evil_is):
+    """A chain with three intermediates is accepted, and one with four is rejected."""
     issuer = None
     for name in ("top", "upper", "lower"):
         issuer = PKI.authority(name, issuer=issuer)
@@ -397,8 +412,12 @@ def test_common_name_is_not_an_identity(evil_is):
 # --- proof of possession ---
 
 
+@pytest.mark.threat("unauthenticated")
 @both_roles
 def test_copied_certificate_without_its_key_is_rejected(evil_is):
+    """A peer presents a copied certificate without its key. The handshake fails with
+    `decrypt_error`.
+    """
     outcome = handshake_with(
         PKI.node("evil"), evil_is=evil_is, arm=signs_with(make_key("p256"), 0x0403)
     )
@@ -673,7 +692,9 @@ def test_exception_in_the_policy_rejects_the_peer():
     outcome.assert_rejected(80)
 
 
+@pytest.mark.threat("member")
 def test_dialer_rejects_a_valid_certificate_of_another_identity():
+    """A member answers a dial that was meant for another identity. The handshake fails."""
     expected = NodeId("spiffe://test/node/c")
     outcome = handshake_with(PKI.node("evil"), evil_is="acceptor", expected=expected)
     outcome.assert_rejected(DENIED, step=12)
@@ -697,7 +718,11 @@ def ticket():
     )
 
 
+@pytest.mark.threat("unauthenticated")
 def test_ticket_psk_and_early_data_of_a_dialer_are_ignored():
+    """A peer offers a session ticket to skip authentication. The ticket and early data are ignored,
+    and a full handshake runs.
+    """
     outcome = handshake_with(PKI.node("evil"), evil_is="dialer", session_ticket=ticket())
     assert outcome.evil.tls.session_ticket is not None
     outcome.assert_up()

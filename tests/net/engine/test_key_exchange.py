@@ -48,7 +48,11 @@ def handshake_after_retry(cert, evil_is, *, arm=None, **options):
 # --- negotiation ---
 
 
+@pytest.mark.threat("on-path")
 def test_new_nodes_negotiate_the_post_quantum_group():
+    """An attacker records traffic to decrypt it later. Current nodes negotiate the post-quantum
+    hybrid X25519MLKEM768.
+    """
     a, b = Net().linked()
     for engine in (a.link(b).engine, b.link(a).engine):
         assert (engine.name, engine.key_exchange) == (engines.under_test, "X25519MLKEM768")
@@ -111,7 +115,9 @@ def test_invalid_hybrid_key_share_completes_no_handshake(evil_is, share):
         outcome.assert_rejected(ILLEGAL, step=1)
 
 
+@pytest.mark.threat("on-path")
 def test_on_path_downgrade_of_the_key_exchange_fails_the_handshake():
+    """An attacker removes the post-quantum key share from a ClientHello. The handshake fails."""
     pair = Pair(our_dialer(), our_acceptor())
     hello = bytes(pair.dialer._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
     header = header_of(pair.dialer.datagrams_to_send(pair.now)[0][0])
@@ -184,9 +190,13 @@ REJECTED = {
 }  # fmt: skip
 
 
+@pytest.mark.threat("unauthenticated")
 @both_roles
 @pytest.mark.parametrize("case", REJECTED)
 def test_certificates_are_checked_after_a_hello_retry_request(evil_is, case):
+    """A peer presents a missing or invalid certificate after a HelloRetryRequest. The usual checks
+    reject it.
+    """
     cert, options, alert, step = REJECTED[case]
     handshake_after_retry(cert, evil_is, **options).assert_rejected(alert, step)
 

@@ -5,7 +5,7 @@ import pytest
 from tests.rigs.engines import HAS_QH3
 
 if not HAS_QH3:
-    pytest.skip("qh3 comes with plumtree-quic[turbo]", allow_module_level=True)
+    pytest.skip("qh3 comes with the turbo extra", allow_module_level=True)
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.messages.link import Lane
@@ -268,7 +268,11 @@ def test_link_that_recovers_from_a_black_hole_leaves_no_busy_timer(monkeypatch):
 # --- addresses ---
 
 
+@pytest.mark.threat("on-path")
 def test_link_is_redialed_after_the_third_address_change():
+    """A link's source address keeps changing. With qh3, the third change closes the link, and the
+    node redials.
+    """
     net = Net(latency_s=0.002)
     a, b = net.linked(settings=AUTO)
     a.endpoint.maintain_link(b.id, [b.address], net.now)

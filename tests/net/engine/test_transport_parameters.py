@@ -231,9 +231,13 @@ def test_empty_parameters_are_rejected(evil_is):
     assert_rejected(handshake(evil_is, lambda pairs: b""))
 
 
+@pytest.mark.threat("unauthenticated")
 @pytest.mark.parametrize("evil_is", ROLES)
 @pytest.mark.parametrize("seed", rest_slow(range(0, 20, 2), quick=3))
 def test_random_bytes_are_rejected_and_raise_nothing(evil_is, seed):
+    """A peer sends random bytes as its transport parameters. The handshake fails, and no exception
+    escapes.
+    """
     junk = os.urandom(1 + seed * 10)
     outcome = handshake(evil_is, lambda pairs: junk)
     assert outcome.ours.peer_id is None

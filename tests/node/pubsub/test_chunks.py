@@ -133,7 +133,11 @@ def test_larger_capacity_allows_several_partial_messages_per_origin():
     assert 9 * UNIT < chunks.bytes <= 10 * UNIT
 
 
+@pytest.mark.threat("member")
 def test_one_origin_cannot_evict_messages_of_another(chunks):
+    """A member starts many large messages and finishes none. It cannot evict another publisher's
+    partial message.
+    """
     *mine, my_last = split(5, 6_000, origin=B)
     put_all(chunks, mine, link=ONE)
     for number in range(9):

@@ -288,7 +288,11 @@ async def test_validate_is_called_on_the_reassembled_message(pki):
         assert b.stats()["chunks_refused"] == 1
 
 
+@pytest.mark.threat("member")
 async def test_conflicting_chunks_are_dropped_and_penalize_the_origin(pki, monkeypatch):
+    """A member sends chunks that contradict each other. The message is dropped, its memory is
+    freed, and the publisher is penalized.
+    """
     watch = RecordingDelegate()
     async with running(node(pki, "a"), node(pki, "b", delegate=watch)) as (a, b):
         messages = b.subscribe(order="fifo")

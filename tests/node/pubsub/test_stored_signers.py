@@ -50,9 +50,13 @@ async def worker_with_backlog(site):
         yield worker
 
 
+@pytest.mark.threat("revocation")
 @pytest.mark.parametrize("how", REJECT)
 @pytest.mark.parametrize("order", rest_slow([{}, {"order": "fifo"}]), ids=["any order", "fifo"])
 async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, how, order):
+    """The store holds unacknowledged messages from a signer that is now revoked or denied. They are
+    not redelivered, and count as `messages_revoked`.
+    """
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
@@ -75,7 +79,11 @@ async def test_running_node_does_not_replay_a_revoked_signers_messages(tmp_path)
         assert [each.payload for each in await collect(worker.subscribe(since=0), 1)] == [b"ship"]
 
 
+@pytest.mark.threat("revocation")
 async def test_fail_closed_withholds_messages_until_their_status_is_known(tmp_path):
+    """With `crl_on_stale="closed"`, a stored message's signer has unknown status. The subscription
+    waits for a usable CRL, and the node logs `stored.waiting`.
+    """
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass

@@ -41,8 +41,12 @@ def serve(server, name=CHARGE):
     return payloads
 
 
+@pytest.mark.threat("policy")
 @pytest.mark.parametrize("calls", rest_slow([30, 1_000]))
 async def test_impostor_receives_no_calls(pki, calls):
+    """A member registers a private handler without permission. `request` raises `NotAllowed`, and
+    `request_any` and `request_all` skip it.
+    """
     # The impostor ignores the policy.
     web, billing, impostor = guarded(pki, "web"), guarded(pki, "billing"), node(pki, "x", CONFIG)
     served, stolen = serve(billing), serve(impostor)
@@ -65,7 +69,11 @@ async def test_impostor_receives_no_calls(pki, calls):
         assert (len(served), stolen) == (calls + 2, [])
 
 
+@pytest.mark.threat("policy")
 async def test_unauthorized_caller_never_reaches_the_handler(pki):
+    """A member calls a private handler without permission. The handler never runs, the server logs
+    `call.refused`, and the caller gets `NotAllowed`.
+    """
     watch = RecordingDelegate()
     billing, thief = guarded(pki, "billing", delegate=watch), node(pki, "x", CONFIG)
     served, public = serve(billing), serve(billing, "price")

@@ -211,7 +211,11 @@ def low_limit(monkeypatch):
     monkeypatch.setattr(expiry, "DEPARTED_TARGET", 90)
 
 
+@pytest.mark.threat("sybil")
 def test_only_the_newest_1000_departed_instances_are_tracked():
+    """One identity publishes from 2,500 short-lived instances. A node tracks at most the newest
+    1,000.
+    """
     me = Receiver()
     for number in range(2_500):
         me.now += 0.05
@@ -257,7 +261,11 @@ def test_messages_of_an_evicted_instance_are_not_redelivered(low_limit):
         me.restart()
 
 
+@pytest.mark.threat("sybil")
 def test_instance_flood_does_not_affect_other_identities(low_limit):
+    """One identity floods a node with instances to evict its deduplication state. Messages from
+    other identities are unaffected.
+    """
     me = Receiver()
     me.receive_jobs(range(250))
     for name in ("other", "other#1", "jobs2#1"):

@@ -298,7 +298,11 @@ def test_lead_below_an_eighth_of_the_rtt_is_ignored_as_jitter(lead_s):
     assert me.trees.parent(ORIGIN) == P[0]
 
 
+@pytest.mark.threat("member")
 def test_early_ihave_does_not_change_a_converged_tree():
+    """A member announces a message early to become a node's parent. A converged tree does not
+    change.
+    """
     me = ring()
     for seq in range(2, CONVERGENCE_BUNDLES + 2):
         me.receive(P[0], gossip(seq), float(seq))
@@ -316,7 +320,11 @@ def test_full_mesh_has_no_convergence_phase():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
+@pytest.mark.threat("member")
 def test_announcer_that_failed_to_repair_does_not_become_the_parent():
+    """A member announces a message and ignores the request for it. It does not become the
+    parent.
+    """
     me = ring()
     me.receive(P[1], ihave(2), 1.0)
     # The parent is silent, and the announcer ignores the graft.

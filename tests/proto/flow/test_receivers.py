@@ -1,5 +1,7 @@
 """Which members a publisher waits for, and when it stops waiting."""
 
+import pytest
+
 from plumtree_quic.proto.flow.receivers import (
     JOIN_GRACE_S,
     MAX_SLOW_S,
@@ -83,7 +85,11 @@ def test_removed_member_is_no_longer_lagging():
     assert not rig.receivers.lagging
 
 
+@pytest.mark.threat("member")
 def test_repeated_lag_doubles_the_probes_needed_to_recover():
+    """A member repeatedly falls behind. Each time, it must keep up for twice as long before
+    publishers wait for it again.
+    """
     rig = Rig("a")
     probes = []
     for _ in range(3):

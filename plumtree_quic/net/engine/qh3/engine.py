@@ -5,7 +5,7 @@ validation. Every short header packet goes to the core.
 
 The core is a private API of qh3 2.1.2, designed for qh3's own connection class. This module and
 send_queue.py add stream priorities, delayed ACKs, and limits on the table of sent packets and on
-address changes. docs/security.md lists the protections that cannot be added from outside the core.
+address changes. The core's own buffers cannot be limited from outside; see docs/security.md.
 """
 
 # ruff: noqa: D102 - the methods are documented on `Engine`.

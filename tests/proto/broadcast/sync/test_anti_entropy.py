@@ -600,7 +600,11 @@ def strikes(out):
     return [(now, e) for now, e in out if isinstance(e, Strike)]
 
 
+@pytest.mark.threat("member")
 def test_peer_that_offers_but_never_serves_is_backed_off():
+    """A member offers messages and never serves them. The node backs off from it, and still asks
+    other peers immediately.
+    """
     me, claimed = up(3), digest_of((1, 50))
     out = run(me, 3_600.0, first=claimed, answer=claims(claimed))
     requests = [now for now, e in out if requested([e])]
