@@ -15,7 +15,7 @@ def main() -> int:
         # Install the signal handlers first: a command's imports can take up to a second.
         exit_on_signals(is_service=sys.argv[1:2] == ["node"])
         return _run()
-    except PlumtreeError as error:  # on Windows, the import above raises this
+    except PlumtreeError as error:  # on Windows, or without the `cli` extra
         print(f"error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
@@ -26,12 +26,10 @@ def _run() -> int:
     _reopen_closed_stdio()
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
-        print(
-            f"error: the command-line tool requires {' and '.join(missing)}; "
-            "run: pip install 'plumtree-quic[cli]'",
-            file=sys.stderr,
-        )
-        return 1
+        from plumtree_quic.system import install_hint
+
+        names = " and ".join(missing)
+        raise PlumtreeError(f"the command-line tool requires {names}; {install_hint('cli')}")
     from plumtree_quic.cli.main import run
 
     exit_code = run(sys.argv[1:])

@@ -9,11 +9,13 @@ import errno
 import fcntl
 import os
 import resource
+import shlex
 import socket
 import struct
 import sys
 import time
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -290,3 +292,26 @@ SYNCHRONIZE_CLOCK = (
     if _IS_MACOS
     else "run a time service (chrony, systemd-timesyncd) on the host"
 )
+
+EXTRAS = {
+    "admin": ("aiohttp>=3.14.4", "prometheus_client>=0.21"),
+    "cli": ("click>=8.3.3", "rich>=13.9"),
+    "sim": ("matplotlib>=3.9",),
+    "tracing": ("opentelemetry-api>=1.30", "opentelemetry-sdk>=1.30"),
+    "turbo": ("qh3==2.1.2",),
+}
+"""The requirements of each extra, copied from pyproject.toml: a source tree has no metadata."""
+
+
+def install_hint(extra: str) -> str:
+    """Return a hint that ends with the command to install `extra` for this interpreter.
+
+    The command lists the extra's requirements instead of naming this package. The package is not on
+    PyPI, so anyone could publish malicious code there under its name (dependency confusion).
+    """
+    installer = (
+        (sys.executable, "-m", "pip", "install")
+        if find_spec("pip") is not None
+        else ("uv", "pip", "install", "--python", sys.executable)  # uv's environments have no pip
+    )
+    return f"install the {extra} extra with: {shlex.join((*installer, *EXTRAS[extra]))}"

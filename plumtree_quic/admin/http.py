@@ -25,15 +25,14 @@ from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.node import HealthStatus, Node
 from plumtree_quic.node.instance import candidate_ports, is_address_in_use
+from plumtree_quic.system import install_hint
 
 try:
     from aiohttp import web
 
     from plumtree_quic.admin.metrics import render
 except ModuleNotFoundError as missing:
-    raise ConfigError(
-        f"HTTP needs {missing.name}, which is not installed; pip install 'plumtree-quic[admin]'"
-    )
+    raise ConfigError(f"HTTP needs {missing.name}, which is not installed; {install_hint('admin')}")
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -29,6 +29,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node, Subscription
 from plumtree_quic.node.events import members_logger
+from plumtree_quic.system import install_hint
 from plumtree_quic.wire import MAX_TOPIC_BYTES
 
 if TYPE_CHECKING:
@@ -55,18 +56,18 @@ class _StdioOptions(NamedTuple):
 @click.command()
 @settings_options
 @click.option("--print", "print_messages", is_flag=True, help="Print each delivered message.")
-@click.option("--stdin", "read_stdin", is_flag=True, help="Broadcast each line of standard input.")
-@click.option("--topic", default="", help="Topic for lines read from standard input.")
+@click.option("--stdin", "read_stdin", is_flag=True, help="Publish each line of standard input.")
+@click.option("--topic", metavar="TOPIC", default="", help="Topic for lines from standard input.")
 @click.option("-v", "--verbose", is_flag=True, help="Same as --log-level=info.")
 def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **flags: Any) -> int:
-    """Run a node.
+    """Run a standalone node, which other commands and local clients reach through --state-dir.
 
     Settings come from these options, PLUMTREE_* environment variables and the configuration file,
     in that order of precedence. `plumtree-quic config show` lists each value and its source. The
     password for an encrypted key is read only from PLUMTREE_KEY_PASSWORD, because other users can
     see command-line arguments.
 
-    Lines typed at a terminal are broadcast, so a few nodes with --print make a simple chat.
+    Lines typed at a terminal are published, so a few nodes with --print make a simple chat.
 
     SIGTERM or Ctrl-C makes the node leave the cluster gracefully within shutdown_timeout. A second
     signal forces it to exit.
@@ -150,7 +151,7 @@ def _configure_tracing(settings: Settings) -> "TracerProvider | None":
         try:
             from plumtree_quic.node.tracing import make_provider
         except ImportError:
-            raise ConfigError("tracing needs OpenTelemetry: pip install 'plumtree-quic[tracing]'")
+            raise ConfigError(f"tracing needs OpenTelemetry; {install_hint('tracing')}")
         return make_provider(exporter)
 
 

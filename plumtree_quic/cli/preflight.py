@@ -381,8 +381,7 @@ def _check_optional_packages(settings: Settings) -> Iterator[Finding]:
         missing = [module for module in modules if is_required and find_spec(module) is None]
         if missing:
             message = f"{', '.join(missing)} not installed"
-            fix = f"pip install 'plumtree-quic[{extra}]'"
-            yield Finding("packages", Severity.FAILURE, message, fix)
+            yield Finding("packages", Severity.FAILURE, message, system.install_hint(extra))
     try:
         choose_engine(settings.config.engine)
     except ConfigError as error:

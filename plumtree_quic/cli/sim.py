@@ -8,6 +8,7 @@ import concurrent.futures
 import importlib.util
 import json
 import math
+import textwrap
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -34,21 +35,26 @@ from plumtree_quic.sim.scenarios.catalog import (
 )
 from plumtree_quic.sim.scenarios.chaos import run_chaos
 
-_SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in SCENARIOS.items())
+# Wrapped here to fit 80 columns, because click prints the list as it is.
+_SCENARIO_LIST = "\n".join(
+    textwrap.fill(entry.description, 76, initial_indent=f"  {name:<11}", subsequent_indent=" " * 13)
+    for name, entry in SCENARIOS.items()
+)
 
 
 @click.command(
-    epilog=f"\b\n{_SCENARIO_LIST}",
+    epilog=f"\b\nScenarios:\n{_SCENARIO_LIST}",
     context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=True,
 )
 @click.argument("scenario", type=click.Choice(list(SCENARIOS)), metavar="SCENARIO")
 @click.option(
-    "--nodes", type=click.IntRange(2, 10_000), help="Cluster size. Default: set by the scenario."
+    "--nodes",
+    type=click.IntRange(2, 10_000),
+    metavar="N",
+    help="Cluster size. Default: set by the scenario.",
 )
-@click.option(
-    "--seed", type=int, default=1, show_default=True, help="Seed for the random generator."
-)
+@click.option("--seed", type=int, metavar="N", default=1, show_default=True, help="Random seed.")
 @click.option(
     "--preset",
     type=click.Choice(PRESETS),
@@ -57,11 +63,15 @@ _SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in 
     help="Protocol preset.",
 )
 @click.option(
-    "--rings", type=click.IntRange(5, 32), help="Number of overlay rings. Default: from the preset."
+    "--rings",
+    type=click.IntRange(5, 32),
+    metavar="N",
+    help="Number of overlay rings. More rings mean more links per node. Default: from the preset.",
 )
 @click.option(
     "--share",
     type=click.FloatRange(0.01, 0.95),
+    metavar="FRACTION",
     default=0.5,
     show_default=True,
     help="Fraction of the nodes affected by the fault.",
@@ -69,7 +79,8 @@ _SCENARIO_LIST = "\n".join(f"{name:<10} {entry.description}" for name, entry in 
 @click.option(
     "--seconds",
     type=click.FloatRange(1.0, 86_400.0),
-    help="Virtual seconds that stalls and packet loss last. Default: set by the scenario.",
+    metavar="SECONDS",
+    help="Duration of stalls and packet loss, in virtual time. Default: set by the scenario.",
 )
 @json_option
 @click.option(
@@ -96,14 +107,14 @@ def sim(
     pictures: str | None,
     trace: str | None,
 ) -> int:
-    """Run a scenario in virtual time.
+    """Simulate a cluster in one process, in virtual time, under the faults of SCENARIO.
 
     The same seed always gives the same simulation. Invariants are checked throughout. Exits with
-    status 1 if an invariant is violated or a result is out of bounds.
+    1 if an invariant is violated or a result is out of bounds.
     """
     if pictures is not None:
         if importlib.util.find_spec("matplotlib") is None:
-            raise ConfigError("--pictures needs matplotlib: pip install 'plumtree-quic[sim]'")
+            raise ConfigError(f"--pictures needs matplotlib; {system.install_hint('sim')}")
         try:
             Path(pictures).mkdir(parents=True, exist_ok=True)
         except OSError as error:

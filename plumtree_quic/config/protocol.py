@@ -324,7 +324,7 @@ class PlumtreeConfig:
 
     engine: str = choice_field("auto", ("auto", "aioquic", "qh3"))
     """The QUIC library that processes a link's packets. "qh3" usually needs less CPU, while
-    "aioquic" is faster on lossy long-distance links. If plumtree-quic[turbo] is installed, "auto"
+    "aioquic" is faster on lossy long-distance links. If the turbo extra is installed, "auto"
     uses qh3 on most links within a zone whose round-trip time is below 20 ms. Members may use
     different engines. Default: "auto"."""
 

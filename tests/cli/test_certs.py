@@ -426,7 +426,7 @@ def test_missing_cli_extra_is_reported():
     )
     done = python("-c", program)
     assert done.returncode == 1
-    assert "pip install 'plumtree-quic[cli]'" in done.stderr
+    assert "install the cli extra with: " in done.stderr
 
 
 def test_closed_pipe_causes_no_traceback(out):

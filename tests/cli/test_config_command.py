@@ -26,6 +26,7 @@ from plumtree_quic.cli.preflight import Severity, check_clock, check_socket_buff
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.net.engine import qh3
 from plumtree_quic.security.certs import DevCa
+from plumtree_quic.system import install_hint
 from tests.rigs.pki import Pki, utc
 from tests.rigs.relay import free_port
 from tests.rigs.site import ALLOW_ALL
@@ -256,8 +257,8 @@ def test_missing_optional_packages_fail(capsys, monkeypatch):
     for module in ("prometheus_client", "opentelemetry"):
         monkeypatch.setitem(sys.modules, module, None)
     assert run_check(capsys, "--http", ":0", "--tracing", "otlp")["packages"] == [
-        ("failure", "prometheus_client not installed; pip install 'plumtree-quic[admin]'"),
-        ("failure", "opentelemetry not installed; pip install 'plumtree-quic[tracing]'"),
+        ("failure", f"prometheus_client not installed; {install_hint('admin')}"),
+        ("failure", f"opentelemetry not installed; {install_hint('tracing')}"),
     ]
 
 

@@ -8,6 +8,7 @@ import urllib.request
 
 import pytest
 
+from plumtree_quic.system import install_hint
 from tests.rigs.marks import rest_slow
 from tests.rigs.terminals import (
     PROGRAM,
@@ -62,9 +63,7 @@ def test_invalid_address_is_reported_before_the_node_starts(files):
 def test_missing_package_error_names_the_extra(files, module):
     program = patched_program(f"import sys; sys.modules[{module!r}] = None")
     error = failed_start(files, "--http", ":0", program=program)
-    assert error == (
-        f"error: HTTP needs {module}, which is not installed; pip install 'plumtree-quic[admin]'\n"
-    )
+    assert error == f"error: HTTP needs {module}, which is not installed; {install_hint('admin')}\n"
 
 
 def failed_start(files, *arguments, program=PROGRAM, status=2):

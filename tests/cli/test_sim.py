@@ -74,7 +74,7 @@ def test_plots_without_matplotlib_name_the_extra(capsys, tmp_path, monkeypatch):
         "importlib.util.find_spec", lambda name: None if name == "matplotlib" else find(name)
     )
     assert run(["sim", "stable", "--nodes", "4", "--pictures", str(tmp_path)]) == 2
-    assert "plumtree-quic[sim]" in capsys.readouterr().err
+    assert "install the sim extra with: " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("scenario", rest_slow(name for name in SCENARIOS if name != "borders"))

@@ -9,7 +9,7 @@ from plumtree_quic.net.engine import PathSettings
 
 BOTH = ("aioquic", "qh3")
 HAS_QH3 = find_spec("qh3") is not None
-needs_qh3 = pytest.mark.skipif(not HAS_QH3, reason="qh3 comes with plumtree-quic[turbo]")
+needs_qh3 = pytest.mark.skipif(not HAS_QH3, reason="qh3 comes with the turbo extra")
 ON_BOTH = [pytest.param("aioquic"), pytest.param("qh3", marks=needs_qh3)]
 """For `parametrize`."""
 under_test = "aioquic"

@@ -191,7 +191,7 @@ def test_missing_admin_extra_disables_only_http(environ):
         assert control_client.leave(control(environ))
         _, logged, code = outcome(process)
     assert "cannot serve http_probes" in logged
-    assert "plumtree-quic[admin]" in logged
+    assert "install the admin extra with: " in logged
     assert code == 0
 
 

@@ -6,20 +6,20 @@ qh3 is installed by the `turbo` extra. Importing this module does not load it.
 import functools
 
 from plumtree_quic.net.engine import Engine, Handover, PathSettings, aioquic
-
-INSTALL_COMMAND = "pip install 'plumtree-quic[turbo]'"
+from plumtree_quic.system import install_hint
 
 
 @functools.cache
 def unavailable_reason() -> str:
     """Return why qh3 cannot be used in this process, or an empty string if it can."""
+    hint = install_hint("turbo")
     try:
         from plumtree_quic.net.engine.qh3 import core
     except ImportError:
-        return f"qh3 is not installed ({INSTALL_COMMAND})"
+        return f"qh3 is not installed; {hint}"
     installed = core.installed_version()
     if installed != core.VERSION:
-        return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL_COMMAND})"
+        return f"qh3 {installed} is installed, but {core.VERSION} is required; {hint}"
     from plumtree_quic.net.engine.qh3 import selftest
 
     failure = selftest.run_self_test()

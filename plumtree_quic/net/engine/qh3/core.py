@@ -36,7 +36,7 @@ def _load() -> Any:
     search_path = package.submodule_search_locations if package is not None else None
     spec = PathFinder.find_spec(_MODULE_NAME, search_path) if search_path else None
     if spec is None or spec.loader is None:
-        raise ImportError("qh3 is not installed; install plumtree-quic[turbo]")
+        raise ImportError("qh3 is not installed")
     module = module_from_spec(spec)
     # A Rust extension can be loaded only once, so share it with applications that import qh3.
     sys.modules[_MODULE_NAME] = module
