@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from plumtree_quic.cli.examples import add_examples
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.security.certs import CRL_DAYS, KEY_TYPES, LEAF_DAYS, MAX_DAYS, DevCa, check_name
@@ -69,14 +70,16 @@ class _CertsCommand(click.Command):
     ) -> click.Context:
         for name, command in (("inspect", inspect), ("revoke", revoke)):
             if args[:1] == [name]:
+                if command.epilog is None:
+                    add_examples(command, f"certs {name}")
                 return command.make_context(f"{info_name} {name}", args[1:], parent, **extra)
         return super().make_context(info_name, args, parent, **extra)
 
 
 @click.command(cls=_CertsCommand, no_args_is_help=True)
 @_out_option(help="Output directory. If it contains no CA, one is created.")
-@click.option("--trust-domain", metavar="D", help="Trust domain for a new CA. Default: dev.")
-@_days_option(default=LEAF_DAYS, help="How many days the certificates are valid.")
+@click.option("--trust-domain", metavar="DOMAIN", help="Trust domain for a new CA. Default: dev.")
+@_days_option(default=LEAF_DAYS, help="Validity period of the certificates, in days.")
 @click.option(
     "--key-type",
     type=click.Choice(KEY_TYPES),
@@ -96,7 +99,7 @@ def certs(
 ) -> None:
     """Issue development certificates: DIR/NAME.crt and DIR/NAME.key for each NAME.
 
-    The resulting node ID is spiffe://D/node/NAME, where D is the trust domain. Anyone with
+    The resulting node ID is spiffe://DOMAIN/node/NAME (see --trust-domain). Anyone with
     DIR/ca.key can impersonate any node, so use these certificates only for development.
 
     Existing certificates are kept while they are still usable, even if --days or --key-type has
@@ -126,7 +129,7 @@ def certs(
 
 @click.command(no_args_is_help=True)
 @_out_option(help="CA directory.")
-@_days_option(default=CRL_DAYS, help="How many days the CRL is valid.")
+@_days_option(default=CRL_DAYS, help="Validity period of the CRL, in days.")
 @click.argument("names", metavar="[NAME...]", nargs=-1)
 def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
@@ -156,7 +159,9 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     type=file_path,
     help="Revocation lists. Default: ca.crl next to the CA certificate, if present.",
 )
-@click.option("--trust-domain", metavar="D", help="Accept only this trust domain. Default: any.")
+@click.option(
+    "--trust-domain", metavar="DOMAIN", help="Accept only this trust domain. Default: any."
+)
 @click.argument("files", metavar="FILE...", nargs=-1, type=file_path, required=True)
 def inspect(
     ca_file: str | None, crl: str | None, trust_domain: str | None, files: tuple[str, ...]

@@ -96,14 +96,19 @@ def read_message(message: str | None) -> bytes:
 
 @click.command()
 @state_dir_option
-@click.option("--topic", default="", help="Topic, at most 255 bytes. Default: none.")
+@click.option(
+    "--topic", metavar="TOPIC", default="", help="Topic, at most 255 bytes. Default: none."
+)
 @header_option
 @json_option
 @click.argument("message", required=False)
 def publish(
     state_dir: str, topic: str, headers: dict[str, str], as_json: bool, message: str | None
 ) -> None:
-    """Broadcast MESSAGE. Reads stdin if MESSAGE is omitted or '-'."""
+    """Publish MESSAGE to the cluster through a running node.
+
+    Reads stdin if MESSAGE is omitted or '-'.
+    """
     payload = read_message(message)
     request = {"op": "publish", "topic": topic, "headers": headers, "bytes": len(payload)}
     response = send_request(socket_path(state_dir), request, payload)
@@ -116,10 +121,14 @@ def publish(
     "--topic",
     "topics",
     multiple=True,
+    metavar="PATTERN",
     help="Topic or pattern, such as 'orders.*'. May be repeated. Default: all.",
 )
 @click.option(
-    "--count", type=click.IntRange(min=1), help="Exit after this many messages. Default: no limit."
+    "--count",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Exit after this many messages. Default: no limit.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per message.")
 @click.option("--fifo", is_flag=True, help="Print in each publisher's order and report gaps.")
@@ -223,11 +232,11 @@ def reload(state_dir: str, as_json: bool) -> None:
 @state_dir_option
 @json_option
 def drain(state_dir: str, as_json: bool) -> None:
-    """Stop accepting new broadcasts and flush pending ones, without leaving the cluster.
+    """Stop publishing and flush pending messages, without leaving the cluster.
 
     Returns once the node's peers have all of its messages. Exits with 1 if that takes more than
     half of shutdown_timeout, or if the messages reached no one because the node never joined.
-    Draining cannot be undone: restart the node to broadcast again.
+    Draining cannot be undone: restart the node to publish again.
     """
     timeout_s = RESPONSE_TIMEOUT_S + DRAIN_TIMEOUT_S
     response = send_request(socket_path(state_dir), {"op": "drain"}, timeout_s=timeout_s)
@@ -264,6 +273,7 @@ def leave(state_dir: str, as_json: bool) -> None:
     "--timeout",
     default="30s",
     show_default=True,
+    metavar="DURATION",
     help="How long to wait, in seconds or with a unit (500ms, 2m).",
 )
 @json_option

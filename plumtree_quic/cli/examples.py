@@ -15,7 +15,8 @@ plumtree-quic certs revoke --out certs/dev b""",
 plumtree-quic cluster --nodes 8 --messages 50000 --size 100
 plumtree-quic cluster --rate 300 --kill 1 --restart""",
     "cluster-member": """\
-plumtree-quic cluster-member --nodes 3 --listen 10.0.0.5:7946 --seed 10.0.0.6:7946
+plumtree-quic cluster-member --nodes 3 --listen 10.0.0.5:7946 \\
+  --seed 10.0.0.6:7946
 plumtree-quic cluster --merge member-1.json member-2.json member-3.json""",
     "config": """\
 plumtree-quic config show --preset lan
@@ -27,15 +28,15 @@ plumtree-quic config show --preset lan --set linger=2ms""",
     "connect": """\
 plumtree-quic connect 10.0.0.5:7946 --cert a.crt --key a.key --ca ca.crt""",
     "describe": """\
-plumtree-quic describe version=1.4 role=primary
-plumtree-quic describe role=""",
+plumtree-quic describe --state-dir state version=1.4 role=primary
+plumtree-quic describe --state-dir state role=""",
     "drain": """\
 plumtree-quic drain --state-dir state""",
     "leave": """\
 plumtree-quic leave --state-dir state""",
     "members": """\
-plumtree-quic members --identity shop
-plumtree-quic members --update-order""",
+plumtree-quic members --state-dir state --identity shop
+plumtree-quic members --state-dir state --update-order""",
     "node": """\
 plumtree-quic node --print --listen 127.0.0.1:7946 --state-dir state \\
   --cert certs/dev/a.crt --key certs/dev/a.key --ca certs/dev/ca.crt
@@ -48,31 +49,32 @@ plumtree-quic policy explain policy.toml /node/web-1""",
 plumtree-quic policy explain policy.toml /node/web-1
 plumtree-quic policy explain policy.toml /node/web-1 call payments.charge""",
     "publish": """\
-plumtree-quic publish --topic orders "one coffee"
-plumtree-quic publish --topic orders --header content-type=application/json <order.json""",
+plumtree-quic publish --state-dir state --topic orders "one coffee"
+plumtree-quic publish --state-dir state --topic orders \\
+  --header content-type=application/json <order.json""",
     "reload": """\
 plumtree-quic reload --state-dir state""",
     "request": """\
-plumtree-quic request coffee --handler price
-plumtree-quic request --all --handler version ''""",
+plumtree-quic request --state-dir state coffee --handler price
+plumtree-quic request --state-dir state --all --handler version ''""",
     "sim": """\
 plumtree-quic sim stable --nodes 1000
 plumtree-quic sim crash --share 0.5""",
     "status": """\
 plumtree-quic status --state-dir state
-plumtree-quic status --json | jq .health""",
+plumtree-quic status --state-dir state --json | jq .health""",
     "subscribe": """\
-plumtree-quic subscribe --topic 'orders.*' --own --json
-plumtree-quic subscribe --since 10m --fifo""",
+plumtree-quic subscribe --state-dir state --topic 'orders.*' --own --json
+plumtree-quic subscribe --state-dir state --since 10m --fifo""",
     "top": """\
 plumtree-quic top --state-dir state""",
     "tree": """\
 plumtree-quic tree --state-dir state""",
     "wait": """\
-plumtree-quic wait converged --timeout 60s
-plumtree-quic wait peers=2""",
+plumtree-quic wait --state-dir state converged --timeout 60s
+plumtree-quic wait --state-dir state peers=2""",
 }
-"""Examples by command name. Some omit --state-dir and assume that PLUMTREE_STATE_DIR is set."""
+"""Examples by command name."""
 
 
 def add_examples(command: click.Command, command_path: str) -> None:

@@ -24,18 +24,18 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "config": ("plumtree_quic.cli.config:config", "Show settings or run preflight checks."),
     "connect": ("plumtree_quic.cli.connect:connect", "Diagnose the handshake with a node."),
     "policy": ("plumtree_quic.cli.policy:policy", "Explain what a policy file allows."),
-    "node": ("plumtree_quic.cli.node:node", "Run a node."),
+    "node": ("plumtree_quic.cli.node:node", "Run a standalone node."),
     "publish": ("plumtree_quic.cli.control:publish", "Publish a message through a running node."),
     "subscribe": ("plumtree_quic.cli.control:subscribe", "Print the messages a node receives."),
     "request": ("plumtree_quic.cli.request:request", "Send an RPC request through a running node."),
     "status": ("plumtree_quic.cli.status:status", "Show a node's health, members and links."),
     "top": ("plumtree_quic.cli.top:top", "Monitor health, rates and latencies live."),
     "members": ("plumtree_quic.cli.status:members", "List cluster members."),
-    "peers": ("plumtree_quic.cli.status:peers", "List a node's links."),
+    "peers": ("plumtree_quic.cli.status:peers", "List a node's links (its direct connections)."),
     "tree": ("plumtree_quic.cli.status:tree", "Show a node's position in each broadcast tree."),
     "describe": ("plumtree_quic.cli.control:describe", "Set a node's metadata."),
-    "wait": ("plumtree_quic.cli.control:wait", "Wait for health, readiness, convergence or peers."),
-    "reload": ("plumtree_quic.cli.control:reload", "Reload a node's certificate files."),
+    "wait": ("plumtree_quic.cli.control:wait", "Wait until a node is healthy, ready or converged."),
+    "reload": ("plumtree_quic.cli.control:reload", "Reload a node's certificates and CRLs."),
     "drain": ("plumtree_quic.cli.control:drain", "Stop publishing and flush pending messages."),
     "leave": ("plumtree_quic.cli.control:leave", "Shut down a node gracefully."),
     "cluster": ("plumtree_quic.cli.bench.cluster:cluster", "Benchmark a local cluster."),
@@ -48,18 +48,17 @@ COMMANDS: dict[str, tuple[str, str]] = {
 """Each command's ``module:attribute`` and summary, so that ``--help`` need not import them."""
 
 SECTIONS = {
-    "Run": ("node", "publish", "subscribe", "request"),
-    "Inspect": ("status", "top", "members", "peers", "tree", "wait", "config", "connect"),
-    "Manage": ("describe", "reload", "drain", "leave"),
-    "Security": ("certs", "policy"),
-    "Benchmark": ("cluster", "cluster-member", "sim"),
+    "Run nodes and send messages": ("node", "publish", "subscribe", "request"),
+    "Monitor and troubleshoot": ("status", "top", "members", "peers", "tree", "config", "connect"),
+    "Manage a running node": ("wait", "describe", "reload", "drain", "leave"),
+    "Certificates and authorization": ("certs", "policy"),
+    "Benchmarks and simulation": ("cluster", "cluster-member", "sim"),
 }
 """How ``--help`` groups and orders the commands."""
 
 _EXAMPLES = """\
-Examples:
-
 \b
+Examples:
   plumtree-quic certs a b
   plumtree-quic node --print --listen 127.0.0.1:7946 --state-dir state \\
     --cert certs/dev/a.crt --key certs/dev/a.key --ca certs/dev/ca.crt
@@ -88,10 +87,10 @@ class _LazyGroup(click.Group):
         return command
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            for section, names in SECTIONS.items():
-                formatter.write(f"\n {section}\n")
-                formatter.write_dl([(name, COMMANDS[name][1]) for name in names])
+        width = max(map(len, COMMANDS))
+        for section, names in SECTIONS.items():
+            with formatter.section(section):
+                formatter.write_dl([(name.ljust(width), COMMANDS[name][1]) for name in names])
 
 
 @click.group(
@@ -102,7 +101,14 @@ class _LazyGroup(click.Group):
 )
 @click.version_option(plumtree_quic.__version__, prog_name="plumtree-quic")
 def group() -> None:
-    """Brokerless pub/sub and RPC: Plumtree over QUIC with mutual TLS."""
+    """Brokerless pub/sub and RPC for Python services, over QUIC with mandatory mutual TLS.
+
+    Nodes connect directly to each other and find the rest of the cluster by gossip. Embed a node in
+    your service with the plumtree_quic library, or run one with `plumtree-quic node`. Commands that
+    use a running node find it through its state directory (--state-dir or PLUMTREE_STATE_DIR).
+
+    Run `plumtree-quic COMMAND --help` for a command's options and examples.
+    """
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -43,7 +43,9 @@ def request(
     headers: dict[str, str],
     message: str | None,
 ) -> None:
-    """Send MESSAGE to a handler and print the reply. Reads stdin if MESSAGE is omitted or '-'.
+    """Send MESSAGE as an RPC request to a handler and print the reply.
+
+    Reads stdin if MESSAGE is omitted or '-'.
 
     With --all, each line shows a member and its reply, and failures go to stderr. Control
     characters are escaped if --all is given or stdout is a terminal. If stdout is a terminal and

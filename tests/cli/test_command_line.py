@@ -5,11 +5,14 @@ import io
 import os
 import re
 import shlex
+import subprocess
 import sys
+from pathlib import Path
 
 import click
 import pytest
 
+from plumtree_quic.cli import certs
 from plumtree_quic.cli.main import COMMANDS, SECTIONS, group, run
 from plumtree_quic.config import Settings
 
@@ -128,8 +131,30 @@ def test_every_command_is_in_exactly_one_help_section():
     assert sorted(name for names in SECTIONS.values() for name in names) == sorted(COMMANDS)
 
 
-@pytest.mark.parametrize(("words", "command"), ALL_COMMANDS)
-def test_help_ends_with_examples_that_parse(words, command, capsys):
+def test_help_describes_the_product_first_and_lists_benchmarks_and_simulation_last(capsys):
+    assert run(["--help"]) == 0
+    description, _, listing = capsys.readouterr().out.partition("Options:")
+    assert "Brokerless pub/sub and RPC for Python services" in description
+    listed = [name for name in re.findall(r"(?m)^  (\S+)  ", listing) if name in COMMANDS]
+    assert listed[0] == "node"
+    assert listed[-3:] == ["cluster", "cluster-member", "sim"]
+    assert re.findall(r"(?m)^(\S.*):$", listing)[-1] == "Benchmarks and simulation"
+
+
+@pytest.mark.parametrize("script", ["soak", "test"])
+def test_scripts_print_their_help_without_running_anything(script):
+    path = Path(__file__).parents[2] / "scripts" / script
+    done = subprocess.run([path, "--help"], capture_output=True, text=True, check=True)
+    assert done.stdout.startswith(f"Usage: scripts/{script} ")
+    assert done.stderr == ""
+
+
+@pytest.mark.parametrize(
+    "words",
+    [*(each.values[0] for each in ALL_COMMANDS), ("certs", "inspect"), ("certs", "revoke")],
+    ids=" ".join,
+)
+def test_help_ends_with_examples_that_parse(words, capsys):
     assert run([*words, "--help"]) == 0
     shown = capsys.readouterr().out
     examples = shown[shown.index("Examples:") :].replace("\\\n", "").splitlines()[1:]
@@ -140,6 +165,8 @@ def test_help_ends_with_examples_that_parse(words, command, capsys):
         _, called, rest = group.resolve_command(click.Context(group), arguments)
         while isinstance(called, click.Group) and rest and rest[0] in called.commands:
             called = called.commands[rest.pop(0)]
+        if called is certs.certs and rest[0] in ("inspect", "revoke"):
+            called = getattr(certs, rest.pop(0))
         called.make_parser(click.Context(called)).parse_args(rest)  # raises for unknown options
 
 

@@ -176,10 +176,14 @@ def show(record, console):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.rigs.stuck")
-    parser.add_argument("--minutes", type=float, default=Plan().minutes)
-    parser.add_argument("--rate", type=float, default=Plan().rate)
-    parser.add_argument("--json", action="store_true")
+    parser = argparse.ArgumentParser(
+        prog="scripts/soak stuck",
+        description="Check that memory stays bounded with stuck subscribers and a paused process.",
+        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    )
+    parser.add_argument("--minutes", type=float, default=Plan().minutes, help="duration")
+    parser.add_argument("--rate", type=float, default=Plan().rate, help="messages per second")
+    parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
     options = parser.parse_args()
     record = asyncio.run(run(Plan(minutes=options.minutes, rate=options.rate)))
     broken = broken_rules(record)
