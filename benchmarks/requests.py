@@ -23,7 +23,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.compare.__main__ import SYSTEMS
-from benchmarks.compare.run import Process, System, cpu_s, make_keys, server
+from benchmarks.compare.run import Process, System, cpu_s, make_keys
+from benchmarks.compare.servers import server
 
 WARM_UP = {"count": 700, "at_once": 7, "size": 100}
 
@@ -58,7 +59,7 @@ async def measure(system: System, processes: int, load: Load) -> Result:
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         make_keys(system, directory, names)
-        async with server(system, directory) as (servers, server_options):
+        async with server(system.module, directory) as (servers, server_options):
             members: list[Process] = []
             address = None
             try:

@@ -7,6 +7,9 @@
 One Python process publishes and seven subscribe, all on this machine, with encryption and mutual
 authentication on every connection. Runs of the systems are interleaved, and each result is the
 median of the repeats. Compare ratios: they depend far less on the machine than absolute numbers.
+
+Each system's Python client is installed into its own environment under build/compared. NATS and
+Redis also need their servers (Debian: apt install nats-server redis-server), whose CPU is included.
 """
 
 import argparse
@@ -38,6 +41,7 @@ SYSTEMS = {
     ),
     "zenoh": System("Zenoh, QUIC and mutual TLS", "zenoh", "eclipse-zenoh==1.10.2"),
     "nats": System("NATS, mutual TLS", "nats", "nats-py==2.17.0"),
+    "redis": System("Redis pub/sub, mutual TLS", "redis", "redis==8.2.1 hiredis==3.5.0"),
     "zeromq": System("ZeroMQ, CURVE", "zeromq", "pyzmq==27.3.0"),
 }
 CASES = (

@@ -18,6 +18,10 @@ def issue(directory: Path, names: list[str]) -> None:
     constraints = x509.BasicConstraints(ca=True, path_length=0)
     ca = _builder(ca_name, ca_name, ca_key).add_extension(constraints, critical=True)
     ca = ca.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
+    # Since Python 3.13, `ssl` rejects certificates that lack key identifiers.
+    ca_key_id = x509.SubjectKeyIdentifier.from_public_key(ca_key.public_key())
+    issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id)
+    ca = ca.add_extension(ca_key_id, critical=False)
     _write(directory / "ca.crt", ca.sign(ca_key, hashes.SHA256()))
     alt_names = x509.SubjectAlternativeName(
         [x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
@@ -29,6 +33,7 @@ def issue(directory: Path, names: list[str]) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
         leaf = _builder(_name(name), ca_name, key).add_extension(alt_names, critical=False)
         leaf = leaf.add_extension(extended_usage, critical=False)
+        leaf = leaf.add_extension(issuer_key_id, critical=False)
         leaf = leaf.add_extension(_usage(digital_signature=True), critical=True)
         _write(directory / f"{name}.crt", leaf.sign(ca_key, hashes.SHA256()))
         (directory / f"{name}.key").write_bytes(

@@ -10,12 +10,12 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import attrs
 
 from benchmarks.compare import keys
+from benchmarks.compare.servers import server
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = HERE.parents[1] / "build/compared"
@@ -27,7 +27,7 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @attrs.frozen
 class System:
-    """A system under test. `package` is installed from PyPI into its own virtual environment."""
+    """A system under test. `package` lists the requirements of its own virtual environment."""
 
     title: str
     module: str
@@ -121,48 +121,18 @@ def python_of(system: System) -> str:
     """Return the interpreter for this system, creating its environment if necessary."""
     if not system.package:
         return sys.executable
-    home = ENVIRONMENTS / system.package
+    home = ENVIRONMENTS / system.package.replace(" ", "+")
     python = home / "bin/python"
     if not python.exists():
         print(f"installing {system.package}", file=sys.stderr)
         pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
         try:
             subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
-            subprocess.run([*pip, system.package], check=True)
+            subprocess.run([*pip, *system.package.split()], check=True)
         except BaseException:  # a partial environment would later look complete
             shutil.rmtree(home, ignore_errors=True)
             raise
     return str(python)
-
-
-@contextlib.asynccontextmanager
-async def server(system: System, directory: Path) -> AsyncIterator[tuple[list[int], dict]]:
-    """Run the system's server, if it has one. Yield its pids and the options for members."""
-    if system.module != "nats":
-        yield [], {}
-        return
-    executable = shutil.which("nats-server")
-    if executable is None:
-        raise SystemExit("error: nats-server not found (Debian: apt install nats-server)")
-    ports = directory / "ports"
-    ports.mkdir()
-    (directory / "nats.conf").write_text(
-        f'listen: "127.0.0.1:-1"\nports_file_dir: "{ports}"\nmax_pending: 4GB\n'
-        f'tls {{ cert_file: "{directory}/server.crt", key_file: "{directory}/server.key",\n'
-        f'ca_file: "{directory}/ca.crt", verify: true }}\n'
-    )
-    started = await asyncio.create_subprocess_exec(
-        executable, "-c", str(directory / "nats.conf"), stderr=asyncio.subprocess.DEVNULL
-    )
-    try:
-        async with asyncio.timeout(10):
-            while not (found := list(ports.glob("*.ports"))):
-                await asyncio.sleep(0.05)
-        address = json.loads(found[0].read_text())["nats"][0].rpartition("/")[2]
-        yield [started.pid], {"server": address}
-    finally:
-        started.terminate()
-        await started.wait()
 
 
 async def measure(system: System, readers: int, cases: list[Case]) -> list[Result]:
@@ -170,7 +140,7 @@ async def measure(system: System, readers: int, cases: list[Case]) -> list[Resul
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         make_keys(system, directory, names)
-        async with server(system, directory) as (servers, server_options):
+        async with server(system.module, directory) as (servers, server_options):
             members: list[Process] = []
             address = None
             try:

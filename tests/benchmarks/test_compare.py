@@ -1,12 +1,14 @@
-"""The output and the virtual environments of benchmarks/compare."""
+"""The output, certificates and virtual environments of benchmarks/compare."""
 
+import contextlib
+import ssl
 from pathlib import Path
 from subprocess import CalledProcessError
 
 import pytest
 from rich.console import Console
 
-from benchmarks.compare import run
+from benchmarks.compare import keys, run, servers
 from benchmarks.compare.__main__ import CASES, SYSTEMS, short, table
 
 
@@ -41,3 +43,35 @@ def test_numbers_keep_at_least_two_significant_digits():
         "100",
         "12,346",
     ]
+
+
+def test_certificates_pass_the_strict_validation_of_python_3_13(tmp_path):
+    keys.issue(tmp_path, ["a"])
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+    def connection(protocol, *bios, **options):
+        context = ssl.SSLContext(protocol)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        context.load_verify_locations(tmp_path / "ca.crt")
+        context.load_cert_chain(tmp_path / "a.crt", tmp_path / "a.key")
+        return context.wrap_bio(*bios, **options)
+
+    client = connection(ssl.PROTOCOL_TLS_CLIENT, to_client, to_server, server_hostname="127.0.0.1")
+    server = connection(ssl.PROTOCOL_TLS_SERVER, to_server, to_client, server_side=True)
+    for side in (client, server) * 2:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    assert client.getpeercert()
+    assert server.getpeercert()
+
+
+@pytest.mark.parametrize("module", servers.CONFIGS)
+async def test_broker_that_fails_to_start_is_reported_with_its_log(module, tmp_path, monkeypatch):
+    broker = tmp_path / f"{module}-server"
+    broker.write_text("#!/bin/sh\necho bad configuration >&2\nexit 1\n")
+    broker.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SystemExit, match="did not start:\nbad configuration"):
+        async with servers.server(module, tmp_path):
+            pass

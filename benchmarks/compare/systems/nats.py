@@ -7,7 +7,7 @@ import nats
 
 SUBJECT, GROUP = "compared", "workers"
 REPLY_S = 60.0
-# Limit for the client's buffers, so that unread messages are queued instead of dropped.
+# Limit for a subscription's buffer, so that unread messages are queued instead of dropped.
 UNLIMITED = 1 << 40
 # asyncio warns about the way the client closes TLS connections.
 logging.getLogger("asyncio").setLevel(logging.ERROR)
@@ -23,9 +23,9 @@ class Member:
         self._is_worker = role == "worker"
 
     async def start(self):
-        self._client = await nats.connect(
-            f"tls://{self._address}", tls=self._tls, pending_size=UNLIMITED
-        )
+        # Keep the default `pending_size`. With no limit, `publish` would never yield, and nothing
+        # would be sent until the last message was queued.
+        self._client = await nats.connect(f"tls://{self._address}", tls=self._tls)
         if self._is_worker:
             await self._client.subscribe(SUBJECT, GROUP, cb=self._reply)
             await self._client.flush()
