@@ -3,8 +3,8 @@
     body, content_type = render(node)                       # one scrape
     prometheus_client.REGISTRY.register(NodeMetrics(node))  # alongside the application's metrics
 
-docs/monitoring.md explains each metric. A bundle is a batch of messages from one publisher (its
-origin), a link is a connection to a peer, and a lane is a link's QUIC stream for one priority.
+docs/metrics.md is generated from the help texts. A bundle is a batch of messages from one publisher
+(its origin), a link is a connection to a peer, and a lane is a link's QUIC stream for one priority.
 """
 
 import time
@@ -69,12 +69,12 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_messages_delivered_total",
-        "Messages from other nodes delivered to this node",
+        "New messages from other nodes, whether or not a subscriber matches them",
         "messages_delivered",
     ),
     _StatsMetric(
         "plumtree_messages_received_total",
-        "Message copies received by eager push, as chunks of large messages, or as repairs",
+        "Message copies received: `gossip` by eager push, `bulk` as chunks, `sync` as repairs",
         {"gossip": "copies_gossip", "bulk": "copies_bulk", "sync": "copies_repair"},
         "lane",
     ),
@@ -98,7 +98,8 @@ _STATS_METRICS = (
     # --- requests
     _StatsMetric(
         "plumtree_requests_total",
-        "Incoming RPC requests",
+        "Incoming RPC requests: `answered` includes error replies, `refused` includes unknown "
+        "handlers, and `abandoned` means that the caller stopped waiting",
         {
             "answered": "requests_answered",
             "refused": "requests_refused",
@@ -108,13 +109,13 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_request_pieces_total",
-        "Fragments of large requests and replies",
+        "Pieces of requests and replies larger than 64 KiB",
         {"sent": "pieces_sent", "received": "pieces_received", "dropped": "pieces_dropped"},
         "result",
     ),
     _StatsMetric(
         "plumtree_request_pieces_stalled_total",
-        "Large requests and replies whose transfer stalled",
+        "Large requests and replies abandoned after 10 s without a piece",
         "pieces_stalled",
     ),
     _StatsMetric(
@@ -127,7 +128,9 @@ _STATS_METRICS = (
         "plumtree_handlers_waiting", "Requests queued for a handler slot", "handlers_waiting"
     ),
     _StatsMetric(
-        "plumtree_handler_errors_total", "Handler calls that raised an exception", "handler_errors"
+        "plumtree_handler_errors_total",
+        "Handler calls that raised or returned an invalid reply",
+        "handler_errors",
     ),
     _StatsMetric(
         "plumtree_handlers_overdue_total",
@@ -171,7 +174,11 @@ _STATS_METRICS = (
         "Message ranges that no announcer supplied and that were left to anti-entropy",
         "grafts_failed",
     ),
-    _StatsMetric("plumtree_graft_retries_total", "Message ranges requested again", "graft_retries"),
+    _StatsMetric(
+        "plumtree_graft_retries_total",
+        "Message ranges requested again; a high rate suggests that `graft_timeout` is too short",
+        "graft_retries",
+    ),
     _StatsMetric("plumtree_graft_refused_total", "Grafts rejected by a peer", "grafts_refused"),
     _StatsMetric("plumtree_prune_sent_total", "Prunes sent", "prunes_sent"),
     _StatsMetric("plumtree_prune_received_total", "Prunes received", "prunes_received"),
@@ -215,7 +222,8 @@ _STATS_METRICS = (
     _StatsMetric("plumtree_peer_removed_total", "Links closed", "links_down"),
     _StatsMetric(
         "plumtree_quic_disconnections_total",
-        "Links closed, by reason",
+        "Links closed: `going_away` and `duplicate_link` are normal, `silent` is a timeout, and "
+        "`limit_exceeded` means that a node sent too much or read too slowly",
         {reason: f"links_down_{reason}" for reason in LINK_DOWN_REASONS},
         "reason",
     ),
@@ -246,24 +254,28 @@ _STATS_METRICS = (
     _StatsMetric("plumtree_handshakes_total", "Successful handshakes", "net_greeted"),
     _StatsMetric(
         "plumtree_handshakes_refused_total",
-        "Handshakes rejected by this node or by the peer",
+        "Handshakes rejected by this node, or by the peer (`by_peer`). `not_admitted` is a peer "
+        "that is denied by the policy, temporarily banned, or not the one that was dialed; "
+        "`identity_mismatch` is typically a wrong clock or a denied instance",
         {reason: f"net_refused_{reason}" for reason in REJECTION_REASONS},
         "reason",
     ),
     _StatsMetric(
         "plumtree_dials_failed_total",
-        "Failed dials",
+        "Failed dials: `refused` if the peer rejected this node's certificate, else `unreachable`",
         {"refused": "dials_refused", "unreachable": "dials_failed"},
         "reason",
     ),
     _StatsMetric(
         "plumtree_refusals_total",
-        "Incoming packets, links and frames that were rejected",
+        "Rejected packets (`filter`: invalid or unknown, `retry`: bad token, `budget`: too many "
+        "handshakes or connections), links (`links_of_one_peer`: too many) and frames (`quota`, "
+        "`signature`, `policy`)",
         {
-            "filter": "net_filtered",  # not a packet of our protocol
-            "retry": "net_bad_tokens",  # invalid QUIC Retry token
-            "budget": "net_over_budget",  # over a limit on handshakes or connections
-            "links_of_one_peer": "net_links_over_pair",  # too many links to the same peer
+            "filter": "net_filtered",
+            "retry": "net_bad_tokens",
+            "budget": "net_over_budget",
+            "links_of_one_peer": "net_links_over_pair",
             "quota": "frames_throttled",
             "signature": "gate_refused",
             "policy": "bundles_not_allowed",
@@ -299,7 +311,8 @@ _STATS_METRICS = (
     ),
     _StatsMetric(
         "plumtree_signature_verdicts_total",
-        "Signature verification results",
+        "Signature verification results: `unknown_key` triggers a certificate fetch, `too_new` "
+        "indicates clock skew, and `out_of_dates` is outside the certificate's validity period",
         {
             verdict: f"keys_{verdict}"
             for verdict in (
@@ -307,7 +320,7 @@ _STATS_METRICS = (
                 "unknown_key",
                 "bad_signature",
                 "untrusted",
-                "out_of_dates",  # outside the certificate's validity period
+                "out_of_dates",
                 "too_new",
                 "too_old",
                 "revoked",
@@ -346,7 +359,7 @@ _STATS_METRICS = (
         "source",
     ),
     _StatsMetric("plumtree_store_messages", "Messages in the store", "store_messages"),
-    _StatsMetric("plumtree_store_bytes", "Bytes of messages in the store", "store_bytes"),
+    _StatsMetric("plumtree_store_bytes", "Bytes counted toward `storage.max_bytes`", "store_bytes"),
     _StatsMetric(
         "plumtree_store_waiting", "Changes waiting to be written to disk", "store_waiting"
     ),
@@ -393,7 +406,8 @@ _STATS_METRICS = (
     # --- process
     _StatsMetric(
         "plumtree_errors_total",
-        "Errors in the node, in the application's delegate, and in writing the security log",
+        "Errors: `node` is a bug in this library, `delegate` is an exception in a callback or "
+        "subscriber, and `security_log` is a failed write",
         {"node": "errors", "delegate": "delegate_errors", "security_log": "security_log_errors"},
         "where",
     ),

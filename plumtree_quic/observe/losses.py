@@ -1,7 +1,7 @@
 """Lists every reason why messages can be lost or delayed, and reports when one occurs.
 
-Each reason is named after its counter in `Node.stats()`, and explained in docs/delivery.md. A test
-keeps this list, that page and the counters in sync.
+Each reason is named after its counter in `Node.stats()`. Its description can end with advice, after
+a semicolon. The tables in docs/metrics.md are generated from these descriptions.
 
 A bundle is a signed batch of messages from one origin (publisher), and a chunk is a part of a large
 message. In counter names, `tree` is the Plumtree layer, `gate` is signature verification, `parked`
@@ -13,14 +13,18 @@ from collections.abc import Mapping
 import attrs
 
 LOSSES: dict[str, str] = {
-    "subscription_overflows": "a subscription fell too far behind and was closed",
-    "subscription_dropped": "messages were dropped for a subscription that fell behind",
-    "order_gaps": "an ordered subscription reported a gap",
-    "order_late": "messages arrived after their gap was reported",
-    "messages_oversized": "messages exceeded max_message_size",
+    "subscription_overflows": (
+        "a subscription overflowed and was closed; read faster, or set when_full"
+    ),
+    "subscription_dropped": (
+        "a full subscription dropped messages; read faster, or enlarge its buffer"
+    ),
+    "order_gaps": "an ordered subscription reported a gap; raise gap_timeout or the buffer size",
+    "order_late": "messages arrived after their gap was reported; raise gap_timeout",
+    "messages_oversized": "messages exceeded max_message_size; use the same value on all nodes",
     "messages_revoked": "stored messages were not delivered, because their signer is now rejected",
-    "chunks_dropped_memory": "large messages were dropped, because too many were incomplete",
-    "chunks_dropped_time": "large messages timed out waiting for chunks",
+    "chunks_dropped_memory": "too many large messages were incomplete; send fewer at a time",
+    "chunks_dropped_time": "large messages timed out waiting for chunks; publish them again",
     "chunks_dropped_past": "large messages were dropped, because a chunk is no longer available",
     "chunks_dropped_lie": "large messages had contradictory chunks",
     "chunks_refused": "large messages were rejected by Delegate.validate",
@@ -28,20 +32,26 @@ LOSSES: dict[str, str] = {
     "bundles_not_allowed": "bundles came from an origin that may not join or publish their topic",
     "bundles_malformed": "bundles could not be decoded",
     "gate_refused": "bundles, records or state updates failed signature verification",
-    "tree_equivocations": "bundles reused a sequence number with different content",
-    "tree_stale": "bundles belonged to an outdated epoch",
-    "tree_forgotten": "bundles predated the last message of an expired origin",
+    "tree_equivocations": "bundles reused a sequence number; check for a shared or stolen key",
+    "tree_stale": "bundles came from an earlier run (epoch) of their origin that has expired",
+    "tree_forgotten": "bundles predated the last message of an expired origin; check its clock",
     "tree_ids_lost": "missing messages are no longer available from any peer",
-    "tree_ids_missed": "messages published while this node was offline are no longer available",
-    "store_unacked_evicted": "the store evicted messages before a consumer acknowledged them",
-    "store_corrupt": "bundles in the store were corrupt",
+    "tree_ids_missed": (
+        "messages expired while this node was offline, partitioned or lagging; use stores, or "
+        "raise message_cache_ttl and message_cache_max_size"
+    ),
+    "store_unacked_evicted": (
+        "the store evicted unacknowledged messages; acknowledge faster, raise the storage limits, "
+        "or remove unused subscriptions with Node.forget_reader"
+    ),
+    "store_corrupt": "bundles in the store were corrupt; check the disk",
 }
 """Reasons why the application, or one of its subscriptions, never receives a message."""
 
 DELAYS: dict[str, str] = {
     "parked_expired": "always 0: bundles do not wait for their origin's record",
     "parked_refused": "bundles arrived before their origin's record",
-    "gate_wait_expired": "frames timed out waiting for a certificate",
+    "gate_wait_expired": "frames timed out waiting for a certificate; check that its CA is trusted",
     "gate_wait_refused": "the queue of frames waiting for a certificate was full",
     "tree_over_gaps": "bundles would have created too many gaps",
     "announcements_clipped": "announcements exceeded the limit and were truncated",

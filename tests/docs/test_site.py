@@ -9,6 +9,7 @@ import pytest
 
 import plumtree_quic
 from plumtree_quic import testing
+from tests.compat.surface import MODULES
 from tests.rigs.pages import ROOT, blocks
 
 SITE = ROOT / ".site"
@@ -21,7 +22,7 @@ def load(name):
     return module
 
 
-@pytest.mark.parametrize("name", ["api", "evidence", "fields"])
+@pytest.mark.parametrize("name", ["api", "evidence", "fields", "metrics"])
 def test_generated_page_is_up_to_date(name):
     generator = load(name)
     assert generator.PAGE.read_text() == generator.render(), "run scripts/site"
@@ -36,6 +37,16 @@ def test_every_public_name_has_a_heading_and_an_example():
     code = "\n".join(block.text for block in blocks(page))
     names = plumtree_quic.__all__
     assert [name for name in names if not re.search(rf"\b{name}\b", code)] == []
+
+
+def test_public_modules_are_those_that_the_compatibility_test_guards():
+    rows = re.findall(r"^\| (`plumtree_quic.*?) \| (.*) \|$", load("api").HEAD, re.MULTILINE)
+    listed = {
+        module: tuple(re.findall(r"`([A-Za-z]\w*)`", names))
+        for modules, names in rows
+        for module in re.findall(r"`(.*?)`", modules)
+    }
+    assert listed == MODULES
 
 
 @pytest.mark.slow
