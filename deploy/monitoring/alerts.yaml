@@ -1,6 +1,6 @@
-# Alerts for a cluster of plumtree-quic nodes. The job is the cluster: give each cluster a job of its
-# own. `runbook` is the place in the manual that says what to do. If you publish the website that
-# `scripts/site` makes, turn it into a link:
+# Prometheus alerts for plumtree-quic. Give each cluster its own job, because some rules compare the
+# nodes of a job. `runbook` points to a section of the manual. If you host the website that
+# `scripts/site` builds, convert these annotations to links:
 #   sed -i 's|runbook: \(.*\)\.md|runbook_url: https://HOST/\1.html|' alerts.yaml
 groups:
   - name: plumtree
@@ -11,19 +11,19 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreeunhealthy
-          summary: "{{ $labels.instance }} does not work"
-          description: "`plumtree-quic status` on that node says why and what to do."
+          summary: "{{ $labels.instance }} is unhealthy"
+          description: "Run `plumtree-quic status` on that node for the reason."
       - alert: PlumtreeDegraded
         expr: plumtree_health_status == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreedegraded
-          summary: "{{ $labels.instance }} works with less margin than configured"
-          description: "`plumtree-quic status` on that node says why and what to do."
-      # A node remembers a member that failed for a day. The alert ends before that when another
-      # member has taken its place: as many are alive as at the most of the last day, after a dip.
-      # Members that leave, as in a rolling update or when a cluster is made smaller, are not dead.
+          summary: "{{ $labels.instance }} is degraded"
+          description: "Run `plumtree-quic status` on that node for the reason."
+      # Nodes remember a dead member for up to a day, or an hour if it has an instance name. The
+      # alert resolves earlier if the member is replaced, that is, if the number of live members
+      # returns to its one-day maximum. Members that leave gracefully do not count as dead.
       - alert: PlumtreeMemberDead
         expr: >-
           max by (job) (
@@ -35,10 +35,10 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreememberdead
-          summary: "{{ $value }} members of {{ $labels.job }} have failed and not returned"
+          summary: "Dead members in {{ $labels.job }}: {{ $value }}"
           description: >-
-            `plumtree-quic members` names them, on nodes that have run since then: their state is dead.
-            Start them again, or others in their place.
+            Run `plumtree-quic members` on a node that was up when they failed, then restart or
+            replace the members that it lists as dead.
       - alert: PlumtreeNobodyAnswers
         expr: >-
           count by (job) (max_over_time(plumtree_health_status[1d]))
@@ -47,21 +47,21 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreenobodyanswers
-          summary: "No node of {{ $labels.job }} answers Prometheus any more"
+          summary: "Prometheus cannot scrape any node of {{ $labels.job }}"
           description: >-
-            All of them have ended, or Prometheus cannot reach them. Start them, or silence this
-            alert for a day when the cluster was removed on purpose.
+            All nodes are down or unreachable. If the cluster was removed on purpose, silence this
+            alert for a day.
       - alert: PlumtreeFilesUnusable
         expr: plumtree_files_unusable > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreefilesunusable
-          summary: "{{ $labels.instance }} cannot use a file that is on its disk now"
+          summary: "{{ $labels.instance }} cannot load a credential or policy file"
           description: >-
-            Its certificate, key, CA, revocation list or policy file on disk is no good. The node
-            goes on with the former ones until it ends. `plumtree-quic status` on that node says
-            which file it is, and why.
+            A certificate, key, CA, CRL or policy file is unusable. The node keeps the previous
+            version until it restarts. `plumtree-quic status` on that node names the file and the
+            error.
       - alert: PlumtreeSplit
         expr: >-
           max by (job) (plumtree_members{state="alive"})
@@ -70,39 +70,39 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreesplit
-          summary: "Nodes of {{ $labels.job }} disagree on who lives"
+          summary: "Nodes of {{ $labels.job }} disagree on the number of live members"
           description: >-
-            Mostly, part of the cluster cannot reach the rest. Compare plumtree_members by instance, and see
-            whether UDP passes between the halves.
-      # Two equal halves agree on how many live, so the alert above says nothing of them.
+            The cluster may be partitioned. Compare plumtree_members by instance, and check UDP
+            connectivity between the groups.
+      # PlumtreeSplit misses an even split, in which both sides count the same number of members.
       - alert: PlumtreeHalfLost
         expr: max by (job) (plumtree_members_missing) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreehalflost
-          summary: "{{ $value }} members of {{ $labels.job }} failed together and have not returned"
+          summary: "At least half of {{ $labels.job }} is unreachable (missing members: {{ $value }})"
           description: >-
-            Half of the cluster is down, or cannot reach the other half. `plumtree-quic status` on
-            any node names the lost members. See whether UDP passes to them, and start those that
-            have stopped.
+            The members are down, or the cluster is partitioned. `plumtree-quic status` on a node
+            that reports them lists their names. Check UDP connectivity, and restart any that have
+            stopped.
       - alert: PlumtreeLosses
         expr: increase(plumtree_losses_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreelosses
-          summary: "{{ $labels.instance }} did not deliver something: {{ $labels.reason }}"
-          description: "docs/delivery.md has a row for each reason."
+          summary: "{{ $labels.instance }} lost or rejected messages: {{ $labels.reason }}"
+          description: "See docs/metrics.md#loss-counters for the meaning of each reason."
       - alert: PlumtreeMemberBehind
         expr: plumtree_members_behind > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreememberbehind
-          summary: "{{ $labels.instance }} does not wait for members that are too slow: {{ $value }}"
+          summary: "{{ $labels.instance }} has stopped waiting for slow members: {{ $value }}"
           description: >-
-            They are too slow, and may lose messages. `plumtree-quic status` on that node names
-            them. See whether they have enough CPU, and whether their links are lossy or full.
+            These members can miss messages. `plumtree-quic status` on that node names them. Check
+            their CPU, disk and network.
       - alert: PlumtreeSlowDelivery
         expr: >-
           histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m])))
@@ -111,10 +111,10 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreeslowdelivery
-          summary: "One message of a hundred takes {{ $value | humanizeDuration }} in {{ $labels.job }}"
+          summary: "The p99 delivery latency in {{ $labels.job }} is {{ $value | humanizeDuration }}"
           description: >-
-            Look at plumtree_loop_pause_seconds, plumtree_lane_backlog_bytes and
-            plumtree_store_waiting; and whether the clocks of the machines agree.
+            Check plumtree_loop_pause_seconds (CPU), plumtree_lane_backlog_bytes (network),
+            plumtree_store_waiting (disk) and clock skew.
       - alert: PlumtreeRedundantCopies
         expr: >-
           3 * sum by (job) (rate(plumtree_messages_duplicate_total[10m]))
@@ -123,28 +123,28 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreeredundantcopies
-          summary: "Every second message of {{ $labels.job }} comes twice"
+          summary: "Over a third of the message copies in {{ $labels.job }} are duplicates"
           description: >-
-            The trees do not settle: machines too busy to forward in time, lossy links, or senders
-            that are silent for ten minutes between two messages.
+            The broadcast trees are unstable. Look for overloaded nodes, lossy links, or publishers
+            that are idle for ten minutes between messages.
       - alert: PlumtreeLoopBlocked
         expr: plumtree_loop_pause_seconds > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreeloopblocked
-          summary: "The event loop of {{ $labels.instance }} stands still for {{ $value | humanizeDuration }} again and again"
-          description: "Something in the process blocks it, or the machine gives it no CPU."
+          summary: "The event loop of {{ $labels.instance }} repeatedly stalls for {{ $value | humanizeDuration }}"
+          description: "Blocking code is running on the event loop, or the process is short of CPU."
       - alert: PlumtreeStoreFailing
         expr: increase(plumtree_store_errors_total[5m]) > 0
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreestorefailing
-          summary: "The store of {{ $labels.instance }} cannot use its disk ({{ $labels.operation }})"
+          summary: "The store of {{ $labels.instance }} has disk errors ({{ $labels.operation }})"
           description: >-
-            `store.failing` (commit) or `store.unreadable` (read) in its log says why. While it
-            cannot write, it refuses broadcasts and is not ready.
-      # Certificates that live for hours are renewed within hours: no alarm before the last quarter.
+            See `store.failing` (commit) or `store.unreadable` (read) in its log. While writes fail,
+            the node rejects broadcasts and is not ready.
+      # Wait for the last quarter of the lifetime, so that short-lived certificates do not fire.
       - alert: PlumtreeCertificateEnds
         expr: >-
           plumtree_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -154,8 +154,8 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreecertificateends
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "Put a new one in its place; the node takes it while it runs."
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Renew the certificate. The node reloads it without a restart."
       - alert: PlumtreeHandshakesRefused
         expr: >-
           sum by (job, instance, reason)
@@ -163,7 +163,7 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreehandshakesrefused
-          summary: "{{ $labels.instance }} refuses somebody again and again: {{ $labels.reason }}"
+          summary: "{{ $labels.instance }} keeps rejecting handshakes: {{ $labels.reason }}"
           description: >-
-            A node with a wrong certificate or clock, or a stranger. `handshake.rejected` in the log
-            says why, and mostly has its address.
+            A node has a wrong certificate or clock, or an unauthorized peer is connecting. See
+            `handshake.rejected` in the log for details.

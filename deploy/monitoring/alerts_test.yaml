@@ -2,7 +2,7 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
-  - name: what is lost is told at once and by its reason, and what is well is not
+  - name: a loss fires immediately, and only for the reason that increased
     interval: 1m
     input_series:
       - series: 'plumtree_losses_total{job="c", instance="a", reason="order_gaps"}'
@@ -19,13 +19,13 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: a, reason: order_gaps}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreelosses
-              summary: "a did not deliver something: order_gaps"
-              description: "docs/delivery.md has a row for each reason."
+              summary: "a lost or rejected messages: order_gaps"
+              description: "See docs/metrics.md#loss-counters for the meaning of each reason."
       - eval_time: 12m
         alertname: PlumtreeLosses
         exp_alerts: []
 
-  - name: a cluster is split when its nodes disagree for minutes, not while one joins
+  - name: PlumtreeSplit fires on lasting disagreement, but not during a join
     interval: 1m
     input_series:
       - series: 'plumtree_members{job="c", instance="a", state="alive"}'
@@ -44,12 +44,12 @@ tests:
           - exp_labels: {severity: critical, job: c}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreesplit
-              summary: "Nodes of c disagree on who lives"
+              summary: "Nodes of c disagree on the number of live members"
               description: >-
-                Mostly, part of the cluster cannot reach the rest. Compare plumtree_members by instance, and
-                see whether UDP passes between the halves.
+                The cluster may be partitioned. Compare plumtree_members by instance, and check UDP
+                connectivity between the groups.
 
-  - name: two equal halves that lost each other are told of, though they agree on how many live
+  - name: an even split fires PlumtreeHalfLost but not PlumtreeSplit
     interval: 1m
     input_series:
       - series: 'plumtree_members{job="c", instance="a", state="alive"}'
@@ -70,10 +70,10 @@ tests:
           - exp_labels: {severity: critical, job: c}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreehalflost
-              summary: "2 members of c failed together and have not returned"
+              summary: "At least half of c is unreachable (missing members: 2)"
               description: >-
-                Half of the cluster is down, or cannot reach the other half. `plumtree-quic status`
-                on any node names the lost members. See whether UDP passes to them, and start those
+                The members are down, or the cluster is partitioned. `plumtree-quic status` on a
+                node that reports them lists their names. Check UDP connectivity, and restart any
                 that have stopped.
       - eval_time: 8m
         alertname: PlumtreeSplit
@@ -82,7 +82,7 @@ tests:
         alertname: PlumtreeHalfLost
         exp_alerts: []
 
-  - name: a member that is left behind for minutes is told of, and one that catches up is not
+  - name: a lagging member fires only if it does not catch up
     interval: 1m
     input_series:
       - series: 'plumtree_members_behind{job="c", instance="a"}'
@@ -99,12 +99,12 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: a}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreememberbehind
-              summary: "a does not wait for members that are too slow: 1"
+              summary: "a has stopped waiting for slow members: 1"
               description: >-
-                They are too slow, and may lose messages. `plumtree-quic status` on that node names
-                them. See whether they have enough CPU, and whether their links are lossy or full.
+                These members can miss messages. `plumtree-quic status` on that node names them.
+                Check their CPU, disk and network.
 
-  - name: a certificate of a year is told of a week before its end, one of an hour a quarter before
+  - name: a one-year certificate fires a week before expiry, and a one-hour one in its last quarter
     interval: 1m
     input_series:
       - series: 'plumtree_certificate_issued_timestamp_seconds{job="c", instance="year"}'
@@ -125,18 +125,18 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: hour}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreecertificateends
-              summary: "The certificate of hour ends in 10m 0s"
-              description: "Put a new one in its place; the node takes it while it runs."
+              summary: "The certificate of hour expires in 10m 0s"
+              description: "Renew the certificate. The node reloads it without a restart."
       - eval_time: 48h
         alertname: PlumtreeCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, job: c, instance: year}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreecertificateends
-              summary: "The certificate of year ends in 6d 0h 0m 0s"
-              description: "Put a new one in its place; the node takes it while it runs."
+              summary: "The certificate of year expires in 6d 0h 0m 0s"
+              description: "Renew the certificate. The node reloads it without a restart."
 
-  - name: who is degraded for a moment wakes nobody, and who does not work does
+  - name: a briefly degraded node does not fire, but an unhealthy one does
     interval: 1m
     input_series:
       - series: 'plumtree_health_status{job="c", instance="a"}'
@@ -151,10 +151,10 @@ tests:
           - exp_labels: {severity: critical, job: c, instance: a}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreeunhealthy
-              summary: "a does not work"
-              description: "`plumtree-quic status` on that node says why and what to do."
+              summary: "a is unhealthy"
+              description: "Run `plumtree-quic status` on that node for the reason."
 
-  - name: a member that is killed for good is reported, until another takes its place
+  - name: a dead member fires until it is replaced
     interval: 1m
     input_series:
       - series: 'plumtree_health_status{job="c", instance="a"}'
@@ -173,10 +173,10 @@ tests:
           - exp_labels: {severity: warning, job: c}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreememberdead
-              summary: "1 members of c have failed and not returned"
+              summary: "Dead members in c: 1"
               description: >-
-                `plumtree-quic members` names them, on nodes that have run since then: their state
-                is dead. Start them again, or others in their place.
+                Run `plumtree-quic members` on a node that was up when they failed, then restart or
+                replace the members that it lists as dead.
       - eval_time: 45m
         alertname: PlumtreeMemberDead
         exp_alerts: []
@@ -184,10 +184,10 @@ tests:
         alertname: PlumtreeNobodyAnswers
         exp_alerts: []
 
-  - name: members that leave, restart one by one or crash and return raise no alert
+  - name: graceful leaves, rolling updates and short crashes do not fire
     interval: 1m
     input_series:
-      # A rolling update of three, a crash that is over in 5 minutes, then two nodes instead of three.
+      # A rolling update of three nodes, a five-minute crash, then a scale-down to two nodes.
       - series: 'up{job="c", instance="c"}'
         values: "1x30 0x60"
       - series: 'plumtree_health_status{job="c", instance="a"}'
@@ -260,7 +260,7 @@ tests:
         alertname: PlumtreeHalfLost
         exp_alerts: []
 
-  - name: a cluster of which no node answers is reported, though nobody is left to say so
+  - name: PlumtreeNobodyAnswers fires when every node of a job is down
     interval: 1m
     input_series:
       - series: 'plumtree_health_status{job="c", instance="a"}'
@@ -277,12 +277,12 @@ tests:
           - exp_labels: {severity: critical, job: c}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreenobodyanswers
-              summary: "No node of c answers Prometheus any more"
+              summary: "Prometheus cannot scrape any node of c"
               description: >-
-                All of them have ended, or Prometheus cannot reach them. Start them, or silence this
-                alert for a day when the cluster was removed on purpose.
+                All nodes are down or unreachable. If the cluster was removed on purpose, silence
+                this alert for a day.
 
-  - name: files with which the next start would fail are reported while the node still runs
+  - name: an unusable file fires while the node is still running
     interval: 1m
     input_series:
       - series: 'plumtree_files_unusable{job="c", instance="a"}'
@@ -297,13 +297,13 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: a}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreefilesunusable
-              summary: "a cannot use a file that is on its disk now"
+              summary: "a cannot load a credential or policy file"
               description: >-
-                Its certificate, key, CA, revocation list or policy file on disk is no good. The
-                node goes on with the former ones until it ends. `plumtree-quic status` on that node
-                says which file it is, and why.
+                A certificate, key, CA, CRL or policy file is unusable. The node keeps the previous
+                version until it restarts. `plumtree-quic status` on that node names the file and
+                the error.
 
-  - name: needless copies are compared with the others, in pieces if messages are large
+  - name: duplicates are compared with received copies, which include chunks
     interval: 1m
     input_series:
       - series: 'plumtree_messages_delivered_total{job="few", instance="a"}'
@@ -323,7 +323,7 @@ tests:
           - exp_labels: {severity: warning, job: many}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreeredundantcopies
-              summary: "Every second message of many comes twice"
+              summary: "Over a third of the message copies in many are duplicates"
               description: >-
-                The trees do not settle: machines too busy to forward in time, lossy links, or senders
-                that are silent for ten minutes between two messages.
+                The broadcast trees are unstable. Look for overloaded nodes, lossy links, or
+                publishers that are idle for ten minutes between messages.

@@ -1,9 +1,5 @@
-"""docs/monitoring.md lists exactly the metrics, alerts and health reasons that exist.
+"""docs/monitoring.md matches the code, and the alerts and the dashboard use only real metrics."""
 
-The alerts and the dashboard use only existing metrics and labels.
-"""
-
-import ast
 import json
 import re
 import shutil
@@ -13,12 +9,11 @@ import pytest
 import yaml
 
 from plumtree_quic import SqliteStore
-from plumtree_quic.admin.metrics import _STATS_METRICS, render
+from plumtree_quic.admin.metrics import render
 from plumtree_quic.config import HealthConfig
-from tests.docs.test_delivery_page import rows as delivery_rows
 from tests.rigs.nodes import node
-from tests.rigs.pages import ROOT, anchors, matches
-from tests.rigs.source import PACKAGE, metrics, occurs_in, scan, string_value
+from tests.rigs.pages import ROOT, anchors
+from tests.rigs.source import metrics, occurs_in, scan
 
 PAGE = (ROOT / "docs" / "monitoring.md").read_text()
 DIRECTORY = ROOT / "deploy" / "monitoring"
@@ -80,10 +75,10 @@ UPSTREAM_METRICS = [
 PROMETHEUS_LABELS = {"job", "instance", "le"}
 
 
-def split_page():
-    """Split the page into our metrics and the section on memberlist-plumtree's names."""
-    ours, _, theirs = PAGE.partition("## Names in memberlist-plumtree")
-    return ours, theirs
+def upstream_section():
+    """Return the section of docs/migrating.md that maps memberlist-plumtree's metrics to ours."""
+    page = (ROOT / "docs" / "migrating.md").read_text()
+    return page.partition("\n### Metrics\n")[2].partition("\n#")[0]
 
 
 def section(name):
@@ -96,78 +91,31 @@ def first_column(text):
     return [code for cell in cells for code in re.findall(r"`([^`]+)`", cell)]
 
 
-def test_page_lists_every_metric_with_its_type_and_labels():
-    table = re.findall(
-        r"^\| `(\w+)` \| (counter|gauge|histogram) \| (.*?) ?\| (.+) \|$", PAGE, re.MULTILINE
-    )
-    assert len(table) == len({name for name, *_ in table})
-    documented = {
-        name: (kind, tuple(re.findall(r"`(\w+)`", labels))) for name, kind, labels, _ in table
-    }
-    assert documented == metrics()
-
-
-def test_page_names_unknown_metrics_only_as_unsupported():
-    ours, theirs = split_page()
-    prefixes = {"plumtree_quic"}
+@pytest.mark.parametrize("name", ["monitoring", "metrics", "troubleshooting"])
+def test_named_metrics_exist(name):
+    named = set(re.findall(r"plumtree_\w+", (ROOT / "docs" / f"{name}.md").read_text()))
     buckets = {f"{name}_bucket" for name, (kind, _) in metrics().items() if kind == "histogram"}
-    assert set(re.findall(r"plumtree_\w+", ours)) - set(metrics()) - buckets - prefixes == set()
-    cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", theirs, re.MULTILINE)
+    assert named - set(metrics()) - buckets - {"plumtree_quic"} == set()
+
+
+def test_unsupported_upstream_metrics_are_mapped_to_existing_ones():
+    cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", upstream_section(), re.MULTILINE)
+    assert cells
     for old, new in cells:
         assert set(re.findall(r"plumtree_\w+", old)) & set(metrics()) == set()
         assert set(re.findall(r"plumtree_\w+", new)) - set(metrics()) == set()
 
 
 def test_every_upstream_metric_exists_or_is_listed_as_unsupported():
-    missing = set(re.findall(r"`(plumtree_\w+)`", split_page()[1])) - set(metrics())
+    missing = set(re.findall(r"`(plumtree_\w+)`", upstream_section())) - set(metrics())
     assert {f"plumtree_{name}" for name in UPSTREAM_METRICS} - set(metrics()) == missing
 
 
-def test_label_values_are_documented():
-    for metric in _STATS_METRICS:
-        if metric.label and metric.label != "reason":
-            (row,) = re.findall(rf"^\| `{metric.name}` .*$", PAGE, re.MULTILINE)
-            values = set(metric.source) if metric.label != "lane" else set()
-            assert values - set(re.findall(r"`(\w+)`", row)) == set(), metric.name
-    for name in ("handshakes_refused", "dials_failed", "refusals"):
-        (metric,) = [each for each in _STATS_METRICS if each.name == f"plumtree_{name}_total"]
-        (row,) = re.findall(rf"^\| `{metric.name}` .*$", PAGE, re.MULTILINE)
-        assert set(metric.source) - set(re.findall(r"`(\w+)`", row)) == set()
-
-
-def test_every_loss_counter_is_exported_as_a_metric():
-    exported = set()
-    for metric in _STATS_METRICS:
-        exported |= (
-            {metric.source} if isinstance(metric.source, str) else set(metric.source.values())
-        )
-    losses = {name for row in delivery_rows() for name in re.findall(r"`(\w+)`", row.split("|")[1])}
-    assert len(losses) > 30
-    assert losses - exported == set()
-
-
-def is_rated(value):
-    return isinstance(value, ast.Call) and ast.unparse(value.func) in ("_degraded", "_unhealthy")
-
-
-def reasons():
-    """Yield every health and readiness reason, with NUL for each interpolated value."""
-    for name in ("health.py", "readiness.py"):
-        for statement in ast.walk(ast.parse((PACKAGE / "observe" / name).read_text())):
-            if isinstance(statement, ast.Yield):
-                value = statement.value
-                text = string_value(value.args[0] if is_rated(value) else value)
-                # This reason starts with the text from Partition.describe().
-                yield re.sub("^\0, so", "this node has lost \0 of \0 members \0, so", text)
-
-
-def test_page_lists_exactly_the_health_and_readiness_reasons():
-    # The store's reasons are worded in store/, so quotes may match any string in the source.
-    quotes, templates = first_column(section("Health")), list(filter(None, reasons()))
-    assert len(templates) > 30
-    assert [each for each in templates if not any(matches(quote, each) for quote in quotes)] == []
-    texts = [*templates, *scan().strings]
-    assert [quote for quote in quotes if not occurs_in(quote, texts)] == []
+def test_quoted_health_reasons_exist():
+    text = section("Health")
+    quotes = [*first_column(text), *re.findall(r"^- `(.*?)`", text, re.MULTILINE)]
+    assert len(quotes) > 7
+    assert [quote for quote in quotes if not occurs_in(quote, scan().strings)] == []
 
 
 def test_page_lists_every_health_threshold():
@@ -223,7 +171,7 @@ def test_alerts_and_dashboard_use_existing_metrics_and_labels():
         labels = set()
         for name, selector in re.findall(r"\b((?:plumtree|process)_\w+)(?:\{(.*?)\})?", expression):
             if name.startswith("process_"):
-                assert f"`{name}`" in PAGE, title
+                assert f"`{name}`" in (ROOT / "docs" / "metrics.md").read_text(), title
                 continue
             base = re.sub(r"_(bucket|sum|count)$", "", name)
             name = base if base in known and known[base][0] == "histogram" else name
@@ -235,10 +183,10 @@ def test_alerts_and_dashboard_use_existing_metrics_and_labels():
 
 
 def test_key_metrics_are_on_the_dashboard_or_in_alerts():
-    first = PAGE.partition("### First look")[2].partition("###")[0]
+    names = first_column(section("Key metrics"))
     text = (DIRECTORY / "dashboard.json").read_text() + ALERTS.read_text()
-    shown = [name for name in re.findall(r"^\| `(\w+)`", first, re.MULTILINE) if name in text]
-    assert len(shown) >= 7
+    assert len(names) >= 7
+    assert [name for name in names if name not in text] == []
 
 
 def promtool(*arguments, **options):

@@ -9,7 +9,7 @@ import pytest
 import plumtree_quic
 from plumtree_quic.config import PROTOCOL_PATHS, NodeSettings
 from tests.docs.test_monitoring_page import first_column, section
-from tests.rigs.pages import ROOT, page_id
+from tests.rigs.pages import ROOT, anchors, page_id
 from tests.rigs.source import PACKAGE, flags_of, metrics, scan
 
 FILES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "deploy").rglob("*.*")]
@@ -65,9 +65,7 @@ def test_unknown_log_event_is_detected():
 
 
 def test_monitoring_page_lists_every_log_event():
-    text = section("Log")
-    (harmless,) = re.findall(r"^These events need no action: (.*?)\. ", text, re.MULTILINE)
-    named = [*re.findall(r"`([\w.]+)`", harmless), *first_column(text)]
+    named = first_column(section("Logging"))
     assert len(named) == len(set(named))
     assert set(named) == scan().events
 
@@ -78,12 +76,13 @@ def test_named_commands_and_flags_exist(location):
         assert set(re.findall(r"(?<!\S)--[a-z-]+", rest)) <= flags_of(name), (name, rest)
 
 
-@pytest.mark.parametrize("name", ["alerts.yaml", "alerts_test.yaml"])
+@pytest.mark.parametrize("name", ["alerts.yaml", "alerts_test.yaml", "dashboard.json"])
 def test_metrics_and_pages_named_in_alerts_exist(name):
     def base_names(names):
         return {re.sub(r"_(bucket|sum|count)$", "", name) for name in names}
 
     text = text_at(f"deploy/monitoring/{name}")
     assert base_names(re.findall(r"plumtree_\w+", text)) <= base_names(metrics())
-    for page in re.findall(r"\b(?:docs|deploy)/[\w/.]+\w", text):
+    for page, anchor in re.findall(r"\b((?:docs|deploy)/[\w/.]+\w)#?([\w-]*)", text):
         assert (ROOT / page).exists(), page
+        assert not anchor or anchor in anchors(ROOT / page), (page, anchor)
