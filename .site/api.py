@@ -93,6 +93,29 @@ The reference for every public name: its arguments, units and exceptions. Unless
 names are imported from `plumtree_quic` and times are in seconds. The text comes from the
 docstrings: `help(plumtree_quic.Node.broadcast)`.
 
+## Public modules
+
+These names are covered by the [compatibility promise](upgrading.md#compatibility). All other
+modules are private, and can change in any release.
+
+| Module | Public names |
+| --- | --- |
+| `plumtree_quic`, `plumtree_quic.errors`, `plumtree_quic.testing` | Everything in `__all__` |
+| `plumtree_quic.store.contract` | Everything in `__all__`, for writing your own store |
+| `plumtree_quic.store.memory`, `plumtree_quic.store.sqlite` | Everything in `__all__` |
+| `plumtree_quic.admin.exits` | `exit_status` |
+| `plumtree_quic.admin.metrics` | `NodeMetrics`, `render` |
+| `plumtree_quic.admin.server` | `AdminServer` |
+| `plumtree_quic.config` | `NodeSettings`, `PlumtreeConfig`, `Setting`, `Settings`, `Written` |
+| `plumtree_quic.ids` | `MessageId`, `NodeId` |
+| `plumtree_quic.logs` | `JsonLines`, `Limit` |
+| `plumtree_quic.node` | `Delegate`, `Message`, `Node` |
+| `plumtree_quic.observe.measures` | `Measures` |
+| `plumtree_quic.security.certs` | `DevCa`, `Issued` |
+| `plumtree_quic.security.policy` | `Policy`, `Rule` |
+
+## Running the examples
+
 Except in the last sections, the examples build on one another. They start with a cluster of two
 nodes:
 
@@ -140,7 +163,7 @@ def render() -> str:
         docstring_options={"warnings": False},
     )
     head, code = HEAD.split("\n<!--", 1)
-    out = [re.sub(r"(?<=\S)\n(?=\S)", " ", head), f"<!--{code}"]
+    out = [re.sub(r"(?<=\S)\n(?=[^\s|])", " ", head), f"<!--{code}"]
     for group, names in GROUPS.items():
         out.append(f"## {group}")
         if group in INTRODUCTIONS:
@@ -185,7 +208,7 @@ def _class(obj: griffe.Class) -> list[str]:
         out.append(_code("\n    ".join([f"class {obj.name}:", *map(_field, fields)])))
     out += _docstring(obj, names)
     if obj.name.endswith("Config") and fields:
-        out.append("[Settings](configuration.md#fields) describes each field.")
+        out.append("[Configuration](configuration.md#protocol-settings) describes each field.")
     else:
         described = [
             f"- `{each.name}`: {_flow(each.docstring.value)}" for each in fields if each.docstring

@@ -28,12 +28,13 @@ html_show_sphinx = False
 templates_path = ["."]
 
 PARTS = {
-    "For developers": "docs/quickstart docs/service docs/embedding docs/clients "
-    "docs/examples docs/delivery docs/testing docs/api",
-    "For operators": "docs/deployment deploy/README docs/certificates docs/configuration "
-    "docs/monitoring docs/troubleshooting docs/sizing docs/upgrading",
-    "For reviewers": "docs/security",
-    "For contributors": "docs/architecture docs/wire docs/simulation CHANGELOG",
+    "Getting started": "docs/quickstart docs/concepts docs/service docs/comparison docs/migrating",
+    "Developers": "docs/embedding docs/delivery docs/clients docs/testing docs/examples docs/api",
+    "Operators": "docs/deployment deploy/README docs/configuration docs/monitoring docs/metrics "
+    "docs/troubleshooting docs/sizing docs/upgrading CHANGELOG",
+    "Security reviewers": "docs/security docs/certificates docs/authorization docs/evidence "
+    "docs/security-policy",
+    "Contributors": "docs/architecture docs/wire docs/simulation",
 }
 
 

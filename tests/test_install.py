@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
-(EXAMPLE,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+(EXAMPLE,) = re.findall(r"```python\n(# shop.py.*?)```", README, re.DOTALL)
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
 # The dependencies are already installed, and no test downloads anything.
 NO_DEPS = ("--no-deps", "--no-build-isolation")
@@ -49,8 +49,8 @@ def test_readme_example_runs_from_an_installed_package(source, tmp_path):
     isolated = {"cwd": tmp_path, "PYTHONPATH": str(tmp_path / "site")}
     location = run(sys.executable, "-c", "import plumtree_quic as p; print(p.__file__)", **isolated)
     assert location.startswith(str(tmp_path / "site"))
-    run(sys.executable, "-m", "plumtree_quic", "certs", "a", "b", **isolated)
-    assert "b'one coffee'" in run(sys.executable, "-c", EXAMPLE, **isolated)
+    run(sys.executable, "-m", "plumtree_quic", "certs", "shop", "web", **isolated)
+    assert "web ordered b'coffee'" in run(sys.executable, "-c", EXAMPLE, **isolated)
 
 
 @pytest.mark.slow

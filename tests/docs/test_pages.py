@@ -11,9 +11,8 @@ from tests.rigs.pages import PAGES, Block, PageRunner, blocks, matches, page_id,
 INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
 # These pages start many processes.
 SLOW_PAGES = {
-    "certificates.md",
-    "api.md", "deployment.md", "embedding.md", "examples.md", "quickstart.md", "service.md",
-    "sizing.md", "testing.md", "upgrading.md",
+    "api.md", "certificates.md", "deployment.md", "embedding.md", "examples.md", "quickstart.md",
+    "service.md", "sizing.md", "testing.md", "upgrading.md",
 }  # fmt: skip
 
 
@@ -27,6 +26,8 @@ def pages_to_run():
 
 @pytest.mark.parametrize("page", list(pages_to_run()))
 def test_page_examples_behave_as_shown(page, tmp_path, monkeypatch):
+    if not shutil.which("curl") and any("curl" in b.text and not b.mark for b in blocks(page)):
+        pytest.skip("curl is not installed")
     monkeypatch.chdir(tmp_path)
     with PageRunner(tmp_path) as runner:
         for block in blocks(page):

@@ -1,4 +1,4 @@
-"""Runs the "Several workers" example of docs/embedding.md with the page's own commands."""
+"""Runs the "Multiple workers" example of docs/embedding.md with the page's own commands."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from tests.rigs.waiting import WAIT_S
 PAGE = blocks(ROOT / "docs" / "embedding.md")
 (APP,) = [each.text for each in PAGE if each.text.startswith("# app.py")]
 (START,) = [each.text for each in PAGE if "uvicorn app:app" in each.text]
-(REQUESTS,) = [each.text for each in PAGE if "curl" in each.text]
+(REQUESTS,) = [each.text for each in PAGE if "curl -X PUT" in each.text]
 WORKERS = 4
 # Replaces 127.0.0.1, where the page's ports may be in use.
 HOST = f"{NETWORK}.30"
