@@ -12,7 +12,7 @@ import pytest
 from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from plumtree_quic.cli.main import run
 
-NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
+NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 
 
 def run_cluster(*arguments):

@@ -12,7 +12,7 @@ from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from tests.rigs.relay import Faults, Relay, RelayProcess, free_port
 from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
-NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
+NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 NODES = 4
 
 

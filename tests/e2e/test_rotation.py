@@ -12,7 +12,7 @@ from tests.rigs.waiting import WAIT_S, until
 NODES = 4
 RATE = 200.0
 SECONDS = 12
-NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
+NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 
 
 def replace_file(path, content):

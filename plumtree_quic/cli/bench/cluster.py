@@ -19,8 +19,6 @@ from typing import IO, Any, TypeVar
 
 import attrs
 import click
-from rich.console import Console
-from rich.table import Table
 
 from plumtree_quic.cli.bench.worker import TIMESTAMP_BYTES, bucket_latency_s
 from plumtree_quic.cli.flags import json_option, with_options
@@ -40,6 +38,16 @@ REPORT_PREFIX = '{"event": "member"'
 # Lines of stderr to keep per process; enough for a traceback.
 MAX_STDERR_LINES = 200
 
+_SUMMARY_NOTES = """
+A delivery is one message reaching one node. Latency is the time from
+broadcast() to the subscriber; without --rate, most of it is queueing delay.
+
+CPU time is the total of all nodes, including publishers and excluding startup.
+It is lowest in a long run at full speed, where many messages share a signature
+and a packet. At low rates, a delivery costs tens to hundreds of times as much.
+
+Redundant copies reach a node that already has the message, and are discarded."""
+
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -57,7 +65,6 @@ class WorkerProcess:
         self.address = ""
         self.node_id = ""
         self.delivered = 0
-        self.copies = 0  # messages received from links, including duplicates
         self.killed = False
         self.events: list[dict[str, Any]] = []
         self.stderr_lines: deque[str] = deque(maxlen=MAX_STDERR_LINES)
@@ -70,7 +77,7 @@ class WorkerProcess:
         async for line in self.process.stdout:
             event = json.loads(line)
             if event["event"] == "progress":
-                self.delivered, self.copies = event["delivered"], event["copies"]
+                self.delivered = event["delivered"]
             else:
                 self.events.append(event)
             self._changed.set()
@@ -266,8 +273,8 @@ class Workload:
     restart: bool = False  # whether to restart the killed nodes
 
 
-# Arguments: deliveries so far, deliveries expected, and RMR since the previous call.
-ProgressCallback = Callable[[int, int, float], None]
+# Arguments: deliveries so far, and deliveries expected.
+ProgressCallback = Callable[[int, int], None]
 
 
 async def measure(
@@ -286,7 +293,7 @@ async def measure(
     survivors = [worker for worker in workers if worker not in victims]
     send_counts, warmups = split_messages(workload, [worker.node_id for worker in publishers])
     for worker in workers:
-        worker.delivered = worker.copies = 0
+        worker.delivered = 0
         worker.clear_events("done", "report", "expecting", "published", "suspected", "failed")
         worker.send("expect", expected=send_counts, base=base_seqs or {}, warm=warmups)
     await asyncio.gather(*(worker.wait("expecting") for worker in workers))
@@ -373,7 +380,7 @@ async def _wait_for_deliveries(survivors: list[WorkerProcess], min_deliveries: f
 async def _wait_until_done(
     survivors: list[WorkerProcess], expected_total: int, on_progress: ProgressCallback
 ) -> None:
-    previous_delivered = previous_copies = 0
+    previous_delivered = 0
     last_progress_at = time.monotonic()
     while True:
         unfinished = [worker for worker in survivors if not worker.latest_event("done")]
@@ -381,12 +388,10 @@ async def _wait_until_done(
             (worker.latest_event("done") or {"delivered": worker.delivered})["delivered"]
             for worker in survivors
         )
-        copies = sum(worker.copies for worker in survivors)
         if delivered > previous_delivered:
             last_progress_at = time.monotonic()
-            redundancy = (copies - previous_copies) / (delivered - previous_delivered) - 1
-            on_progress(delivered, expected_total, max(0.0, redundancy))
-            previous_delivered, previous_copies = delivered, copies
+            on_progress(delivered, expected_total)
+            previous_delivered = delivered
         if not unfinished or time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
             return
         for worker in unfinished:
@@ -507,7 +512,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     "--kill",
     type=click.IntRange(min=0),
     default=0,
-    help="Kill this many nodes during the run. Default: none.",
+    help="Kill this many nodes with SIGKILL during the run. Default: none.",
 )
 @click.option("--restart", is_flag=True, help="Restart the killed nodes.")
 @click.option(
@@ -518,7 +523,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     help="Protocol settings tuned for a type of network.",
 )
 @json_option
-@click.option("--merge", is_flag=True, help="Only combine the cluster-member reports in FILEs.")
+@click.option("--merge", is_flag=True, help="Combine cluster-member reports instead of running.")
 @click.argument("reports", metavar="[FILE...]", nargs=-1, type=click.File(errors="replace"))
 def cluster(
     nodes: int,
@@ -533,11 +538,15 @@ def cluster(
     merge: bool,
     reports: tuple[IO[str], ...],
 ) -> None:
-    """Benchmark an encrypted cluster of node processes on this machine.
+    """Benchmark a cluster of node processes on this machine.
 
-    Latency is measured from the broadcast() call until the subscriber receives the message. Without
-    --rate, it is mostly queueing delay. --kill picks the highest-numbered nodes, which never
-    publish; messages they miss do not count as lost.
+    Reports throughput, latency, CPU time and memory. Exits with 1 if a message was lost or
+    delivered twice. PLUMTREE_* environment variables are ignored.
+
+    Without --rate, nodes publish at full speed, which gives the highest throughput and the lowest
+    CPU time per delivery. To measure latency without queueing delay, set --rate.
+
+    --kill never picks a publisher. Messages that a killed node misses do not count as lost.
 
     With --merge, each FILE holds the output of one or more `plumtree-quic cluster-member`
     processes, and - means stdin. All other options except --json are ignored.
@@ -567,66 +576,71 @@ def _print_result(result: dict[str, Any], as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(result))
     else:
-        print_summary(Console(), result)
+        _print_summary(result)
     if result["lost"] or result["duplicates"]:
         sys.exit(1)
 
 
 async def _run_benchmark(nodes: int, workload: Workload, preset: str) -> dict[str, Any]:
-    console = Console(stderr=True)
     started_at = time.monotonic()
     async with local_cluster(preset) as cluster:
-        console.print(f"starting {nodes} node processes ...")
+        click.echo(f"Starting {nodes} node processes...", err=True)
         await cluster.start(nodes)
         startup_s = time.monotonic() - started_at
-        console.print(f"{nodes} nodes, every link mutually authenticated, {startup_s:.1f} s")
-        result = await measure(cluster, workload, progress_printer(console))
+        click.echo(f"All nodes connected over QUIC with mutual TLS in {startup_s:.1f} s.", err=True)
+        result = await measure(cluster, workload, _progress_printer())
+        click.echo(err=True)
         result["startup_s"] = round(startup_s, 3)
         return result
 
 
-def progress_printer(console: Console) -> ProgressCallback:
+def _progress_printer() -> ProgressCallback:
     """Return a callback that prints a progress bar at most twice per second, and at completion."""
     printed_at = 0.0
 
-    def print_progress(delivered: int, expected: int, redundancy: float) -> None:
+    def print_progress(delivered: int, expected: int) -> None:
         nonlocal printed_at
         if time.monotonic() - printed_at < 0.5 and delivered < expected:
             return
         printed_at = time.monotonic()
         filled_width = round(30 * delivered / expected) if expected else 30
         bar = "#" * filled_width + "." * (30 - filled_width)
-        console.print(
-            f"[{bar}] {delivered:,} of {expected:,} deliveries, redundancy {redundancy:.3f}",
-            markup=False,
-            highlight=False,
-        )
+        click.echo(f"[{bar}] {delivered:,} of {expected:,} deliveries", err=True)
 
     return print_progress
 
 
-def print_summary(console: Console, result: dict[str, Any]) -> None:
-    """Print a benchmark result as a table."""
-    table = Table("metric", "value", title="encrypted cluster")
-    fraction = result["delivered"] / result["expected"] if result["expected"] else 1.0
-    latency = result["latency_ms"]
-    for name, value in (
-        ("nodes", f"{result['nodes']}"),
-        ("messages", f"{result['messages']:,} x {result['size_bytes']:,} bytes"),
-        ("delivered", f"{result['delivered']:,} of {result['expected']:,} ({fraction:.2%})"),
-        ("lost", f"{result['lost']:,}"),
-        ("duplicates", f"{result['duplicates']:,}"),
-        ("redundancy (RMR)", f"{result['rmr']:.4f}"),
-        ("RMR including warm-up", f"{result['rmr_total']:.4f}"),
-        ("deliveries/s", f"{result['deliveries_per_s']:,.0f}"),
-        ("deliveries per CPU second", f"{result['deliveries_per_cpu_s']:,.0f}"),
-        (
-            "latency ms p50 / p99 / max",
-            f"{latency['p50']:.1f} / {latency['p99']:.1f} / {latency['max']:.1f}",
+def format_share(part: int, total: int) -> str:
+    """Return a percentage that is rounded down, so that "100%" means all."""
+    return f"{part * 10_000 // total / 100:g}%" if total else "100%"
+
+
+def _print_summary(result: dict[str, Any]) -> None:
+    """Print a benchmark result as a table, with notes on how to read it."""
+    delivered, expected, latency = result["delivered"], result["expected"], result["latency_ms"]
+    rate = f"{result['messages'] / max(result['elapsed_s'], 1e-4):,.0f} messages/s"
+    cpu = f"{result['cpu_s_total'] / delivered * 1e6:,.0f} µs at {rate}" if delivered else "n/a"
+    # Lost messages can make the RMR negative.
+    redundant, redundant_total = max(0.0, result["rmr"]), max(0.0, result["rmr_total"])
+    rows = {
+        "Nodes": f"{result['nodes']} ({result['publishers']} publishing)",
+        "Messages": f"{result['messages']:,} of {result['size_bytes']:,} bytes each",
+        "Deliveries": f"{delivered:,} of {expected:,} ({format_share(delivered, expected)})",
+        "Lost": f"{result['lost']:,}",
+        "Delivered twice": f"{result['duplicates']:,}",
+        "Throughput": f"{rate}, {result['deliveries_per_s']:,.0f} deliveries/s",
+        "Latency p50 / p99 / max": (
+            f"{latency['p50']:.1f} / {latency['p99']:.1f} / {latency['max']:.1f} ms"
         ),
-        ("peak memory per node", f"{result['rss_mb_max']:.0f} MiB"),
-    ):
-        table.add_row(name, value)
+    }
     if "clock_error_ms" in result:
-        table.add_row("latency error from clock offsets", f"{result['clock_error_ms']:.1f} ms")
-    console.print(table)
+        rows["Latency error from clock offsets"] = f"up to {result['clock_error_ms']:.1f} ms"
+    rows |= {
+        "CPU time per delivery": cpu,
+        "Redundant network copies": f"{redundant:.1%} ({redundant_total:.1%} including warm-up)",
+        "Peak memory per node": f"{result['rss_mb_max']:.0f} MiB",
+    }
+    width = max(map(len, rows))
+    for label, value in rows.items():
+        click.echo(f"{click.style(label.ljust(width), bold=True)}  {value}")
+    click.echo(_SUMMARY_NOTES)

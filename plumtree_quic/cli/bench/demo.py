@@ -1,155 +1,310 @@
-"""`scripts/demo`: a one-minute demonstration with real processes, certificates and a crash.
+"""`scripts/demo`: a short tour of a cluster of real processes, which checks what it claims.
 
-Exits with an error unless every message reached every node, the node with an untrusted certificate
-was rejected, and the broadcast tree repaired itself.
+To add a step, write a function that narrates with `_say` and raises PlumtreeError if it fails, and
+list it in `STEPS`.
 """
 
 import asyncio
 import contextlib
+import itertools
+import logging
+import os
+import random
+import shlex
+import shutil
+import signal
 import sys
+import textwrap
 import time
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any
 
-from rich.console import Console
+import click
 
-from plumtree_quic.cli.bench.cluster import (
-    LocalCluster,
-    WorkerProcess,
-    Workload,
-    local_cluster,
-    measure,
-    print_summary,
-    progress_printer,
+from plumtree_quic import (
+    AsyncClient,
+    JoinError,
+    MemberState,
+    Message,
+    Node,
+    PlumtreeError,
+    QuicConfig,
 )
-from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.cli.bench.cluster import format_share
+from plumtree_quic.cli.bench.demo_cluster import (
+    POLL_INTERVAL_S,
+    TIMEOUT_S,
+    TRUST_DOMAIN,
+    DemoCluster,
+    DemoError,
+    demo_cluster,
+    free_tcp_address,
+)
+from plumtree_quic.cli.bench.demo_service import PRICES
 from plumtree_quic.security.certs import DevCa
 
-NODES = 5
-MESSAGES = 2_000
-SIZE_BYTES = 1_024
-RATE_PER_S = 400.0
-HEALING_MESSAGES = 1_000
-HEALING_RATE_PER_S = 200.0
-MAX_RMR = 0.05  # relative message redundancy (RMR): duplicate copies received per delivery
+SEED, PUBLISHER = "berlin", "lisbon"
+OTHERS = ("oslo", "paris", "rome")
+NAMES = (SEED, PUBLISHER, *OTHERS)
+ORDERS = 500
+ORDERS_PER_S = 100
+ORDERS_BEFORE_KILL = 100
+# A message that has not arrived this long after the last one was published counts as lost.
+DELIVERY_TIMEOUT_S = 10.0
+
+
+async def _form_cluster(cluster: DemoCluster) -> None:
+    seed = await cluster.start(SEED)
+    await _concurrently(*(cluster.start(name, seeds=seed.address) for name in NAMES[1:]))
+    for node, other in itertools.permutations(cluster.nodes.values(), 2):
+        await node.wait_until_sees(other, MemberState.ALIVE)
+    _say("Each node is a separate process with its own certificate:")
+    for name in NAMES:
+        node = cluster.nodes[name]
+        click.echo(f"     {node.id:<27}{node.address:<17}pid {node.process.pid}")
+    _say(
+        f"They joined through {SEED} and now talk to each other directly, over QUIC with mutual "
+        "TLS. There is no broker."
+    )
+
+
+async def _publish_message(cluster: DemoCluster) -> None:
+    payload, topic = b"2 coffees for Ada", "orders.new"
+    async with _expect_delivery(cluster, (SEED, *OTHERS), [payload]) as received:
+        _say(f'{PUBLISHER} publishes "{payload.decode()}" to the topic {topic}.')
+        await cluster.nodes[PUBLISHER].client.broadcast(payload, topic)
+    for name, (message,) in received.items():
+        click.echo(f'     {name:<7}received "{message.payload.decode()}" from {message.origin}')
+    _say("Each receiver verified the sender's identity from the message's signature.")
+
+
+async def _send_request(cluster: DemoCluster) -> None:
+    caller = cluster.nodes["oslo"]
+    others = [node.id for node in cluster.nodes.values() if node is not caller]
+    _say('oslo sends "coffee" to the RPC handler "price" on any other node.')
+    reply = await caller.client.request_any_reply(b"coffee", handler="price", among=others)
+    _say(f'{reply.origin.name} replies "{reply.payload.decode()}".')
+
+
+async def _reject_foreign_node(cluster: DemoCluster) -> None:
+    _say(
+        "An intruder tries to join. Its certificate looks like the others, but was issued by a "
+        "foreign certificate authority (CA)."
+    )
+    # This CA has the same name and trust domain as the cluster's CA, but a different private key.
+    foreign_ca = DevCa.create(cluster.directory / "foreign", trust_domain=TRUST_DOMAIN)
+    foreign_ca.issue("intruder")
+    cert = foreign_ca.directory / "intruder.crt"
+    key, ca = cert.with_suffix(".key"), cert.with_name("trusted.crt")
+    # The intruder also trusts the cluster's CA, so the rejection must come from the cluster.
+    ca.write_bytes(cluster.ca.pem + foreign_ca.pem)
+    seed, deadline = cluster.nodes[SEED], time.monotonic() + TIMEOUT_S
+    async with Node(QuicConfig(cert, key, ca), listen="127.0.0.1:0") as intruder:
+        while True:
+            try:
+                await intruder.join([seed.address], timeout=0.5)
+            except JoinError as error:
+                if "rejected this node with TLS alert 48 (unknown_ca)" in str(error):
+                    break
+                if time.monotonic() > deadline:  # a timeout alone does not prove a rejection
+                    raise
+            else:
+                raise DemoError(f"{SEED} accepted the foreign certificate")
+    if await seed.client.members(identity=intruder.id):
+        raise DemoError(f"{SEED} lists the intruder as a member")
+    _say(f"As it should, {SEED} rejects it during the TLS handshake (unknown CA).", fg="green")
+
+
+async def _kill_node(cluster: DemoCluster) -> None:
+    victim, publisher = cluster.nodes[SEED], cluster.nodes[PUBLISHER]
+    orders = [f"order {number}".encode() for number in range(1, ORDERS + 1)]
+
+    async def publish(payloads: Sequence[bytes]) -> None:
+        started_at = time.monotonic()
+        for index, payload in enumerate(payloads):
+            await asyncio.sleep(started_at + index / ORDERS_PER_S - time.monotonic())
+            await publisher.client.broadcast(payload, "orders.new")
+
+    async with _expect_delivery(cluster, OTHERS, orders):
+        _say(f"{PUBLISHER} starts publishing {ORDERS} orders.")
+        await publish(orders[:ORDERS_BEFORE_KILL])
+        victim.process.kill()
+        _say(
+            f"After order {ORDERS_BEFORE_KILL}, we kill {SEED} with SIGKILL. It is the node that "
+            "all the others joined through."
+        )
+        await publish(orders[ORDERS_BEFORE_KILL:])
+        for node in cluster.running():
+            await node.wait_until_sees(victim, MemberState.DEAD)
+        _say(f"The others keep going, and detect on their own that {SEED} has failed.")
+    _say(f"oslo, paris and rome each received all {ORDERS} orders. Nothing was lost.", fg="green")
+
+
+STEPS: list[tuple[str, Callable[[DemoCluster], Awaitable[None]]]] = [
+    ("Five nodes form a cluster", _form_cluster),
+    ("A message reaches every subscriber", _publish_message),
+    ("A request gets a reply", _send_request),
+    ("A foreign certificate is rejected", _reject_foreign_node),
+    ("A node is killed while messages flow", _kill_node),
+]
+
+
+async def _tell_story(cluster: DemoCluster) -> bool:
+    """Run the steps up to the first failure, print the verdict, and return whether all passed."""
+    for number, (title, step) in enumerate(STEPS, 1):
+        click.secho(f"{number}. {title}", bold=True)
+        try:
+            await step(cluster)
+        except PlumtreeError as error:
+            click.echo()
+            _say(f"FAILED in step {number}: {error}", indent="", fg="red", bold=True)
+            return False
+        click.echo()
+    _say("PASSED: 100% delivered, no duplicates, intruder rejected.", "", fg="green", bold=True)
+    return True
+
+
+async def _keep_running(cluster: DemoCluster) -> None:
+    """Restart the killed node with the live page enabled, and generate traffic until cancelled."""
+    if old := cluster.nodes.pop(SEED, None):  # still running if an earlier step failed
+        old.process.kill()
+        old.process.wait()
+    address, seeds = free_tcp_address(), ",".join(node.address for node in cluster.running())
+    node = await cluster.start(SEED, seeds=seeds, http=address)
+    click.echo()
+    _say(
+        f"{SEED} has restarted, and the nodes are now exchanging sample traffic. The subscriber to "
+        'prices.* is slow, and the handler "charge" sometimes fails, both on purpose.',
+        indent="",
+    )
+    click.secho(f"\nLive page: http://{address}/", bold=True)
+    command, state_dir = _command(), shlex.quote(str(node.state_dir))
+    click.echo(
+        "\nTry this in another terminal:\n"
+        f"  export PLUMTREE_STATE_DIR={state_dir}\n"
+        f"  {command} subscribe --topic 'orders.*'\n"
+        f"  {command} request --all --handler price tea\n"
+        "\nPress Ctrl-C to stop."
+    )
+    await _concurrently(*(_generate_traffic(each.client) for each in cluster.running()))
+
+
+async def _generate_traffic(client: AsyncClient) -> None:
+    for number in itertools.count(1):
+        await asyncio.sleep(random.uniform(0.1, 0.6))
+        item = random.choice(list(PRICES))
+        order = f"order {number}: {item}".encode()
+        # "charge" fails on purpose, and the user may stop or kill nodes.
+        with contextlib.suppress(PlumtreeError):
+            await client.request_any(item.encode(), handler="price")
+            await client.broadcast(order, "orders.new")
+            await client.request_any(order, handler="charge")
+            await client.broadcast(order, "orders.paid")
+            if random.random() < 0.3:
+                await client.broadcast(f"{item} is running low".encode(), "stock.low")
+            if random.random() < 0.02:
+                changes = [f"item {index} is on sale".encode() for index in range(30)]
+                await client.broadcast_many(changes, "prices.changed")
+
+
+@contextlib.asynccontextmanager
+async def _expect_delivery(
+    cluster: DemoCluster, names: Sequence[str], payloads: Sequence[bytes]
+) -> AsyncIterator[dict[str, list[Message]]]:
+    """Collect the orders that reach `names`. On exit, check that each got `payloads` once."""
+    received: dict[str, list[Message]] = {name: [] for name in names}
+    expected = len(names) * len(payloads)
+
+    async def collect(name: str, messages: AsyncIterable[Message]) -> None:
+        with contextlib.suppress(PlumtreeError):  # whatever the node misses counts as lost
+            async for message in messages:
+                received[name].append(message)
+
+    def count_delivered() -> int:
+        return sum(len({m.payload for m in each} & {*payloads}) for each in received.values())
+
+    async with contextlib.AsyncExitStack() as stack:
+        for name in names:
+            subscription = cluster.nodes[name].client.subscribe("orders.new")
+            task = asyncio.create_task(collect(name, await stack.enter_async_context(subscription)))
+            stack.callback(task.cancel)
+        yield received
+        deadline = time.monotonic() + DELIVERY_TIMEOUT_S
+        while count_delivered() < expected and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_INTERVAL_S)
+    delivered = count_delivered()
+    if delivered < expected:
+        share = format_share(delivered, expected)
+        raise DemoError(f"only {share} delivered ({delivered:,} of {expected:,})")
+    if extra := sum(map(len, received.values())) - delivered:
+        raise DemoError(f"duplicate or unexpected deliveries: {extra:,}")
+
+
+async def _concurrently(*coroutines: Coroutine[Any, Any, object]) -> None:
+    """Like `asyncio.gather`, but cancel the others when one fails."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for coroutine in coroutines:
+                group.create_task(coroutine)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0]
+
+
+def _say(text: str, indent: str = "   ", **style: Any) -> None:
+    width = min(shutil.get_terminal_size().columns, 80) - 1
+    lines = textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent)
+    click.secho(lines, **style)
+
+
+def _command() -> str:
+    """Return how to run `plumtree-quic` from the current directory, without activating .venv."""
+    path = Path(sys.executable).with_name("plumtree-quic")
+    is_below_cwd = path.parent.parent.is_relative_to(Path.cwd())
+    return shlex.quote(os.path.relpath(path) if is_below_cwd else str(path))
+
+
+async def _demo(*, keep_running: bool) -> int:
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    exit_code: int | None = None
+
+    def stop(signum: int) -> None:
+        nonlocal exit_code
+        if exit_code is None:  # there is no verdict yet
+            exit_code = 128 + signum
+        if not task.cancelling():  # timeout(1) signals twice
+            task.cancel()
+
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) is not signal.SIG_IGN:  # under nohup, SIGHUP stays ignored
+            loop.add_signal_handler(signum, stop, signum)
+    with contextlib.suppress(asyncio.CancelledError):
+        async with demo_cluster() as cluster:
+            exit_code = 0 if await _tell_story(cluster) else 1
+            if keep_running:
+                await _keep_running(cluster)
+            elif exit_code == 0:
+                click.echo(
+                    "\nWhat to try next:\n"
+                    "  Watch this cluster live:  scripts/demo --keep-running\n"
+                    "  Write your own service:   docs/quickstart.md\n"
+                    f"  Run a benchmark:          {_command()} cluster"
+                )
+    return 1 if exit_code is None else exit_code
 
 
 def main() -> int:
-    """Run the demo and return its exit code."""
-    console = Console(highlight=False)
+    """Run the demo and return its exit code. scripts/demo has already checked the arguments."""
+    # The intruder and the clients run in this process. Their warnings would interrupt the story.
+    logging.getLogger("plumtree_quic").addHandler(logging.NullHandler())
     try:
-        return asyncio.run(_demo(console))
-    except PlumtreeError as error:
-        console.print(f"error: {error}", style="red", markup=False)
-        return 1
-    except KeyboardInterrupt:
-        return 130
-
-
-async def _demo(console: Console) -> int:
-    async with local_cluster() as cluster:
-        _print_title(console, f"1. {NODES} node processes, each with its own certificate")
-        started_at = time.monotonic()
-        await cluster.start(NODES)
-        console.print(
-            f"   up in {time.monotonic() - started_at:.1f} s: "
-            f"{NODES * (NODES - 1) // 2} QUIC links, TLS 1.3, both ends verified"
-        )
-
-        _print_title(console, f"2. {MESSAGES:,} messages of 1 KiB, {RATE_PER_S:.0f} per second")
-        workload = Workload(messages=MESSAGES, size=SIZE_BYTES, rate=RATE_PER_S)
-        result = await measure(cluster, workload, progress_printer(console))
-        print_summary(console, result)
-
-        _print_title(console, "3. a node with a certificate from an untrusted CA tries to join")
-        is_intruder_rejected = await _try_untrusted_node(cluster, console)
-
-        _print_title(console, "4. one node is killed (SIGKILL) mid-stream; the tree heals")
-        has_healed = await _kill_one_node(cluster, console)
-
-    is_complete = result["lost"] == 0 and result["duplicates"] == 0
-    is_success = is_complete and result["rmr"] <= MAX_RMR and is_intruder_rejected and has_healed
-    console.print()
-    console.print(
-        f"{NODES} nodes, {MESSAGES:,} messages, "
-        f"{result['delivered'] / result['expected']:.0%} delivered, {result['lost']} lost, "
-        f"{result['duplicates']} duplicates, RMR {result['rmr']:.3f}, untrusted node "
-        f"{'rejected' if is_intruder_rejected else 'NOT REJECTED'}, tree "
-        f"{'healed after a crash' if has_healed else 'NOT HEALED'}",
-        style="bold green" if is_success else "bold red",
-    )
-    return 0 if is_success else 1
-
-
-async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
-    directory = cluster.directory / "untrusted"
-    directory.mkdir()
-    # This CA has the same name and trust domain as the cluster's CA, but a different private key.
-    untrusted_ca = DevCa.create(directory, trust_domain="cluster")
-    # The intruder also trusts the cluster's CA, so the rejection must come from the cluster.
-    ca_bundle = directory / "trusted.crt"
-    ca_bundle.write_bytes(
-        (cluster.directory / "ca.crt").read_bytes() + (directory / "ca.crt").read_bytes()
-    )
-    intruder = await cluster.spawn("intruder", issuer=untrusted_ca, ca=str(ca_bundle))
-    try:
-        intruder.send("join", seeds=[cluster.workers[0].address], timeout=3.0)
-        event = await intruder.wait("joined", "join_failed")
-        if event["event"] == "joined":
-            console.print("   the node was accepted!", style="red")
-            return False
-        console.print(f"   rejected: {event['error']}", markup=False)
-        seed = cluster.workers[0]
-        seed.clear_events("status")
-        seed.send("status")
-        known_members = (await seed.wait("status"))["members"]
-        return intruder.node_id not in known_members and len(known_members) == NODES
-    finally:
-        await intruder.kill()
-        cluster.workers.remove(intruder)
-
-
-async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
-    victim, observer = cluster.workers[-1], cluster.workers[0]
-    report_task = asyncio.create_task(_report_failure_detection(observer, victim, console))
-    workload = Workload(messages=HEALING_MESSAGES, size=SIZE_BYTES, rate=HEALING_RATE_PER_S, kill=1)
-    try:
-        last_seqs = {observer.node_id: MESSAGES}  # the observer also published in step 2
-        result = await measure(cluster, workload, progress_printer(console), last_seqs)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(10.0):
-                while observer.latest_event("suspected") is None:
-                    await asyncio.sleep(0.05)
-    finally:
-        report_task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await report_task
-    console.print(
-        f"   the other {NODES - 1} nodes: {result['delivered']:,} of {result['expected']:,} "
-        f"deliveries, {result['lost']} lost, {result['duplicates']} duplicates"
-    )
-    return not result["lost"] and not result["duplicates"]
-
-
-async def _report_failure_detection(
-    observer: WorkerProcess, victim: WorkerProcess, console: Console
-) -> None:
-    while not victim.killed:
-        await asyncio.sleep(0.02)
-    killed_at = time.monotonic()
-    console.print(f"   {victim.name} was killed", style="yellow")
-    reported_kinds: set[str] = set()
-    while True:
-        for kind in ("suspected", "failed"):
-            event = observer.latest_event(kind)
-            if event is not None and kind not in reported_kinds:
-                reported_kinds.add(kind)
-                delay_s = event["at"] - killed_at
-                console.print(f"   {observer.name}: {victim.name} {kind} after {delay_s:.1f} s")
-        await asyncio.sleep(0.05)
-
-
-def _print_title(console: Console, text: str) -> None:
-    console.print()
-    console.print(text, style="bold")
+        return asyncio.run(_demo(keep_running="--keep-running" in sys.argv[1:]))
+    except BrokenPipeError:  # as in `scripts/demo | head`; the flush at exit must not fail too
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except (PlumtreeError, OSError) as error:
+        click.echo(f"error: {error}", err=True)
+    return 1
 
 
 if __name__ == "__main__":

@@ -295,11 +295,9 @@ class _Worker(Delegate):
                 if tally is None:
                     continue
                 tally.count(message)
-                # A bundle's messages are added to `copies` on arrival, but to `delivered` later.
-                # Report only when none are pending, so that both counters cover the same messages.
                 if not messages.pending and time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
                     reported_at = time.monotonic()
-                    self.emit("progress", delivered=tally.delivered, copies=tally.copies)
+                    self.emit("progress", delivered=tally.delivered)
                 if not self.done_emitted:
                     self._emit_if_done()
 

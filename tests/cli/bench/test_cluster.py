@@ -15,6 +15,7 @@ from plumtree_quic.cli.bench.cluster import (
     LocalCluster,
     WorkerProcess,
     cluster,
+    format_share,
     local_cluster,
     percentile_ms,
 )
@@ -50,6 +51,26 @@ def test_exit_code_is_1_unless_delivery_was_exactly_once(monkeypatch, arguments,
     if arguments:
         (line,) = done.stdout.splitlines()
         assert json.loads(line) == RESULT | changes
+
+
+def test_summary_explains_its_figures_within_80_columns(monkeypatch):
+    async def run(nodes, run, preset):
+        return RESULT | {"clock_error_ms": 0.5}
+
+    monkeypatch.setattr(cluster_module, "_run_benchmark", run)
+    output = CliRunner().invoke(cluster).stdout
+    assert "CPU time per delivery 100,000 µs at 10 messages/s" in " ".join(output.split())
+    assert "0.0% (10.0% including warm-up)" in output
+    assert "RMR" not in output
+    assert max(map(len, output.splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    ("part", "total", "text"),
+    [(7, 7, "100%"), (996, 1000, "99.6%"), (999_999, 1_000_000, "99.99%"), (0, 7, "0%")],
+)
+def test_share_is_never_rounded_up(part, total, text):
+    assert format_share(part, total) == text
 
 
 async def test_second_sigterm_does_not_interrupt_cleanup(monkeypatch):

@@ -73,7 +73,7 @@ def test_merged_reports_match_a_single_host_summary(outputs, tmp_path):
     assert result["clock_error_ms"] > 0
     shown = CliRunner().invoke(cluster, ["--merge", "-"], input="".join(outputs))
     assert "600 of 600" in shown.stdout
-    assert "latency error from clock offsets" in shown.stdout
+    assert "Latency error from clock offsets" in shown.stdout
 
 
 @pytest.mark.slow
