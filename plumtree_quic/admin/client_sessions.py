@@ -18,6 +18,8 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
+import attrs
+
 from plumtree_quic.admin.client_feed import Forwarder, parse_window
 from plumtree_quic.admin.client_quota import MemoryBudget, ReplyBacklog, upload_timeout
 from plumtree_quic.admin.permissions import AccessControl, Permissions
@@ -531,7 +533,7 @@ class _ClientSession:
                 'ack="manual" needs a known user, but this uid is not mapped into the user '
                 "namespace of the node"
             )
-        subscription = subscribe_with_options(self._node, options)
+        subscription = subscribe_with_options(self._node, attrs.evolve(options, is_client=True))
         if options.name and options.uid is not None:
             # Log the uid and name: Node.forget_reader needs both to delete the subscription.
             logger.info(

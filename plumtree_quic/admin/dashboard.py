@@ -16,13 +16,14 @@ from typing import Any
 import attrs
 
 import plumtree_quic
+from plumtree_quic.admin.application import ApplicationRecorder, percentile_ms
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
+from plumtree_quic.node.node import topic_listeners_of
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.health import expires_soon
-from plumtree_quic.observe.histogram import quantile_bound
 from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.audit import KINDS
 
@@ -70,6 +71,7 @@ class HistoryRecorder:
         self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
         self._events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
         self._tasks: list[SupervisedTask] = []
+        self.application = ApplicationRecorder(node, time.monotonic())
 
     def start(self) -> None:
         """Start recording, until `close` is called or the node stops."""
@@ -85,9 +87,15 @@ class HistoryRecorder:
 
     async def _record_samples(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
-            while True:
-                self._samples.append(_take_sample(self._node))
-                await asyncio.sleep(SAMPLE_INTERVAL_S)
+            listeners = topic_listeners_of(self._node)
+            listeners.append(self.application.count_topics)
+            try:
+                while True:
+                    self._samples.append(_take_sample(self._node))
+                    self.application.sample(time.monotonic())
+                    await asyncio.sleep(SAMPLE_INTERVAL_S)
+            finally:
+                listeners.remove(self.application.count_topics)
 
     async def _record_events(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
@@ -177,10 +185,11 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
         "lost": _count_lost(stats),
         "lost_lately": recorder.recent_losses(),  # in the last five minutes
         "latency_ms": {
-            "half": _percentile_ms(0.5, latencies),  # p50
-            "most": _percentile_ms(0.99, latencies),  # p99
+            "half": percentile_ms(0.5, latencies),  # p50
+            "most": percentile_ms(0.99, latencies),  # p99
         },
         "events": recorder.events(),
+        **recorder.application.view(time.monotonic()),
     }
 
 
@@ -250,11 +259,6 @@ def _count_by_zone(members: Iterable[Member]) -> list[dict[str, Any]]:
         {"zone": zone, "known": count, "alive": alive_counts[zone]}
         for zone, count in known_counts.most_common(MAX_ZONES)
     ]
-
-
-def _percentile_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> float | None:
-    upper_bound_s = quantile_bound(quantile, latencies)
-    return None if upper_bound_s is None else upper_bound_s * 1000
 
 
 def _format_event(event: ClusterEvent) -> dict[str, Any] | None:

@@ -51,6 +51,7 @@ class SubscribeOptions:
         name: the name of a durable subscription. Empty unless ack="manual".
         reads_from_store: whether the subscription reads from the store.
         uid: the local user who owns `name`, or None for the node's own user.
+        is_client: whether a local client reads the subscription.
     """
 
     topic: str | tuple[str, ...] | None
@@ -65,6 +66,7 @@ class SubscribeOptions:
     reads_from_store: bool
     on_gap: OnGap | None = None
     uid: int | None = None
+    is_client: bool = False
 
     @classmethod
     def parse(

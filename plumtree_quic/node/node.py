@@ -91,6 +91,8 @@ if TYPE_CHECKING:
     from plumtree_quic.node.blocking import BlockingNode
     from plumtree_quic.node.lifecycle import Lifecycle
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
+    from plumtree_quic.node.pubsub.delivery import TopicListener
+    from plumtree_quic.observe.application import HandlerStats, SubscriberStats
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
@@ -1155,6 +1157,24 @@ def has_buffered_broadcasts(node: Node) -> bool:
 def busy_subscribers(node: Node) -> list[str]:
     """Return the names of the subscribers that have not finished processing their messages."""
     return node._lifecycle.subscribers.busy_labels()
+
+
+def topic_listeners_of(node: Node) -> "list[TopicListener]":
+    """Return the running node's list of topic listeners, for the caller to modify."""
+    return node._lifecycle.running().delivery.topic_listeners
+
+
+def handler_stats_of(node: Node) -> "dict[str, HandlerStats]":
+    """Return a snapshot of each handler's counters, by name."""
+    return node._lifecycle.rpc.handlers.stats_by_name()
+
+
+def subscriber_stats_of(node: Node) -> "list[SubscriberStats]":
+    """Return the state of the running node's subscribers and other subscriptions."""
+    delivery, callbacks = node._lifecycle.running().delivery, node._lifecycle.subscribers
+    return delivery.subscriptions.subscriber_stats(
+        callbacks.by_subscription(), delivery.live_offset
+    )
 
 
 def set_test_hooks(

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from plumtree_quic import PlumtreeConfig
+from benchmarks import screenshot
+from plumtree_quic import ConfigError, PlumtreeConfig, RemoteError
+from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.nodes import joined, node
@@ -37,6 +39,8 @@ ONE_FAILED = """(() => {
     return box.left < graph.left || box.right > graph.right;
   }).map((text) => text.textContent);
 })()"""
+SCROLLS_SIDEWAYS = """[...document.querySelectorAll("#application .scroll")]
+  .some((panel) => panel.scrollWidth > panel.clientWidth)"""
 # Mallory may not publish, so her topic appears in a security event.
 POLICY = """
 [[allow]]
@@ -53,6 +57,12 @@ topics = ["**"]
 def make_node(pki, name, zone="", policy=None):
     cert = pki.node(name, not_after=utc(days=90))
     return node(pki, config=PlumtreeConfig.lan(zone=zone), cert=cert, policy=policy)
+
+
+async def texts(tab, selector):
+    return await tab.value(
+        f"[...document.querySelectorAll({selector!r})].map((e) => e.textContent)"
+    )
 
 
 @pytest.fixture
@@ -163,8 +173,84 @@ async def test_phone_layout_shows_a_lone_node_and_unclipped_labels(pki, tmp_path
             await tab.wait_for("document.querySelectorAll('#members tr').length === 1")
             figures = await tab.value("document.querySelector('#figures').textContent")
             assert "no other members known" in figures
+            assert await texts(tab, "#application p") == [
+                "No messages in the last minute.",
+                "This node has no RPC handlers. Add one with @node.handler.",
+                "This node has no subscribers. Add one with @node.subscriber.",
+            ]
+            assert await texts(tab, "#application .scroll:not([hidden])") == []
             assert await tab.value(ONE_FAILED) == []
             assert "bfailed" in await tab.value("document.querySelector('#graph').textContent")
             await tab.screenshot(screenshots / "page-390-failed.png")
             assert tab.problems == []
         await server.close()
+
+
+async def test_application_panels_keep_names_as_text(pki, tmp_path, screenshots):
+    longest = "W" * 250 + ".end1"
+    shown_as = {
+        MARKUP: MARKUP,
+        "__proto__": "__proto__",
+        "other topics": "other topics",
+        "no topic": "no topic",
+        "שלום.1": "שלום.1",
+        "zero\u200bwidth": "zero\\u{200b}width",
+        " padded ": "\\u{20}padded\\u{20}",
+        longest: f"{'W' * 29}…{'W' * 25}.end1",
+        "😀" * 63: f"{'😀' * 29}…{'😀' * 30}",
+    }
+    async with make_node(pki, "alice") as alice, make_node(pki, "bob") as bob:
+        server = HttpServer(alice, "127.0.0.1:0")
+        await server.start()
+        await joined(alice, bob)
+
+        @alice.handler("__proto__")
+        async def fail(_request):
+            raise ValueError
+
+        async def on_message(_message):
+            pass
+
+        on_message.__qualname__ = "<b>\u202eevil\x07</b>"
+        alice.subscriber([MARKUP, longest, "", "fourth"])(on_message)
+        alice.handler("x" * 63)(fail)
+        async with browser(tmp_path / "profile") as tab, alice.subscribe("flood.*"):
+            with pytest.raises(RemoteError):
+                await bob.request(alice.id, b"", handler="__proto__")
+            for topic in ("right\u202eto left", "bell\x07"):
+                with pytest.raises(ConfigError, match="control characters"):
+                    await bob.broadcast(b"x", topic)
+            for topic in (*shown_as, ""):
+                await bob.broadcast_many([b"x"] * 3, topic)
+            for number in range(300):
+                await bob.broadcast(b"x", f"flood.{number}")
+            await until(lambda: alice.stats()["messages_delivered"] == 330)
+            for width in (1280, 1000, 360):
+                await tab.show(f"http://{server.address}/", width=width)
+                await tab.wait_for("document.querySelector('#topics .other')")
+                await tab.screenshot(screenshots / f"page-{width}-application.png")
+                assert await tab.value("document.documentElement.scrollWidth") <= width
+                assert await tab.value(SCROLLS_SIDEWAYS) is False
+                top = await tab.value("byId('topics').getBoundingClientRect().top")
+                assert top < 900, "the first panel is on the first screen"
+
+            names = await texts(tab, "#topics bdi")
+            assert set(shown_as.values()) <= set(names)
+            assert len(names) == MAX_ROWS - 1
+            assert await texts(tab, "#topics i") == ["no topic", "other topics"]
+            name, _, p50, p99, errors = await texts(tab, "#handlers tr:first-child td")
+            assert (name, p50[0], p99[0], errors) == ("__proto__", "≤", "≤", "1")
+            assert (await texts(tab, "#handlers tr:last-child td"))[1:] == ["–", "–", "–", "0"]
+            assert await texts(tab, "#subscribers tr:first-child td") == ["Iteratorflood.*", "300"]
+            callback, _ = await texts(tab, "#subscribers tr:last-child td")
+            assert callback.startswith(f"<b>\\u{{202e}}evil\\u{{7}}</b>{MARKUP}, WWW")
+            assert callback.endswith("no topic and 1 more")
+            assert await texts(tab, "#application :is(img, b)") == []
+            assert await tab.value("document.title") != "hit"
+            assert tab.problems == []
+        await server.close()
+
+
+async def test_readme_screenshot_can_be_retaken(screenshots):
+    await screenshot.main(screenshots / "readme.png", seconds=1)
+    assert (screenshots / "readme.png").read_bytes().startswith(b"\x89PNG")

@@ -87,9 +87,12 @@ class Tab:
             while not await self.value(f"Boolean({expression})"):
                 await asyncio.sleep(0.05)
 
-    async def screenshot(self, path):
-        """Save the whole page as a PNG file."""
-        reply = await self.call("Page.captureScreenshot", captureBeyondViewport=True)
+    async def screenshot(self, path, clip=None):
+        """Save the whole page, or its top left `clip` (width, height), as a PNG file."""
+        options = {"captureBeyondViewport": True}
+        if clip is not None:
+            options["clip"] = {"x": 0, "y": 0, "width": clip[0], "height": clip[1], "scale": 1}
+        reply = await self.call("Page.captureScreenshot", **options)
         path.write_bytes(base64.b64decode(reply["data"]))
 
 

@@ -5,10 +5,14 @@
 const POLL_INTERVAL_MS = 2000;
 const FETCH_TIMEOUT_MS = 4000;
 const MAX_INSTANCE_CHARACTERS = 24; // the row's tooltip shows the full name
+const MAX_NAME_CHARACTERS = 60; // of topics and functions, which also have tooltips
 const SVG = "http://www.w3.org/2000/svg";
 const STATES = { alive: "alive", suspect: "suspect", dead: "failed", left: "left" };
 const HEALTH = { healthy: "✓ Healthy", degraded: "! Degraded", unhealthy: "✕ Unhealthy" };
 const EVENT_LABELS = { security: "Security:", loss: "Message loss:", delay: "Delivery delay:" };
+const SUBSCRIBER_KINDS = { iterator: "Iterator", client: "Local client" };
+// Characters that are invisible or reorder text, and spaces at either end of a name.
+const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]|^ | $/gu;
 
 const byId = (id) => document.getElementById(id);
 const number = (value, digits = 0) =>
@@ -153,7 +157,7 @@ function metricCards() {
       `on ${expiryDate}`, { isWarning: view.certificate_ends_soon }),
     metricCard("Received", `${number(recentRate(rates.delivered), 1)} /s`,
       `${plural(view.messages_delivered, "message")} since startup`, { values: rates.delivered }),
-    metricCard("Sent", `${number(recentRate(rates.broadcast), 1)} /s`,
+    metricCard("Published", `${number(recentRate(rates.broadcast), 1)} /s`,
       `${plural(view.messages_broadcast, "message")} since startup`, { values: rates.broadcast }),
     metricCard("Latency p50", p50 === null ? "–" : `≤ ${milliseconds(p50)}`,
       p50 === null ? "no messages in the last minute"
@@ -162,6 +166,80 @@ function metricCards() {
     metricCard("Network in", byteRate(recentRate(rates.bytes_in)),
       `out ${byteRate(recentRate(rates.bytes_out))}`, { values: rates.bytes_in }),
   ];
+}
+
+// --- application --------------------------------------------------------------------------------
+
+// A name that an application chose. <bdi> keeps right-to-left text from reordering its neighbors.
+function userText(text, tooltip = text) {
+  if (text === "") return element("i", {}, "no topic");
+  const escape = (value) =>
+    value.replace(INVISIBLE, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
+  return element("bdi", { title: escape(tooltip) }, elide(escape(text), MAX_NAME_CHARACTERS));
+}
+
+function numberCell(text, isWarning = false) {
+  return element("td", { class: isWarning ? "number warning" : "number" }, text);
+}
+
+const rateCell = (rate) => numberCell(rate ? number(rate, rate < 10 ? 1 : 0) : "–");
+
+// A second line in a cell, shown only if `count` is not zero.
+function warningNote(count, text) {
+  return count ? element("span", { class: "muted note warning" }, text) : null;
+}
+
+function topicRow({ topic, published_per_s: published, received_per_s: received }) {
+  return element("tr", { class: topic === null ? "other" : null },
+    element("td", {}, topic === null ? element("i", {}, "other topics") : userText(topic)),
+    rateCell(published), rateCell(received));
+}
+
+function handlerRow(handler) {
+  // A percentile beyond the histogram's last bucket has no upper bound.
+  const latencyCell = (bound) => numberCell(!handler.calls ? "–"
+    : bound === null ? "> 60 s" : `≤ ${milliseconds(bound)}`);
+  return element("tr", {},
+    element("td", {}, userText(handler.name),
+      warningNote(handler.queued, `${number(handler.queued)} queued`),
+      warningNote(handler.unanswered, `${number(handler.unanswered)} timed out or rejected`)),
+    rateCell(handler.calls_per_s), latencyCell(handler.p50_ms), latencyCell(handler.p99_ms),
+    numberCell(number(handler.errors), handler.errors > 0));
+}
+
+function subscriberRow(subscriber) {
+  const { patterns, durable_name: durableName, unread_in_store: unread, dropped } = subscriber;
+  const more = subscriber.pattern_count - patterns.length;
+  return element("tr", {},
+    element("td", {},
+      SUBSCRIBER_KINDS[subscriber.kind] ||
+        userText(subscriber.function.replace(/^.*\.(?=.)/s, ""), subscriber.function),
+      element("span", { class: "muted note" },
+        ...patterns.flatMap((pattern) => [", ", userText(pattern)]).slice(1),
+        more ? ` and ${number(more)} more` : null,
+        ...(durableName ? [" · durable: ", userText(durableName)] : [])),
+      warningNote(unread, `up to ${number(unread)} more in the store`),
+      warningNote(dropped, `${number(dropped)} dropped`)),
+    numberCell(number(subscriber.backlog)));
+}
+
+function drawPanel(id, rows, caption, emptyText) {
+  patchChildren(byId(id), rows);
+  byId(id).closest(".scroll").hidden = !rows.length;
+  byId(`${id}-text`).textContent = rows.length ? caption : emptyText;
+}
+
+function drawApplication() {
+  const { topics, handlers, subscribers, subscriber_count: count } = view;
+  drawPanel("topics", topics.map(topicRow), "Messages per second on this node.",
+    "No messages in the last minute.");
+  drawPanel("handlers", handlers.map(handlerRow), "Latency and errors in the last minute.",
+    "This node has no RPC handlers. Add one with @node.handler.");
+  drawPanel("subscribers", subscribers.map(subscriberRow),
+    count > subscribers.length
+      ? `The ${subscribers.length} largest backlogs of ${number(count)} subscribers.`
+      : "Messages waiting in this node.",
+    "This node has no subscribers. Add one with @node.subscriber.");
 }
 
 // --- graph --------------------------------------------------------------------------------------
@@ -199,9 +277,10 @@ function layoutRing(others, width, height, margin, isDense) {
 }
 
 function elide(text, width) {
-  if (text.length <= width) return text;
+  const characters = [...text]; // never split a surrogate pair
+  if (characters.length <= width) return text;
   const end = Math.ceil(width / 2); // pod names differ at the end
-  return `${text.slice(0, width - end - 1)}…${text.slice(-end)}`;
+  return [...characters.slice(0, width - end - 1), "…", ...characters.slice(-end)].join("");
 }
 
 // Draw a member's label. `stateText` goes on a second line, unless the graph is dense.
@@ -427,6 +506,7 @@ function draw() {
   patchChildren(byId("reasons"), reasons.map((reason) => element("li", {}, reason)));
   document.querySelector("main").hidden = false;
   patchChildren(byId("figures"), metricCards());
+  drawApplication();
   const tree = view.trees.find((branch) => branch.origin === selectedOrigin);
   byId("links-text").textContent = tree
     ? `Messages from ${label(selectedOrigin)}: ${routeText(tree, label)}.`

@@ -9,10 +9,13 @@ messages that arrive early. Large messages arrive as several bundles, called chu
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from operator import attrgetter, itemgetter
 
 import attrs
 
+from plumtree_quic import wire
 from plumtree_quic.api.message import Message, decode_messages
 from plumtree_quic.api.subscribe import SubscribeOptions, check_store
 from plumtree_quic.config import PlumtreeConfig
@@ -26,6 +29,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.bookmark import pop_bookmark
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
@@ -48,6 +52,9 @@ from plumtree_quic.store.names import subscription_key
 # shorter than their gap timeouts, and much longer than an event loop iteration.
 RELEASE_INTERVAL_S = 0.05
 
+TopicListener = Callable[[Mapping[str, int], bool], None]
+"""Called with a bundle's message counts by topic, and whether this node published the bundle."""
+
 
 class Delivery:
     """Delivers the messages of one running node, and is the `MessageSource` of each `CatchUp`.
@@ -55,6 +62,7 @@ class Delivery:
     Attributes:
         delivered: the number of messages received from other nodes, excluding large ones.
         clock_skew: estimates the clock skew of other members from their message timestamps.
+        topic_listeners: empty unless a live page is served, so that other nodes count nothing.
     """
 
     def __init__(
@@ -95,6 +103,7 @@ class Delivery:
         )
         self.delivered = self._oversized = 0
         self.clock_skew = ClockSkewDetector(WINDOW_S)
+        self.topic_listeners: list[TopicListener] = []
         self._release_timer: asyncio.TimerHandle | None = None
 
     # --- messages -------------------------------------------------------------------------------
@@ -115,6 +124,8 @@ class Delivery:
             # Only store-backed subscriptions receive history.
             return
         if bundle.is_chunk:
+            if self.topic_listeners and bundle.chunk_index == 0:
+                self._count_topics(bundle, is_own)
             delivered_before = self._reassembler.delivered
             self._reassembler.add_chunk(stored)
             self._record_latency(stored, self._reassembler.delivered - delivered_before)
@@ -127,8 +138,12 @@ class Delivery:
         # Decode even without a live subscription if there may be oversized messages to count.
         may_be_oversized = bundle.body_bytes > self._config.max_message_size
         if not (subscriptions or notify_delegate or may_be_oversized):
+            if self.topic_listeners:
+                self._count_topics(bundle, is_own)
             return
         messages = self._decode(stored)
+        if self.topic_listeners:
+            self._count_topics(bundle, is_own, messages)
         if not is_own:
             self._oversized += bundle.count - len(messages)
             self.delivered -= bundle.count - len(messages)
@@ -139,6 +154,21 @@ class Delivery:
             for message in messages:
                 self._callbacks.call("on_deliver", message)
         self.schedule_release()
+
+    def _count_topics(self, bundle: Bundle, is_own: bool, messages: Sequence[Message] = ()) -> None:
+        """Report a bundle to `topic_listeners`. Pass `messages` if it is already decoded."""
+        if len(bundle.topics) == 1:
+            counts = {bundle.topics[0]: bundle.count}
+        elif messages:
+            counts = Counter(map(attrgetter("topic"), messages))
+        else:
+            # The header lists the topics, but only the body says how many messages each one has.
+            try:
+                counts = Counter(map(itemgetter(0), wire.open_bundle(bundle)))
+            except WireError:
+                return  # serving the live page must not change which peers are penalized
+        for listener in self.topic_listeners:
+            listener(counts, is_own)
 
     def _record_latency(self, stored: StoredBundle, count: int) -> None:
         if not count:
@@ -228,7 +258,7 @@ class Delivery:
                 options.buffer_bytes,
             )
             subscription.on_gap = options.on_gap
-        self.subscriptions.add(subscription, options.uid)
+        self.subscriptions.add(subscription, options.uid, is_client=options.is_client)
         if self._store is not None and options.reads_from_store:
             start_offset = start_offset or self.live_offset
             self._start_catch_up(self._store, subscription, options, durable_key, start_offset)

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import weakref
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
 import attrs
@@ -27,6 +27,8 @@ from plumtree_quic.node.pubsub.subscription import (
     OrderedSubscription,
     Subscription,
 )
+from plumtree_quic.observe.application import SubscriberStats
+from plumtree_quic.store.names import split_key
 
 
 @attrs.define(eq=False)
@@ -41,6 +43,7 @@ class _Entry:
     subscription_ref: weakref.ref[AnySubscription]
     waiters: Waiters
     uid: int | None
+    is_client: bool
     catch_up: CatchUp | None = None
 
 
@@ -85,7 +88,9 @@ class SubscriptionRegistry:
         subscriptions = [entry.subscription_ref() for entry in list(self._entries.values())]
         return iter([subscription for subscription in subscriptions if subscription is not None])
 
-    def add(self, subscription: AnySubscription, uid: int | None = None) -> None:
+    def add(
+        self, subscription: AnySubscription, uid: int | None = None, *, is_client: bool = False
+    ) -> None:
         """Register a subscription. Raises ConfigError if it exceeds the limit on patterns.
 
         `uid` identifies a Unix user other than the node's owner; each has a separate limit.
@@ -99,7 +104,8 @@ class SubscriptionRegistry:
             )
         self._segments_by_uid[uid] += segment_count
         waiters = subscription.attach(self._on_collected)
-        entry = self._entries[id(subscription)] = _Entry(weakref.ref(subscription), waiters, uid)
+        entry = _Entry(weakref.ref(subscription), waiters, uid, is_client)
+        self._entries[id(subscription)] = entry
         if isinstance(subscription, OrderedSubscription):
             self._ordered[entry] = None
         else:
@@ -197,6 +203,33 @@ class SubscriptionRegistry:
             if risk:
                 lagging.append((describe_topics(subscription.topic), risk))
         return tuple(lagging)
+
+    def subscriber_stats(
+        self, callbacks: Mapping[AnySubscription, tuple[str, int]], live_offset: int
+    ) -> list[SubscriberStats]:
+        """Describe each subscription. See `Subscribers.by_subscription` for `callbacks`."""
+        result = []
+        # A callback keeps working through its backlog after its subscription has overflowed.
+        for subscription in dict.fromkeys([*callbacks, *self]):
+            entry, catch_up = self._entries.get(id(subscription)), self.catch_up_for(subscription)
+            function, backlog = callbacks.get(subscription, ("", subscription.pending))
+            held = subscription.held if isinstance(subscription, OrderedSubscription) else 0
+            result.append(
+                SubscriberStats(
+                    "callback"
+                    if function
+                    else "client"
+                    if entry and entry.is_client
+                    else "iterator",
+                    function,
+                    split_key(catch_up.name)[1] if catch_up else "",
+                    subscription.patterns,
+                    backlog + held,
+                    max(0, live_offset - catch_up.next_offset) if catch_up else 0,
+                    subscription.dropped,
+                )
+            )
+        return result
 
     def stats(self) -> dict[str, int]:
         """Return cumulative counters for all subscriptions."""

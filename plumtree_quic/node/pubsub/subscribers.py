@@ -142,6 +142,14 @@ class Subscribers:
         """Return the labels of the subscribers that still have work to do."""
         return [subscriber.label for subscriber in self._subscribers if subscriber.is_busy]
 
+    def by_subscription(self) -> dict[AnySubscription, tuple[str, int]]:
+        """Return each started subscriber's function name and backlog, by its subscription."""
+        return {
+            subscriber.subscription: (name_of(subscriber.function), subscriber.backlog)
+            for subscriber in self._subscribers
+            if subscriber.subscription is not None
+        }
+
     def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the subscribers' health issues for `Node.health`. Thread-safe."""
         issues = []

@@ -38,6 +38,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
+from plumtree_quic.observe.application import HandlerStats
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ class _Handler:
     arriving: set["_Job"] = attrs.field(factory=set)
     overdue: set["_Job"] = attrs.field(factory=set)
     queued_since: float = 0.0
+    stats: HandlerStats = attrs.field(factory=HandlerStats)
 
     @property
     def is_full(self) -> bool:
@@ -191,6 +193,7 @@ class _Job:
     request: Request
     caller_state: _CallerState
     timer: asyncio.TimerHandle
+    arrived_at: float
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
     transfer: "IncomingTransfer | None" = None
@@ -265,6 +268,11 @@ class Handlers:
             "handlers_waiting": sum(len(handler.waiting) for handler in handlers),
         }
 
+    def stats_by_name(self) -> dict[str, HandlerStats]:
+        """Return a snapshot of each handler's counters."""
+        handlers = self._handlers.items()
+        return {name: handler.stats.snapshot(len(handler.waiting)) for name, handler in handlers}
+
     def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the handlers' health issues, for `Node.health`. Thread-safe."""
         issues = (handler.health_issue(now) for handler in list(self._handlers.values()))
@@ -298,6 +306,7 @@ class Handlers:
         elif max(announced_size, len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
         elif (handler.is_full or announced_size) and handler.is_queue_full:
+            handler.stats.unanswered += 1
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         else:
             self._accept(handler, peer, message.seq, call, announced_size)
@@ -323,10 +332,12 @@ class Handlers:
         self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int
     ) -> None:
         caller_state, headers = _CallerState(), wire.read_headers(call.headers)
-        deadline = time.monotonic() + call.timeout_s
-        request = Request(call.payload, peer, call.name, headers, deadline, caller_state)
+        now = time.monotonic()
+        request = Request(
+            call.payload, peer, call.name, headers, now + call.timeout_s, caller_state
+        )
         timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
-        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, timer)
+        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, timer, now)
         if announced_size:
             self._receive_pieces(job, announced_size)
         else:
@@ -380,6 +391,7 @@ class Handlers:
 
     def _reject(self, job: _Job, reason: RejectReason) -> None:
         self._remove(job)
+        job.handler.stats.unanswered += 1
         job.caller_state.is_gone = True
         self._release_memory(job)
         self._send_rejection(job.request.origin, job.seq, reason)
@@ -394,6 +406,7 @@ class Handlers:
                 task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
+        job.handler.stats.latency.observe(time.monotonic() - job.arrived_at)
         if job.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._record_error(job, error)
@@ -452,6 +465,7 @@ class Handlers:
 
     def _record_error(self, job: _Job, error: BaseException) -> None:
         self._counters.handler_errors += 1
+        job.handler.stats.errors += 1
         job.handler.health.record_error(error, time.monotonic())
         extra = {"event": "handler.error", "peer": job.request.origin}
         logger.error(
@@ -478,6 +492,7 @@ class Handlers:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         self._remove(job)
         self._counters.requests_abandoned += 1
+        job.handler.stats.unanswered += 1
         job.caller_state.is_gone = True
         self._release_memory(job)
         if job in job.handler.arriving:
