@@ -546,7 +546,8 @@ def cluster(
     Without --rate, nodes publish at full speed, which gives the highest throughput and the lowest
     CPU time per delivery. To measure latency without queueing delay, set --rate.
 
-    --kill never picks a publisher. Messages that a killed node misses do not count as lost.
+    --kill never picks a publisher. Killed nodes are left out of the results, so the messages that
+    they miss do not count as lost.
 
     With --merge, each FILE holds the output of one or more `plumtree-quic cluster-member`
     processes, and - means stdin. All other options except --json are ignored.
