@@ -11,7 +11,7 @@ from plumtree_quic import PlumtreeConfig
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
-HEADER = "| field | default | lan | wan | large_cluster | what it does |\n"
+HEADER = "| Field | default | lan | wan | large_cluster | Description |\n"
 PRESETS = (
     PlumtreeConfig(),
     PlumtreeConfig.lan(),
