@@ -1,5 +1,5 @@
-# For a service that does its own work beside its node. Every node gets every message, so more pods do
-# not lower the CPU that messages cost each of them.
+# Scales on the CPU that your service uses. Every node receives every broadcast, so adding pods does
+# not reduce the messaging load per pod.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
@@ -22,7 +22,7 @@ spec:
           averageUtilization: 70
   behavior:
     scaleDown:
-      # Pods that leave hand over their last messages to those that stay.
+      # Scale down gradually, so that departing pods can flush their messages to the rest.
       policies:
         - type: Pods
           value: 2

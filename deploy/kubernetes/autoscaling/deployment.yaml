@@ -5,7 +5,7 @@ metadata:
   labels:
     app.kubernetes.io/name: plumtree
 spec:
-  # The autoscaler sets the number of replicas. A number here would undo that with every "apply".
+  # `replicas` is omitted, because every apply would override the autoscaler.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -15,7 +15,7 @@ spec:
       labels:
         app.kubernetes.io/name: plumtree
     spec:
-      # Longer than PLUMTREE_SHUTDOWN_TIMEOUT (10 s): on SIGTERM a node hands over, leaves, closes.
+      # Must exceed PLUMTREE_SHUTDOWN_TIMEOUT (10 s), the time allowed for a graceful shutdown.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -37,11 +37,11 @@ spec:
                     app.kubernetes.io/name: plumtree
       containers:
         - name: node
-          # Your service with a node in it takes the place of this image: see README.md.
+          # Replace this with the image of your service. See deploy/README.md.
           image: plumtree-quic:0.3.0
           args: [node]
           env:
-            # All pods have the same certificate. This names each of them after its address.
+            # The pods share a certificate, so derive each instance name from the pod's address.
             - name: PLUMTREE_INSTANCE
               value: auto
             - name: PLUMTREE_ADVERTISE_ADDR
@@ -73,7 +73,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Not /healthz: that fails for a node that is cut off, and no restart mends a network.
+          # Do not use /healthz: it fails during a partition, which a restart cannot fix.
           livenessProbe:
             httpGet: {path: /metrics, port: http}
             initialDelaySeconds: 30
@@ -88,11 +88,11 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
-            # Whole, without subPath: so the kubelet brings a renewed certificate into running pods.
+            # Mount without subPath, so that the kubelet updates a renewed certificate in place.
             - name: identity
               mountPath: /identity
               readOnly: true
-            # For commands such as `plumtree-quic status`. It ends with the pod.
+            # Ephemeral. Holds the socket for commands such as `plumtree-quic status`.
             - name: state
               mountPath: /state
             - name: tmp

@@ -1,5 +1,5 @@
-# A Deployment whose pods share one certificate, so that an autoscaler can add and remove them. Make
-# its Secret first: README.md has the command.
+# An autoscaled Deployment whose pods share one certificate. Create its Secret first, as described
+# in deploy/README.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

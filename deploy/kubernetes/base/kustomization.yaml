@@ -1,5 +1,5 @@
-# What all variants with a StatefulSet share. It lacks the volume "identity", which each variant adds,
-# so it cannot be applied alone: apply ../cert-manager, ../secrets or ../spire.
+# The base of all StatefulSet variants. It has no "identity" volume, so do not apply it directly.
+# Use ../cert-manager, ../secrets or ../spire.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

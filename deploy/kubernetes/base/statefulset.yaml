@@ -7,10 +7,10 @@ metadata:
 spec:
   serviceName: plumtree
   replicas: 3
-  # Nodes need no order: each goes on looking for its seeds until they are there.
+  # Nodes can start in any order, because they keep retrying their seeds.
   podManagementPolicy: Parallel
-  # Time for a pod that came back to take up its links, before a rolling update goes on. Some
-  # releases of Kubernetes ignore it with the policy Parallel.
+  # Lets a restarted pod reconnect before a rolling update continues. Some Kubernetes releases
+  # ignore this with the Parallel policy.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -20,7 +20,7 @@ spec:
       labels:
         app.kubernetes.io/name: plumtree
     spec:
-      # Longer than PLUMTREE_SHUTDOWN_TIMEOUT (10 s): on SIGTERM a node hands over, leaves, closes.
+      # Must exceed PLUMTREE_SHUTDOWN_TIMEOUT (10 s), the time allowed for a graceful shutdown.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -34,7 +34,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Preferred, so that a cluster of fewer machines than replicas still runs all of them.
+          # Preferred rather than required, so that replicas can outnumber machines.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -44,7 +44,7 @@ spec:
                     app.kubernetes.io/name: plumtree
       containers:
         - name: node
-          # Built from deploy/Containerfile and pushed to your registry: see "images" in README.md.
+          # Build this from deploy/Containerfile and push it to your registry (deploy/README.md).
           image: plumtree-quic:0.3.0
           args: [node]
           env:
@@ -52,7 +52,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            # Any of them is enough, and more replicas need no more seeds.
+            # One reachable seed is enough, so additional replicas need not be listed.
             - name: PLUMTREE_SEEDS
               value: plumtree-0.plumtree:7946,plumtree-1.plumtree:7946,plumtree-2.plumtree:7946
             - name: PLUMTREE_PRESET
@@ -65,7 +65,7 @@ spec:
               value: /identity/ca.crt
             - name: PLUMTREE_STATE_DIR
               value: /state/plumtree
-            # Health, readiness and metrics alone: what else a node shows stays on its loopback.
+            # Exposes only health, readiness and metrics, not the status or the live page.
             - name: PLUMTREE_HTTP_PROBES
               value: :9464
           ports:
@@ -75,20 +75,21 @@ spec:
             - name: http
               containerPort: 9464
               protocol: TCP
-          # Started, certificate valid, seeds tried: so the first pod is ready alone.
+          # Ready once the node has started with a valid certificate and tried its seeds, so the
+          # first pod can become ready on its own.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Any answer shows that the process works. Not /healthz: that fails for a node that is cut
-          # off from the others, and no restart mends a network.
+          # Any response proves that the process is alive. Do not use /healthz: it fails during a
+          # partition, which a restart cannot fix.
           livenessProbe:
             httpGet: {path: /metrics, port: http}
             initialDelaySeconds: 30
             periodSeconds: 20
             timeoutSeconds: 10
-          # docs/sizing.md says what a node takes. It never uses much more than one core; a tighter
-          # limit would stop it in the middle of a probe.
+          # See docs/sizing.md. A node uses little more than one core, but a tighter limit would
+          # throttle it and delay failure detection probes.
           resources:
             requests: {cpu: 250m, memory: 128Mi}
             limits: {cpu: "2", memory: 512Mi}
@@ -100,7 +101,7 @@ spec:
           volumeMounts:
             - name: state
               mountPath: /state
-            # SQLite, which a store is, may need a place for what does not fit its memory.
+            # For the temporary files of the SQLite store.
             - name: tmp
               mountPath: /tmp
       volumes:

@@ -1,4 +1,4 @@
-# One node in each pod. "completions", "parallelism" and "--nodes" are the same number.
+# Runs one node per pod. Keep "completions", "parallelism" and "--nodes" equal.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -9,7 +9,7 @@ spec:
   completionMode: Indexed
   completions: 8
   parallelism: 8
-  # A member that is started again would not be the one that the others measure: run it all anew.
+  # A restarted pod would invalidate the measurement. Rerun the whole Job instead.
   backoffLimit: 0
   activeDeadlineSeconds: 1800
   template:
@@ -18,7 +18,7 @@ spec:
         app.kubernetes.io/name: plumtree-benchmark
     spec:
       restartPolicy: Never
-      # With it the pods have the names plumtree-benchmark-0.plumtree-benchmark and so on.
+      # Gives the pods DNS names such as plumtree-benchmark-0.plumtree-benchmark.
       subdomain: plumtree-benchmark
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -29,7 +29,7 @@ spec:
         fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
-      # As many machines as there are: this is what is to be measured.
+      # Spread the pods over all machines, so that the benchmark measures the real network.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -48,7 +48,7 @@ spec:
                   fieldPath: status.podIP
             - name: PLUMTREE_SEEDS
               value: plumtree-benchmark-0.plumtree-benchmark:7946,plumtree-benchmark-1.plumtree-benchmark:7946
-            # So that it never mixes with the cluster that does the work.
+            # A separate cluster name keeps the benchmark from joining the production cluster.
             - name: PLUMTREE_CLUSTER
               value: benchmark
             - name: PLUMTREE_PRESET

@@ -1,5 +1,5 @@
-# The encrypted benchmark cluster on many machines. Needs the CA of ../cert-manager, in the same
-# namespace. README.md says how to run it and how to read what it prints.
+# A multi-machine benchmark. Requires the CA from ../cert-manager in the same namespace. See
+# deploy/README.md for how to run it and merge the results.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -18,7 +18,7 @@ spec:
             readOnly: true
             volumeAttributes:
               csi.cert-manager.io/issuer-name: plumtree-ca
-              # Exactly one URI, and another one for each pod: it is the node's name.
+              # The node's identity: exactly one URI, unique to each pod.
               csi.cert-manager.io/uri-sans: spiffe://cluster.local/${POD_NAMESPACE}/node/${POD_NAME}
               csi.cert-manager.io/key-usages: digital signature,server auth,client auth
               csi.cert-manager.io/key-algorithm: ECDSA

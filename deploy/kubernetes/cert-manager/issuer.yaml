@@ -1,6 +1,6 @@
-# A CA for this cluster alone: what it signs may join, so it signs nothing else. Whoever may create
-# a CertificateRequest in this namespace can be any node (cert-manager's approver-policy can say
-# who may ask for which URI).
+# A dedicated CA. Any certificate that it signs can join the cluster, so use it for nothing else.
+# Anyone who can create a CertificateRequest in this namespace can impersonate any node. Use
+# cert-manager's approver-policy to restrict who can request which URI.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:

@@ -1,5 +1,5 @@
-# One certificate per pod from cert-manager, made on the pod's machine by its CSI driver and renewed
-# while the pod runs. Needs cert-manager and csi-driver 0.11 or newer.
+# cert-manager's CSI driver generates each pod's key on the pod's machine, and renews the
+# certificate while the pod runs. Requires cert-manager and csi-driver 0.11 or newer.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,5 +1,5 @@
-# Draining machines takes one pod at a time. There is no quorum: this keeps copies of messages and
-# paths between the others, not a majority.
+# Evict one pod at a time. There is no quorum to protect; this preserves copies of messages and
+# paths between the remaining nodes.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -8,7 +8,7 @@ metadata:
     app.kubernetes.io/name: plumtree
 spec:
   maxUnavailable: 1
-  # A pod that never became ready must not keep a machine from being drained.
+  # A pod that is not ready must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

@@ -1,4 +1,4 @@
-# What a StatefulSet and a Deployment of nodes need alike.
+# Resources shared by the StatefulSet and the Deployment.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

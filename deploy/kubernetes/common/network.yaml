@@ -1,5 +1,5 @@
-# Strangers are refused by their certificates; this keeps their packets away as well. It does
-# nothing where the cluster's network has no policies. The kubelet's probes always pass.
+# Mutual TLS already rejects unauthorized peers; this policy also blocks their packets. It has no
+# effect unless the network plugin enforces policies. Kubelet probes are always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -19,7 +19,7 @@ spec:
       ports:
         - port: 7946
           protocol: UDP
-    # Metrics. Change the names to those of your Prometheus.
+    # Metrics scraping. Adjust these labels to match your Prometheus.
     - from:
         - namespaceSelector:
             matchLabels:

@@ -1,6 +1,6 @@
-# What PLUMTREE_SEEDS dials: the name "plumtree" has the addresses of all pods. Those of a StatefulSet
-# also have names of their own, plumtree-0.plumtree and so on. Without load balancing, because each
-# pod is a member of its own.
+# The DNS names for PLUMTREE_SEEDS. "plumtree" resolves to all pods, and StatefulSet pods also get
+# names such as plumtree-0.plumtree. The Service is headless because each pod is a distinct member
+# and must not be load balanced.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: plumtree
 spec:
   clusterIP: None
-  # Pods find one another to become ready, so their names must resolve before they are.
+  # Pods must find each other to become ready, so their names must resolve before then.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: plumtree

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Prints a Secret for each pod that is named, with certificates of a CA that plumtree-quic makes:
+# Prints a Secret for each named pod, with a certificate issued by `plumtree-quic certs`:
 #   certificates.sh DIR plumtree-0 plumtree-1 plumtree-2 | kubectl apply -f -
-# DIR keeps the CA's key and what was issued: whoever can read it can be any node. What is in DIR
-# already is used again, so a fourth pod is one more name.
+# DIR holds the CA's key and the issued certificates, so anyone who can read it can impersonate any
+# node. Existing certificates are reused: to add a pod, add its name and run this again.
 set -euo pipefail
 directory=${1:?usage: certificates.sh DIR POD...}
 shift

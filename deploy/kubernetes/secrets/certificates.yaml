@@ -1,5 +1,5 @@
-# The Secrets of the variant next door, by cert-manager without its CSI driver. Apply it together with
-# ../cert-manager/issuer.yaml. cert-manager renews the Secrets; the pods take them when they restart.
+# Issues this variant's Secrets with cert-manager, without its CSI driver. Apply it together with
+# ../cert-manager/issuer.yaml. Pods pick up renewed Secrets only when they restart.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -8,7 +8,7 @@ spec:
   secretName: plumtree-0
   duration: 2160h
   renewBefore: 720h
-  # The node's name: exactly one URI, another one for each pod.
+  # The node's identity: exactly one URI, unique to each pod.
   uris:
     - spiffe://cluster.local/node/plumtree-0
   usages:
@@ -32,7 +32,7 @@ spec:
   secretName: plumtree-1
   duration: 2160h
   renewBefore: 720h
-  # The node's name: exactly one URI, another one for each pod.
+  # The node's identity: exactly one URI, unique to each pod.
   uris:
     - spiffe://cluster.local/node/plumtree-1
   usages:
@@ -56,7 +56,7 @@ spec:
   secretName: plumtree-2
   duration: 2160h
   renewBefore: 720h
-  # The node's name: exactly one URI, another one for each pod.
+  # The node's identity: exactly one URI, unique to each pod.
   uris:
     - spiffe://cluster.local/node/plumtree-2
   usages:

@@ -1,7 +1,7 @@
-# A StatefulSet cannot name another Secret for each pod. So the volume has those of all pods, and
-# the container is given only the files below its own pod's name: no process in it can read another
-# pod's key. The kubelet of each machine that runs such a pod has them all, though, and a container
-# keeps the files that it started with: restart the pods to renew them.
+# A StatefulSet cannot reference a different Secret for each pod. The volume therefore projects all
+# Secrets, and each container mounts only its own files, so it cannot read another pod's key.
+# However, every kubelet that runs a pod has all the keys. Files mounted by subPath are never
+# updated, so restart the pods after a renewal.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -33,7 +33,7 @@ spec:
         - name: identity
           projected:
             defaultMode: 0400
-            # One entry for each replica. A pod waits until all of them exist.
+            # One entry per replica. No pod starts until all of these Secrets exist.
             sources:
               - secret:
                   name: plumtree-0

@@ -1,15 +1,15 @@
-# An identity per pod. The usual one per service account (/ns/NAMESPACE/sa/ACCOUNT) works only with
-# PLUMTREE_INSTANCE: without it, the older of two nodes with one identity stops.
+# One identity per pod. The usual identity per service account (/ns/NAMESPACE/sa/ACCOUNT) requires
+# PLUMTREE_INSTANCE. Without it, the older of two nodes with the same identity stops.
 apiVersion: spire.spiffe.io/v1alpha1
 kind: ClusterSPIFFEID
 metadata:
   name: plumtree
 spec:
-  # SPIRE ignores resources of another class than its own. This one is that of
-  # `helm install -n spire-mgmt spire`; to see yours:
+  # SPIRE ignores resources of other classes. This value matches
+  # `helm install -n spire-mgmt spire`. To find yours, run:
   # kubectl get clusterspiffeids -o custom-columns=NAME:.metadata.name,CLASS:.spec.className
   className: spire-mgmt-spire
-  # A pod may have other identities, too: by this word spiffe-helper takes the right one.
+  # Tells spiffe-helper which identity to use if the pod has several.
   hint: plumtree
   spiffeIDTemplate: spiffe://{{ .TrustDomain }}/{{ .PodMeta.Namespace }}/node/{{ .PodMeta.Name }}
   podSelector:

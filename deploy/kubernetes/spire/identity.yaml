@@ -1,5 +1,5 @@
-# The init container fetches the first identity, so that the node starts with one; the other
-# container renews it. A node looks at its files once a second and needs no signal.
+# The init container fetches the first certificate before the node starts, and the sidecar renews
+# it. The node checks its files every second, so no reload signal is needed.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,5 +1,5 @@
-# Identities from SPIRE: spiffe-helper writes them into a memory volume and renews them there. Needs
-# SPIRE with its controller manager and CSI driver, and its class in clusterspiffeid.yaml.
+# spiffe-helper writes certificates from SPIRE to an in-memory volume and renews them. Requires
+# SPIRE with its controller manager and CSI driver. Set its class in clusterspiffeid.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
