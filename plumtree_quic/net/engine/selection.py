@@ -31,8 +31,9 @@ def choose_engine(requested: str) -> EngineChoice:
     if requested != "auto":
         problem = engine_module(requested).unavailable_reason()
         if problem:
+            # `problem` comes last because it can end with a command to paste.
             raise ConfigError(
-                f"engine is {requested!r}, but {problem}; use engine='auto' to fall back to aioquic"
+                f"engine is {requested!r} ('auto' would fall back to aioquic), but {problem}"
             )
         return EngineChoice(requested, "selected by the engine setting")
     problem = ""
