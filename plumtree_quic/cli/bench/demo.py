@@ -70,7 +70,7 @@ async def _form_cluster(cluster: DemoCluster) -> None:
 
 
 async def _publish_message(cluster: DemoCluster) -> None:
-    payload, topic = b"2 coffees for Ada", "orders.new"
+    payload, topic = b"2 coffees", "orders.new"
     async with _expect_delivery(cluster, (SEED, *OTHERS), [payload]) as received:
         _say(f'{PUBLISHER} publishes "{payload.decode()}" to the topic {topic}.')
         await cluster.nodes[PUBLISHER].client.broadcast(payload, topic)
