@@ -175,7 +175,9 @@ function userText(text, tooltip = text) {
   if (text === "") return element("i", {}, "no topic");
   const escape = (value) =>
     value.replace(INVISIBLE, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
-  return element("bdi", { title: escape(tooltip) }, elide(escape(text), MAX_NAME_CHARACTERS));
+  const segments = elide(escape(text), MAX_NAME_CHARACTERS).split(/(?=\.)/); // wrap at the dots
+  return element("bdi", { title: escape(tooltip) },
+    ...segments.flatMap((segment) => [segment, element("wbr")]));
 }
 
 function numberCell(text, isWarning = false) {
