@@ -1,4 +1,4 @@
-"""Cost per delivery by size, rate, packet engine and `linger`: a table in docs/sizing.md.
+"""Cost per delivery by size, rate, packet engine and `linger`.
 
     python -m benchmarks.costs                                   seven minutes
     python -m benchmarks.costs --engines aioquic --repeats 1     one minute

@@ -640,7 +640,8 @@ class Node(NotPicklable):
                 before the subscription opened are skipped.
             name: identifies a durable subscription; only one per name can be open. A new name
                 starts at the current end of the store, so a large message that was already arriving
-                may not be redelivered. `since` is exact only on a name's first use.
+                may not be redelivered. An existing name resumes at its saved position, and `since`
+                then never skips a message that may have been delivered but not acknowledged.
             on_gap: a function without arguments, called during iteration when messages may have
                 been missed, for example after a join, a partition, a long pause or a buffer
                 overflow. Reload your state in it, as in ``on_gap=cache.clear``. Not available with

@@ -250,9 +250,9 @@ class _Net(Sequence[_N], Generic[_N]):
     def env(self, name: str) -> dict[str, str]:
         """Return the PLUMTREE_* variables for a service that creates its own node.
 
-        The service can run in this process or another. To inject faults into its traffic, pass
-        `name` as the member. The variables do not include the cluster's `config`. Typical use:
-        ``Node.from_env(net.env("shop"), join=True)``.
+        The service can run in this process or another. To inject faults into its traffic, pass its
+        name, as in ``net.partition("shop")``. The variables do not include the cluster's `config`.
+        Typical use: ``Node.from_env(net.env("shop"), join=True)``.
         """
         return self._harness.call_on_loop(lambda: self._harness.make_env(name))
 

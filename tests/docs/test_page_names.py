@@ -97,9 +97,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         known |= set(re.findall(pattern, (PACKAGE / f"{module}.py").read_text()))
     for name in OPERATOR_PAGES:
         page = ROOT / "docs" / name
-        # That section lists another project's names.
-        text = prose(page).partition("## Names in memberlist-plumtree")[0]
-        codes = " ".join(code for code in CODE.findall(text) if " " not in code)
+        codes = " ".join(code for code in CODE.findall(prose(page)) if " " not in code)
         named = set(re.findall(r"(?<![\w/.])[a-z]+(?:_[a-z0-9]+)+", codes))
         # Names in the page's code blocks are checked when the blocks run.
         own = set(re.findall(r"\w+", " ".join(block.text for block in blocks(page))))

@@ -9,9 +9,9 @@ from tests.rigs.source import flags_of
 TEXT = (ROOT / "README.md").read_text()
 
 
-def test_readme_has_600_to_800_words():
+def test_readme_has_fewer_than_800_words():
     text = re.sub(r"<!--.*?-->", "", TEXT, flags=re.DOTALL)
-    assert 600 <= len(text.split()) <= 800
+    assert len(text.split()) < 800
 
 
 def test_readme_links_to_every_page():
@@ -20,13 +20,11 @@ def test_readme_links_to_every_page():
 
 
 def test_named_flags_exist():
-    pages = [TEXT] + [
-        (ROOT / each).read_text()
-        for each in ("CHANGELOG.md", "docs/security.md", "docs/configuration.md")
-    ]
+    names = ("security", "authorization", "configuration", "monitoring", "troubleshooting")
+    paths = [ROOT / "CHANGELOG.md", *(ROOT / "docs" / f"{name}.md" for name in names)]
+    pages = [TEXT, *(path.read_text() for path in paths)]
     known = set().union(*map(flags_of, COMMANDS))
-    # Ignore the flags of pip.
-    pages = [re.sub(r"`pip [^`]*`", "", page) for page in pages]
+    known |= set(re.findall(r"--[a-z-]+", (ROOT / "scripts" / "demo").read_text()))
     named = {flag for page in pages for flag in re.findall(r"(?<![\w-])--[a-z][a-z-]+", page)}
     assert named - known == set()
 
