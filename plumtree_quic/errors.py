@@ -33,8 +33,8 @@ after a RemoteError it did run, and after a TimedOut it may have run::
     except TimedOut as error:  # or ReplyLost
         print("retry only if idempotent:", error)
 
-Error messages may include paths, addresses, patterns and numbers, but never passwords, keys, header
-values or file contents.
+The library's own messages may include paths, addresses, patterns and numbers, but never passwords,
+keys, header values or lines of a file.
 """
 
 import os
@@ -213,6 +213,7 @@ class RemoteError(PlumtreeError, TimeoutError):
         origin: the member that ran the handler. The traceback is in its log.
         kind: the exception's class name, such as "ValueError". Match on this rather than `text`,
             which may change.
+        text: the exception's message. It reaches the caller unfiltered, so keep secrets out of it.
         handler: the handler name, or "" for `Delegate.on_request`.
     """
 
