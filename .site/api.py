@@ -43,11 +43,11 @@ MEMBERS = {
     "Net": "partition lose delay crash node env converged",
     "NodeMetrics": "",
     "MessageStore": "durable retention_s failing",
-    "OrderedSubscription": "gaps late held dropped pending close",
+    "OrderedSubscription": "batches gaps late held dropped pending close",
     "Policy": "from_toml warnings",
     "QuicConfig": "from_pem from_settings reload node_id trust_domain cluster",
     "SqliteStore": "",
-    "Subscription": "dropped pending close",
+    "Subscription": "batches dropped pending close",
 }
 # Classes that applications construct, so their constructors are shown.
 CONSTRUCTED = [

@@ -219,6 +219,14 @@ class SubscriptionQueue:
                 self._ungranted_credit = 0
         return message
 
+    def pop_many(self, max_count: int) -> "list[Message]":
+        """Remove and return up to `max_count` messages, stopping before a gap."""
+        messages: list[Message] = []
+        while len(messages) < max_count and self._items and (message := self._items[0]):
+            self.pop()
+            messages.append(message)
+        return messages
+
 
 def _do_nothing(_: int = 0) -> None:
     """Placeholder callback for when there is no session."""

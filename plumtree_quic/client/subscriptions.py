@@ -5,10 +5,11 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
+from plumtree_quic.api.batches import DEFAULT_BATCH_SIZE, AsyncBatches, check_batch_size
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.connection import Connection
@@ -70,6 +71,13 @@ class AsyncSubscription:
             assert self._on_gap is not None
             if inspect.isawaitable(result := self._on_gap()):
                 await result
+
+    def batches(self, max_size: int = DEFAULT_BATCH_SIZE) -> "AsyncIterator[list[Message]]":
+        """Iterate over lists of up to `max_size` messages. See `Subscription.batches`."""
+        return AsyncBatches(self._read_batch, max_size)
+
+    async def _read_batch(self, max_size: int) -> "list[Message]":
+        return [await anext(self), *self._queue.pop_many(max_size - 1)]
 
     @property
     def dropped(self) -> int:
@@ -139,10 +147,15 @@ class ClientSubscription:
             NodeClosed: the subscription is closed and all of its messages have been read.
             LocalProtocolError: the subscription was closed because it fell too far behind.
         """
-        message = self._next(math.inf if timeout is None else parse_timeout(timeout))
-        if message is None:
+        messages = self._read(1, math.inf if timeout is None else parse_timeout(timeout))
+        if not messages:
             raise NodeClosed("this subscription is closed and all of its messages have been read")
-        return message
+        return messages[0]
+
+    def batches(self, max_size: int = DEFAULT_BATCH_SIZE) -> "Iterator[list[Message]]":
+        """Iterate over lists of up to `max_size` messages. See `Subscription.batches`."""
+        max_size = check_batch_size(max_size)
+        return iter(lambda: self._read(max_size, math.inf), [])
 
     def close(self) -> None:
         """Stop receiving messages. Those already buffered can still be read."""
@@ -165,13 +178,13 @@ class ClientSubscription:
         return self
 
     def __next__(self) -> "Message":
-        message = self._next(math.inf)
-        if message is None:
+        messages = self._read(1, math.inf)
+        if not messages:
             raise StopIteration
-        return message
+        return messages[0]
 
-    def _next(self, timeout_s: float) -> "Message | None":
-        """Return the next message, or None once closed. `on_gap` runs in the calling thread."""
+    def _read(self, max_count: int, timeout_s: float) -> "list[Message]":
+        """Return the next messages, or [] once closed. `on_gap` runs in the calling thread."""
         if self._pid != os.getpid():
             # This is a forked child. Earlier messages belong to the parent.
             options, reports_gaps = self._queue.options, self._on_gap is not None
@@ -180,11 +193,11 @@ class ClientSubscription:
             )
         deadline = time.monotonic() + timeout_s
         while True:
-            connection = self._connection
-            has_item, message = connection.driver.run(connection.next_item(self._queue, deadline))
-            if not has_item and self._queue.is_open:
+            connection, queue = self._connection, self._queue
+            messages = connection.driver.run(connection.next_messages(queue, max_count, deadline))
+            if messages is None and queue.is_open:
                 raise TimedOut(f"no message arrived within {timeout_s:g} s")
-            if not has_item or message is not None:
-                return message
+            if messages is None or messages:
+                return messages or []
             assert self._on_gap is not None
             self._on_gap()

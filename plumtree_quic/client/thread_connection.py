@@ -37,13 +37,14 @@ class ThreadConnection(Connection):
             self.driver.run(self.keep_connected(), worker.is_interrupted)
             worker.stop()
 
-    async def next_item(
-        self, queue: "SubscriptionQueue", deadline: float
-    ) -> "tuple[bool, Message | None]":
-        """Return (has_item, message), where a gap is (True, None). Timeout or close: no item."""
+    async def next_messages(
+        self, queue: "SubscriptionQueue", max_count: int, deadline: float
+    ) -> "list[Message] | None":
+        """Return up to `max_count` messages, [] for a gap, or None on timeout or close."""
         if not queue.pending:
             await self.wait_readable(queue, deadline)
         if queue.pending:
-            return True, queue.pop()
+            first = queue.pop()
+            return [] if first is None else [first, *queue.pop_many(max_count - 1)]
         queue.check_closed()  # raises the error that closed the queue, if any
-        return False, None
+        return None

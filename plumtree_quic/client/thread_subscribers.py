@@ -55,7 +55,7 @@ class SubscriberThread:
 
     def _step(self, worker: Worker) -> None:
         try:
-            has_item, message = self._connection.driver.run(self._next(), worker.is_interrupted)
+            messages = self._connection.driver.run(self._next(), worker.is_interrupted)
         except Interrupted:
             return
         except PlumtreeError as error:
@@ -64,16 +64,16 @@ class SubscriberThread:
                 self._queue = self._subscriber.new_queue()
                 self._retry_at = time.monotonic() + workers.RETRY_DELAY_S
             return
-        if has_item:
-            self._context.copy().run(self._call, message)
+        if messages is not None:
+            self._context.copy().run(self._call, messages[0] if messages else None)
         else:
             worker.stop()
 
-    async def _next(self) -> tuple[bool, Message | None]:
+    async def _next(self) -> list[Message] | None:
         while time.monotonic() < self._retry_at:
             await self._connection.driver.wait(set(), self._retry_at)
         self._connection.add_subscription(self._queue)
-        return await self._connection.next_item(self._queue, math.inf)
+        return await self._connection.next_messages(self._queue, 1, math.inf)
 
     def _call(self, message: Message | None) -> None:
         """Call the subscriber, or `on_gap` if `message` is None (a gap), and log any error."""

@@ -12,7 +12,7 @@ import asyncio
 import atexit
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
@@ -28,6 +28,7 @@ from typing import (
 
 import attrs
 
+from plumtree_quic.api.batches import DEFAULT_BATCH_SIZE
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.api.results import Coverage
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+_Result = TypeVar("_Result")
 _Item_co = TypeVar("_Item_co", covariant=True)
 _END: Any = object()  # marks the end of an iterator
 
@@ -185,6 +187,7 @@ class _SubscriptionProtocol(Protocol[_Item_co]):
     def close(self) -> None: ...
     def __aiter__(self) -> AsyncIterator[_Item_co]: ...
     async def __anext__(self) -> _Item_co: ...
+    def batches(self, max_size: int) -> AsyncIterator[Sequence[_Item_co]]: ...
 
 
 @attrs.frozen(repr=False)
@@ -265,6 +268,16 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
             raise NodeClosed("this subscription has ended and has no unread messages")
         return item
 
+    def batches(self, max_size: int = DEFAULT_BATCH_SIZE) -> Iterator[list[_T]]:
+        """Iterate over lists of up to `max_size` messages. See `Subscription.batches`."""
+        batches = self._subscription.batches(max_size)
+
+        def read() -> list[_T]:
+            batch = self._read(lambda: _next(batches))
+            return [] if batch is _END else [self._with_blocking_ack(item) for item in batch]
+
+        return iter(read, [])
+
     def close(self) -> None:
         """Unsubscribe. Messages that are already buffered can still be read."""
         self._wait(_call(self._subscription.close))
@@ -291,13 +304,18 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         return item
 
     def _receive(self, timeout_s: float | None) -> _T:
+        return self._with_blocking_ack(self._read(lambda: self._next(timeout_s)))
+
+    def _read(self, read: Callable[[], Coroutine[Any, Any, _Result]]) -> _Result:
+        """Run `read` on the node's event loop, and `on_gap` in the calling thread."""
         while True:
             try:
-                item = self._wait(self._next(timeout_s))
-                break
+                return self._wait(read())
             except GapReached:
                 assert self._on_gap is not None
                 self._on_gap()
+
+    def _with_blocking_ack(self, item: _T) -> _T:
         if self._manual_ack and isinstance(item, Message):
             return cast(_T, with_blocking_ack(item, self._wait))
         return item

@@ -195,6 +195,10 @@ async def explicit_lifecycle(quic: QuicConfig, policy: Policy) -> None:
         assert_type(ordered, OrderedSubscription)
         async for item in ordered:
             assert_type(item, Message | Gap)
+        async for items in ordered.batches():
+            assert_type(items, list[Message | Gap])
+    async for batch in node.subscribe().batches(max_size=100):
+        assert_type(batch, list[Message])
     async with node.subscribe("orders", ack="manual", name="till", since=0.0) as kept:
         async for message in kept:
             await message.ack()
@@ -285,6 +289,7 @@ def through_a_running_node(cache: dict[str, str]) -> None:
             assert_type(reply, Reply)
         for message in client.subscribe("orders", on_gap=cache.clear):
             assert_type(message, Message)
+        assert_type(next(client.subscribe().batches(100)), list[Message])
         assert_type(client.members(identity="spiffe://x/y"), list[Member])
         assert_type(client.health(), Health)
 
@@ -307,6 +312,7 @@ async def through_a_running_node_with_asyncio(client: AsyncClient, cache: dict[s
     async with AsyncClient() as waiting, waiting.subscribe(["a", "b.*"]) as messages:
         assert_type(await waiting.health(), Health)
         assert_type(await anext(messages), Message)
+        assert_type(await anext(messages.batches()), list[Message])
         assert_type(await (await waiting.broadcast(b"")).covered(0.5), Coverage)
         assert_type((await waiting.broadcast_many([b""])).id, MessageId)
         assert_type(await waiting.request("spiffe://x/y", b"", handler="price"), bytes)
@@ -330,6 +336,7 @@ def without_asyncio(quic: QuicConfig) -> None:
         orders = node.subscribe("orders", order="fifo")
         assert_type(orders, BlockingSubscription[Message | Gap])
         assert_type(orders.get(timeout=1.0), Message | Gap)
+        assert_type(next(orders.batches()), list[Message | Gap])
         assert_type(orders.pending + orders.dropped, int)
         orders.close()
         node.handler("price", lambda request: request.payload)

@@ -7,11 +7,12 @@ import asyncio
 import inspect
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import cached_property
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
+from plumtree_quic.api.batches import DEFAULT_BATCH_SIZE, AsyncBatches
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import (
     MAX_SUBSCRIPTION_BYTES,
@@ -46,6 +47,10 @@ def raise_on_gap() -> None:
 def _size_of(item: object) -> int:
     """Return how many bytes `item` counts against the buffer limit."""
     return len(item.payload) if isinstance(item, Message) else 0
+
+
+def _total_size(items: Iterable[object]) -> int:
+    return sum([len(item.payload) for item in items if isinstance(item, Message)])
 
 
 class _Reader(NotPicklable, Generic[_T]):
@@ -161,13 +166,37 @@ class _Reader(NotPicklable, Generic[_T]):
         elif item is None:
             await self._handle_gap()
             return await anext(self)
-        if (
-            self.on_capacity is not None
-            and len(self._queue) * 2 <= self._buffer
-            and self._bytes * 2 <= self._buffer_bytes
-        ):
+        if self.on_capacity is not None and self._is_half_empty():
             self.on_capacity()
         return item
+
+    def batches(self, max_size: int = DEFAULT_BATCH_SIZE) -> AsyncIterator[list[_T]]:
+        """Iterate over lists of up to `max_size` messages, which costs less CPU per message.
+
+        Each list holds the messages that are already buffered, so a read waits only for the first
+        one. `on_gap` is called between lists, and a `Gap` takes its place within a list. Errors are
+        raised as for single reads, and canceling a read loses no message.
+
+        Raises:
+            ConfigError: `max_size` is not a positive integer.
+        """
+        return AsyncBatches(self._read_batch, max_size)
+
+    async def _read_batch(self, max_size: int) -> list[_T]:
+        first = await anext(self)
+        # Nothing below may await: a cancellation would lose the messages already taken.
+        queue, rest = self._queue, []
+        for _ in range(min(len(queue), max_size - 1)):
+            if queue[0] is None:
+                break
+            rest.append(queue.popleft())
+        self._bytes -= _total_size(rest)
+        if self.on_capacity is not None and self._is_half_empty():
+            self.on_capacity()
+        return [first, *rest]
+
+    def _is_half_empty(self) -> bool:
+        return len(self._queue) * 2 <= self._buffer and self._bytes * 2 <= self._buffer_bytes
 
     async def _handle_gap(self) -> None:
         """Handle a gap marker. Only `Subscription` queues them."""
@@ -244,7 +273,7 @@ class _Reader(NotPicklable, Generic[_T]):
         if not (items and self.is_open):
             return
         count = len(self._queue) + len(items)
-        size = self._bytes + sum([len(item.payload) for item in items if isinstance(item, Message)])
+        size = self._bytes + _total_size(items)
         if self._when_full == "wait" or (count <= self._buffer and size <= self._buffer_bytes):
             self._queue.extend(items)
             self._bytes = size
