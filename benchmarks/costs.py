@@ -1,6 +1,6 @@
 """Cost per delivery by size, rate, packet engine and `linger`.
 
-    python -m benchmarks.costs                                   seven minutes
+    python -m benchmarks.costs                                   four minutes
     python -m benchmarks.costs --engines aioquic --repeats 1     one minute
 
 Runs eight local processes, one of which publishes, with Ethernet-sized packets. Each result is the
@@ -10,42 +10,45 @@ median of the repeats. Keep the machine otherwise idle.
 import argparse
 import asyncio
 import sys
+from functools import partial
 
+from benchmarks.compare import report
 from benchmarks.compare.__main__ import CASES
-from benchmarks.compare.run import Case, Result, System, measure, median
+from benchmarks.compare.run import (
+    Case,
+    Result,
+    System,
+    broadcast,
+    median,
+    start_broadcasting,
+    take_turns,
+)
 
 READERS = 7
 LINGER_S = 0.02
-LINGERING = Case(256, 1_000, 100.0)
+LINGERING = CASES["100/s"]
 ENGINES = ("aioquic", "qh3")
 
 
-async def cost(engine: str) -> dict[tuple[Case, float], Result]:
-    """Measure each row of the table with this engine."""
-    found = {}
-    for linger, cases in ((0.0, CASES), (LINGER_S, (LINGERING,))):
-        options = {"engine": engine, "between_machines": True, "linger": linger}
-        results = await measure(System(engine, "plumtree", options=options), READERS, cases)
-        found |= {(case, linger): result for case, result in zip(cases, results, strict=True)}
-    return found
-
-
-async def cost_all(engines: list[str], repeats: int) -> dict[str, dict[tuple, Result]]:
-    runs: dict[str, list] = {engine: [] for engine in engines}
-    for repeat in range(repeats):
-        for engine in engines if repeat % 2 == 0 else reversed(engines):
-            print(f"{repeat + 1} of {repeats}: {engine}", file=sys.stderr)
-            runs[engine].append(await cost(engine))
-    return {
-        engine: {row: median([each[row] for each in found]) for row in found[0]}
-        for engine, found in runs.items()
-    }
+async def measure(engines: list[str], repeats: int) -> dict[tuple[Case, float], list[Result]]:
+    """Return one result per engine for each case and `linger`."""
+    rows = {}
+    for linger, cases in ((0.0, CASES.values()), (LINGER_S, [LINGERING])):
+        options = {"between_machines": True, "linger": linger}
+        systems = {
+            each: System(each, "plumtree", options=options | {"engine": each}) for each in engines
+        }
+        async with start_broadcasting(systems, READERS) as clusters:
+            for case in cases:
+                turns = await take_turns(clusters, partial(broadcast, case), repeats)
+                rows[case, linger] = [median(each) for each in turns.values()]
+    return rows
 
 
 def cell(case: Case, result: Result) -> str:
     cpu = f"{result.cpu_us:,.0f} µs"
     # At full speed, latency is mostly queueing delay.
-    return cpu if case.rate is None else f"{cpu}, {result.last_ms_p50:.1f} ms"
+    return cpu if case.rate is None else f"{cpu}, {result.p50_us / 1e3:.1f} ms"
 
 
 def main() -> None:
@@ -54,23 +57,19 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--engines", default=",".join(ENGINES), help="any of: %(default)s")
-    parser.add_argument("--repeats", type=int, default=3)
+    report.add_choices(parser, "--engines", ENGINES)
+    parser.add_argument("--repeats", type=report.positive, default=9)
     options = parser.parse_args()
-    engines = options.engines.split(",")
-    if unknown := set(engines) - set(ENGINES):
-        parser.error(
-            f"unknown engine {', '.join(sorted(unknown))}; choose from {', '.join(ENGINES)}"
-        )
-    found = asyncio.run(cost_all(engines, options.repeats))
+    engines = options.engines
+    rows = asyncio.run(measure(engines, options.repeats))
     print("| messages | " + " | ".join(f'`engine="{engine}"`' for engine in engines) + " |")
     print("| --- |" + " --- |" * len(engines))
-    for case, linger in sorted(found[engines[0]], key=lambda row: CASES.index(row[0])):
+    for (case, linger), results in rows.items():
         label = f"{case}, `linger={linger:g}`" if linger else str(case)
-        cells = (cell(case, found[engine][case, linger]) for engine in engines)
+        cells = (cell(case, each) for each in results)
         print(f"| {label} | " + " | ".join(cells) + " |")
-    for engine, rows in found.items():
-        for (case, _), result in rows.items():
+    for (case, _), results in rows.items():
+        for engine, result in zip(engines, results, strict=True):
             if result.lost or result.twice:
                 sys.exit(f"{engine}, {case}: {result.lost} lost, {result.twice} duplicated")
 

@@ -1,85 +1,82 @@
-"""RPC throughput and latency among seven processes, in plumtree-quic and in NATS.
+"""RPC cost, throughput and latency in plumtree-quic and in NATS, side by side.
 
-    python -m benchmarks.requests
-    python -m benchmarks.requests --askers 1 --repeats 1 --systems plumtree
+    python -m benchmarks.requests                           all cases, about two minutes
+    python -m benchmarks.requests --baseline ../old         also an older checkout
+    python -m benchmarks.requests --cases serial --handlers return --systems plumtree-turbo,nats
+    python -m benchmarks.requests --processes 5 --askers 2 --at-once 20       your own case
 
-Seven processes on 127.0.0.1 serve requests over mutual TLS. All of them send requests, or only the
-first `--askers`, and any other process may reply. NATS also runs its server, and its clients form a
-queue group. Runs are interleaved, and each result is the median of the repeats.
+    many      7 processes, all of them callers, 100 requests in flight
+    one       3 processes, one caller, 100 requests in flight
+    serial    3 processes, one caller, one request at a time
+
+Every process serves requests over mutual TLS on 127.0.0.1, with a handler that returns at once and
+with one that awaits once. NATS also runs its server, whose CPU is included. Its clients form a
+queue group, so a caller also serves some of its own requests.
+
+All systems stay up and take short turns. CPU is per request, and figures are medians of the turns.
 """
 
 import argparse
-import array
 import asyncio
-import statistics
-import sys
-import tempfile
+import itertools
 import time
-from pathlib import Path
 
 import attrs
-from rich import box
-from rich.console import Console
-from rich.table import Table
 
+from benchmarks.compare import report
 from benchmarks.compare.__main__ import SYSTEMS
-from benchmarks.compare.run import Process, System, cpu_s, make_keys
-from benchmarks.compare.servers import server
+from benchmarks.compare.run import Cluster, Result, percentiles_us, start_all, take_turns
 
-WARM_UP = {"count": 700, "at_once": 7, "size": 100}
+HANDLERS = {"return": "handler returns at once", "await": "handler awaits once"}
 
 
 @attrs.frozen
 class Load:
-    """A workload. `count` and `at_once` are totals over all callers."""
+    """The workload of one turn. `count` and `at_once` are totals over all callers."""
 
-    count: int
-    at_once: int
-    size: int
+    processes: int
     askers: int
+    at_once: int
+    count: int
+    size: int = 100
+    handler: str = "return"
+
+    def __str__(self) -> str:
+        callers = "one caller" if self.askers == 1 else f"{self.askers} callers"
+        workload = f"{self.processes} processes, {callers}, {self.at_once} in flight"
+        return f"{workload}, {HANDLERS[self.handler]}"
+
+    async def run(self, cluster: Cluster) -> Result:
+        members, askers = cluster.members, cluster.members[: self.askers]
+        for each in members:
+            await each.call("expect", count=self.count)
+        before, started_at, first = cluster.cpu_s(), time.monotonic(), 0
+        for number, each in enumerate(askers):
+            count = share(self.count, self.askers, number)
+            at_once = share(self.at_once, self.askers, number)
+            fields = {"first": first, "count": count, "size": self.size, "at_once": at_once}
+            each.send("ask", handler=self.handler, **fields)
+            first += count
+        for each in askers:
+            await each.receive()
+        took_s, spent_s = time.monotonic() - started_at, cluster.cpu_s() - before
+        replied = [latency for each in askers for latency in await cluster.times(each) if latency]
+        counted = [await each.call("arrived", within_s=0) for each in members]
+        handled = sum(self.count - each["lost"] + each["twice"] for each in counted)
+        return Result(
+            1e6 * spent_s / self.count,
+            len(replied) / took_s,
+            *percentiles_us(replied),
+            lost=self.count - len(replied),
+            twice=max(0, handled - self.count),
+        )
 
 
-@attrs.frozen
-class Result:
-    """The results. CPU covers all processes, including any server.
-
-    `lost` counts requests without the correct reply, and `twice` those handled more than once.
-    """
-
-    per_s: float
-    p50_ms: float
-    p99_ms: float
-    cpu_us: float
-    lost: int
-    twice: int
-
-
-async def measure(system: System, processes: int, load: Load) -> Result:
-    names = [f"worker{number}" for number in range(processes)]
-    with tempfile.TemporaryDirectory() as scratch:
-        directory = Path(scratch)
-        make_keys(system, directory, names)
-        async with server(system.module, directory) as (servers, server_options):
-            members: list[Process] = []
-            address = None
-            try:
-                for name in names:
-                    member_options = server_options | {
-                        "certs": scratch,
-                        "name": name,
-                        "address": address,
-                    }
-                    members.append(await Process.start(system, "worker", member_options))
-                    at = await members[-1].receive("address")
-                    address = address or at
-                for each in members:
-                    each.send("settle", others=processes - 1)
-                    await each.receive("settled")
-                await run_load(members, [], attrs.evolve(load, **WARM_UP), directory)
-                pids = [*servers, *(each.pid for each in members)]
-                return await run_load(members, pids, load, directory)
-            finally:
-                await asyncio.gather(*(each.stop() for each in members))
+CASES = {
+    "many": Load(7, 7, 100, 2_000),
+    "one": Load(3, 1, 100, 2_000),
+    "serial": Load(3, 1, 1, 300),
+}
 
 
 def share(total: int, parts: int, number: int) -> int:
@@ -87,91 +84,46 @@ def share(total: int, parts: int, number: int) -> int:
     return total * (number + 1) // parts - total * number // parts
 
 
-async def run_load(members: list[Process], pids: list[int], load: Load, directory: Path) -> Result:
-    for each in members:
-        each.send("expect", count=load.count)
-        await each.receive("expecting")
-    askers = members[: load.askers]
-    before, started_at, first = sum(map(cpu_s, pids)), time.monotonic(), 0
-    for number, each in enumerate(askers):
-        count = share(load.count, load.askers, number)
-        at_once = share(load.at_once, load.askers, number)
-        each.send("ask", first=first, count=count, size=load.size, at_once=at_once)
-        first += count
-    for each in askers:
-        await each.receive("asked")
-    took_s, spent_s = time.monotonic() - started_at, sum(map(cpu_s, pids)) - before
-    times = array.array("d")
-    for each in askers:
-        each.send("times", path=str(directory / "times"))
-        await each.receive("written")
-        times.frombytes((directory / "times").read_bytes())
-    handled = 0
-    for each in members:
-        each.send("arrived", within_s=0)
-        counted = await each.receive("counted")
-        handled += load.count - counted["lost"] + counted["twice"]
-    replied = sorted(filter(None, times))
-    return Result(
-        per_s=len(replied) / took_s,
-        p50_ms=1e3 * statistics.median(replied),
-        p99_ms=1e3 * replied[int(0.99 * len(replied))],
-        cpu_us=1e6 * spent_s / load.count,
-        lost=load.count - len(replied),
-        twice=max(0, handled - load.count),
-    )
-
-
-async def compare(names: list[str], processes: int, repeats: int, load: Load) -> Table:
-    runs: dict[str, list[Result]] = {name: [] for name in names}
-    for repeat in range(repeats):
-        for name in names if repeat % 2 == 0 else reversed(names):
-            print(f"{repeat + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
-            runs[name].append(await measure(SYSTEMS[name], processes, load))
-    table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    table.add_column("", no_wrap=True)
-    for title in (
-        "requests\nper second",
-        "p50\nms",
-        "p99\nms",
-        "CPU per\nrequest, µs",
-        "lost",
-        "twice",
-    ):
-        table.add_column(title, justify="right")
-    for name, results in runs.items():
-        fields = ("per_s", "p50_ms", "p99_ms", "cpu_us")
-        medians = [statistics.median(getattr(each, field) for each in results) for field in fields]
-        bad = [sum(getattr(each, field) for each in results) for field in ("lost", "twice")]
-        table.add_row(name, *(f"{each:,.0f}" for each in (*medians, *bad)))
-    return table
+async def compare(loads: list[Load], options: argparse.Namespace) -> None:
+    systems, output = report.select(SYSTEMS, options), report.Report(options)
+    for processes, group in itertools.groupby(loads, lambda load: load.processes):
+        roles = {f"worker{number}": "worker" for number in range(processes)}
+        async with start_all(systems, roles) as clusters:
+            for load in group:
+                output.add(str(load), await take_turns(clusters, load.run, options.repeats))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="benchmarks.requests",
         description=__doc__,
-        formatter_class=argparse.RawTextHelpFormatter,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--systems", default="plumtree,nats", help="default: %(default)s")
-    parser.add_argument("--processes", type=int, default=7)
-    parser.add_argument("--askers", type=int, help="processes that send requests (default: all)")
-    parser.add_argument("--requests", type=int, default=10_000)
-    parser.add_argument("--at-once", type=int, default=100)
-    parser.add_argument("--size", type=int, default=100, help="bytes of request and reply")
-    parser.add_argument("--repeats", type=int, default=3)
-    options = parser.parse_args()
-    names = options.systems.split(",")
     known = [name for name, each in SYSTEMS.items() if each.module in ("plumtree", "nats")]
-    if unknown := set(names) - set(known):
-        parser.error(f"unknown system {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
-    askers = options.askers or options.processes
-    if not 1 <= askers <= options.processes or options.processes < 2:
-        parser.error("--processes must be at least 2, and --askers from 1 to --processes")
-    load = Load(options.requests, options.at_once, options.size, askers)
-    Console(highlight=False).print(
-        asyncio.run(compare(names, options.processes, options.repeats, load))
-    )
+    report.add_choices(parser, "--systems", known, "plumtree-1452,plumtree-turbo,nats")
+    report.add_choices(parser, "--cases", CASES)
+    report.add_choices(parser, "--handlers", HANDLERS)
+    report.add_options(parser, against="nats", repeats=9)
+    parser.add_argument("--requests", type=report.positive, help="requests per turn")
+    parser.add_argument("--size", type=int, default=100, help="bytes of request and reply")
+    add = parser.add_argument_group("your own case, instead of --cases").add_argument
+    add("--processes", type=report.positive, help="default: 7")
+    add("--askers", type=report.positive, help="processes that send requests (default: all)")
+    add("--at-once", type=report.positive, help="requests in flight (default: 100)")
+    options = parser.parse_args()
+    cases = [CASES[name] for name in options.cases]
+    if options.processes or options.askers or options.at_once:
+        processes, at_once = options.processes or 7, options.at_once or 100
+        askers = options.askers or min(processes, at_once)
+        if processes < 2 or askers > min(processes, at_once):
+            parser.error("--processes must be at least 2, and --askers at most it and --at-once")
+        cases = [Load(processes, askers, at_once, 2_000)]
+    loads = [
+        attrs.evolve(case, count=options.requests or case.count, size=options.size, handler=handler)
+        for case in cases
+        for handler in options.handlers
+    ]
+    asyncio.run(compare(loads, options))
 
 
 if __name__ == "__main__":

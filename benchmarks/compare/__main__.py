@@ -1,12 +1,14 @@
 """CPU cost and latency of a broadcast in plumtree-quic and in other systems, side by side.
 
     python -m benchmarks.compare                       all systems, about ten minutes
-    python -m benchmarks.compare --systems plumtree,zenoh --repeats 1
+    python -m benchmarks.compare --systems plumtree-turbo,zenoh --cases 100B,1KiB,100/s
+    python -m benchmarks.compare --baseline ../old     also an older checkout
     python -m benchmarks.compare --json figures.json --plot figures.png
 
 One Python process publishes and seven subscribe, all on this machine, with encryption and mutual
-authentication on every connection. Runs of the systems are interleaved, and each result is the
-median of the repeats. Compare ratios: they depend far less on the machine than absolute numbers.
+authentication on every connection. All systems stay up and take short turns. CPU is per delivery,
+latency is to the last subscriber, and figures are medians of the turns. Compare ratios: they depend
+far less on the machine than absolute numbers.
 
 Each system's Python client is installed into its own environment under build/compared. NATS and
 Redis also need their servers (Debian: apt install nats-server redis-server), whose CPU is included.
@@ -14,16 +16,10 @@ Redis also need their servers (Debian: apt install nats-server redis-server), wh
 
 import argparse
 import asyncio
-import json
-import sys
-from pathlib import Path
+from functools import partial
 
-import attrs
-from rich import box
-from rich.console import Console
-from rich.table import Table
-
-from benchmarks.compare.run import Case, Result, System, measure, median
+from benchmarks.compare import report
+from benchmarks.compare.run import Case, System, broadcast, start_broadcasting, take_turns
 
 SYSTEMS = {
     "plumtree": System(
@@ -44,48 +40,29 @@ SYSTEMS = {
     "redis": System("Redis pub/sub, mutual TLS", "redis", "redis==8.2.1 hiredis==3.5.0"),
     "zeromq": System("ZeroMQ, CURVE", "zeromq", "pyzmq==27.3.0"),
 }
-CASES = (
-    Case(1_024, 20_000),
-    Case(100, 50_000),
-    Case(256, 4_000, 1_000.0),
-    Case(256, 1_000, 100.0),
-    Case(256, 100, 10.0),
-)
+CASES = {
+    "1KiB": Case(1_024, 10_000),
+    "100B": Case(100, 40_000),
+    "1000/s": Case(256, 1_000, 1_000.0),
+    "100/s": Case(256, 200, 100.0),
+    "10/s": Case(256, 20, 10.0),
+}
 
 
-def short(value: float) -> str:
-    """Format with at least two significant digits and no needless decimals."""
-    return f"{value:,.0f}" if value >= 99.5 else f"{value:,.1f}" if value >= 1 else f"{value:.2f}"
-
-
-def table(title: str, found: dict[str, list[Result]], show: object) -> Table:
-    """Build a table that fits in 80 columns."""
-    rendered = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    rendered.add_column("", no_wrap=True)
-    for case in CASES:
-        speed = "full speed" if case.rate is None else f"{case.rate:,.0f}/s"
-        rendered.add_column(f"{case.size:,} B\n{speed}", justify="right")
-    for name, results in found.items():
-        rendered.add_row(name, *(show(*each) for each in enumerate(results)))
-    return rendered
-
-
-def plot(found: dict[str, list[Result]], path: str) -> None:
+def plot(cases: dict[str, dict[str, dict]], systems: dict[str, System], path: str) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(1, 2, figsize=(14, 5), layout="constrained")
     for axis, field, label in (
         (axes[0], "cpu_us", "CPU per delivery, all processes (µs)"),
-        (axes[1], "last_ms_p50", "latency to the last subscriber, median (ms)"),
+        (axes[1], "p50_us", "latency to the last subscriber, median (µs)"),
     ):
-        width = 0.8 / len(found)
-        for number, (name, results) in enumerate(found.items()):
-            at = [index + number * width for index in range(len(CASES))]
-            axis.bar(
-                at, [getattr(each, field) for each in results], width, label=SYSTEMS[name].title
-            )
-        middle = [index + 0.4 - width / 2 for index in range(len(CASES))]
-        axis.set_xticks(middle, [str(each).replace(", ", "\n") for each in CASES])
+        width = 0.8 / len(systems)
+        for number, (name, system) in enumerate(systems.items()):
+            at = [index + number * width for index in range(len(cases))]
+            axis.bar(at, [each[name][field] for each in cases.values()], width, label=system.title)
+        middle = [index + 0.4 - width / 2 for index in range(len(cases))]
+        axis.set_xticks(middle, [each.replace(", ", "\n") for each in cases])
         axis.set_yscale("log")
         axis.yaxis.set_major_formatter("{x:,g}")
         axis.set_title(label)
@@ -94,67 +71,28 @@ def plot(found: dict[str, list[Result]], path: str) -> None:
     pyplot.savefig(path, dpi=120)
 
 
-async def compare(names: list[str], readers: int, repeats: int) -> dict[str, list[Result]]:
-    runs: dict[str, list[list[Result]]] = {name: [] for name in names}
-    for repeat in range(repeats):
-        for name in names if repeat % 2 == 0 else reversed(names):
-            print(f"{repeat + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
-            runs[name].append(await measure(SYSTEMS[name], readers, CASES))
-    return {
-        name: [median(list(each)) for each in zip(*results, strict=True)]
-        for name, results in runs.items()
-    }
+async def compare(options: argparse.Namespace) -> None:
+    systems, output = report.select(SYSTEMS, options), report.Report(options)
+    async with start_broadcasting(systems, options.readers) as clusters:
+        for case in map(CASES.get, options.cases):
+            turns = await take_turns(clusters, partial(broadcast, case), options.repeats)
+            output.add(str(case), turns)
+    if options.plot:
+        plot(output.cases, systems, options.plot)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="benchmarks.compare",
         description=__doc__,
-        formatter_class=argparse.RawTextHelpFormatter,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="any of: %(default)s")
-    parser.add_argument("--against", default="zenoh", help="baseline system for ratios")
-    parser.add_argument("--readers", type=int, default=7)
-    parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--json", metavar="FILE", type=Path)
+    report.add_choices(parser, "--systems", SYSTEMS)
+    report.add_choices(parser, "--cases", CASES)
+    report.add_options(parser, against="zenoh", repeats=11)
+    parser.add_argument("--readers", type=report.positive, default=7)
     parser.add_argument("--plot", metavar="FILE")
-    options = parser.parse_args()
-    names = options.systems.split(",")
-    if unknown := set(names) - set(SYSTEMS):
-        parser.error(
-            f"unknown system {', '.join(sorted(unknown))}; choose from {', '.join(SYSTEMS)}"
-        )
-    found = asyncio.run(compare(names, options.readers, options.repeats))
-    console = Console(highlight=False)
-    for name in found:
-        console.print(f"{name}: {SYSTEMS[name].title}")
-    base = found.get(options.against)
-    if base is not None:
-        title = f"CPU per delivery, relative to {options.against}"
-        console.print(
-            table(title, found, lambda at, result: f"{result.cpu_us / base[at].cpu_us:.2f}")
-        )
-    console.print(table("CPU per delivery, µs", found, lambda _, result: short(result.cpu_us)))
-    for title, field in (
-        ("latency to the last subscriber, median, ms", "last_ms_p50"),
-        ("latency to the last subscriber, p99, ms", "last_ms_p99"),
-        ("deliveries per second", "deliveries_per_s"),
-    ):
-        console.print(
-            table(title, found, lambda _, result, field=field: short(getattr(result, field)))
-        )
-    for name, results in found.items():
-        for case, result in zip(CASES, results, strict=True):
-            if result.lost or result.twice:
-                console.print(f"{name}, {case}: {result.lost} lost, {result.twice} duplicated")
-    if options.json:
-        by_system = {
-            name: [attrs.asdict(each) for each in result] for name, result in found.items()
-        }
-        cases = [attrs.asdict(each) for each in CASES]
-        options.json.write_text(json.dumps({"cases": cases, "systems": by_system}, indent=1) + "\n")
-    if options.plot:
-        plot(found, options.plot)
+    asyncio.run(compare(parser.parse_args()))
 
 
 if __name__ == "__main__":

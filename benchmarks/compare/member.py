@@ -59,7 +59,12 @@ async def publish(
 
 
 async def send_requests(
-    request: Callable[[bytes], Awaitable[bytes]], first: int, count: int, size: int, at_once: int
+    request: Callable[[str, bytes], Awaitable[bytes]],
+    handler: str,
+    first: int,
+    count: int,
+    size: int,
+    at_once: int,
 ) -> array.array:
     """Send `count` requests numbered from `first`, with `at_once` in flight.
 
@@ -73,7 +78,7 @@ async def send_requests(
             payload = (first + number).to_bytes(NUMBER_BYTES, "big") + padding
             started_at = time.monotonic()
             try:
-                is_correct = await request(payload) == payload
+                is_correct = await request(handler, payload) == payload
             except Exception as error:
                 print(f"request {first + number}: {error!r}", file=sys.stderr)
                 is_correct = False
@@ -117,7 +122,7 @@ async def main(system: str, role: str, options: dict[str, str]) -> None:
             case "arrived":
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(arrivals.complete.wait(), command["within_s"])
-                reply(counted={"lost": arrivals.left, "twice": arrivals.twice})
+                reply(lost=arrivals.left, twice=arrivals.twice)
             case "publish":
                 times = await publish(member.send, **command)
                 reply(published=len(times))

@@ -1,4 +1,4 @@
-"""Starts and controls the processes of one system, and measures their cost."""
+"""Starts the processes of the compared systems, and measures them in turns."""
 
 import array
 import asyncio
@@ -10,6 +10,8 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import attrs
@@ -18,26 +20,32 @@ from benchmarks.compare import keys
 from benchmarks.compare.servers import server
 
 HERE = Path(__file__).parent
-ENVIRONMENTS = HERE.parents[1] / "build/compared"
-WARM_UP = {"count": 300, "size": 100, "rate": 300.0}
+ROOT = HERE.parents[1]
+ENVIRONMENTS = ROOT / "build/compared"
 DELIVERY_TIMEOUT_S = 60.0
 REPLY_TIMEOUT_S = 180.0
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+# Lets the previous system finish its acknowledgments before the next turn starts.
+PAUSE_S = 0.03
 
 
 @attrs.frozen
 class System:
-    """A system under test. `package` lists the requirements of its own virtual environment."""
+    """A system under test.
+
+    `package` lists the requirements of its own virtual environment. Without one, it imports
+    plumtree_quic from `checkout`.
+    """
 
     title: str
     module: str
     package: str = ""
     options: dict[str, object] = attrs.field(factory=dict)
+    checkout: Path = ROOT
 
 
 @attrs.frozen
 class Case:
-    """A workload. `rate` is in messages per second, or None for full speed."""
+    """The broadcasts of one turn. `rate` is in messages per second, or None for full speed."""
 
     size: int
     count: int
@@ -50,14 +58,27 @@ class Case:
 
 @attrs.frozen
 class Result:
-    """Results over all processes, including any server. `last_ms` is the slowest subscriber's."""
+    """One turn, over all processes including any server.
+
+    CPU and rate are per delivery or request. A broadcast's latency is to its last subscriber.
+    """
 
     cpu_us: float
-    deliveries_per_s: float
-    last_ms_p50: float
-    last_ms_p99: float
+    per_s: float
+    p50_us: float
+    p99_us: float
     lost: int
     twice: int
+
+
+Turns = dict[str, list[Result]]
+"""Each system's results, in the order of the rounds."""
+
+
+def percentiles_us(latencies_s: list[float]) -> tuple[float, float]:
+    """Return the median and the 99th percentile."""
+    ordered = sorted(latencies_s)
+    return 1e6 * statistics.median(ordered), 1e6 * ordered[int(0.99 * len(ordered))]
 
 
 def median(results: list[Result]) -> Result:
@@ -79,23 +100,29 @@ class Process:
     @classmethod
     async def start(cls, system: System, role: str, options: dict[str, object]) -> "Process":
         command = (python_of(system), str(HERE / "member.py"), system.module, role)
+        options = options | system.options | {"checkout": str(system.checkout)}
+        path = {} if system.package else {"PYTHONPATH": str(system.checkout)}
         pipe = asyncio.subprocess.PIPE
         return cls(
             await asyncio.create_subprocess_exec(
-                *command, json.dumps(options | system.options), stdin=pipe, stdout=pipe
+                *command, json.dumps(options), stdin=pipe, stdout=pipe, env=os.environ | path
             )
         )
 
-    async def receive(self, key: str) -> object:
+    async def receive(self) -> dict:
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             line = await self._process.stdout.readline()
         if not line:
             status = await self._process.wait()
             raise SystemExit(f"error: a process exited with status {status}; see its output above")
-        return json.loads(line)[key]
+        return json.loads(line)
 
     def send(self, command_name: str, **fields: object) -> None:
         self._process.stdin.write(json.dumps({"do": command_name, **fields}).encode() + b"\n")
+
+    async def call(self, command_name: str, **fields: object) -> dict:
+        self.send(command_name, **fields)
+        return await self.receive()
 
     async def stop(self) -> None:
         self._process.stdin.close()
@@ -111,10 +138,25 @@ class Process:
         return self._process.pid
 
 
-def cpu_s(pid: int) -> float:
-    """Return the user and system CPU time of all threads of a process."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+@attrs.frozen
+class Cluster:
+    """The running processes of one system. `servers` holds the pids of its brokers."""
+
+    members: list[Process]
+    servers: list[int]
+    directory: Path
+
+    def cpu_s(self) -> float:
+        """Return the user and system CPU time of all threads of these processes."""
+        pids = [*self.servers, *(each.pid for each in self.members)]
+        # The clock ID that clock_getcpuclockid(3) returns on Linux. /proc has only 10 ms ticks.
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+    async def times(self, member: Process) -> array.array:
+        """Return the times that a member recorded in the last turn."""
+        path = self.directory / "times"
+        await member.call("times", path=str(path))
+        return array.array("d", path.read_bytes())
 
 
 def python_of(system: System) -> str:
@@ -135,33 +177,71 @@ def python_of(system: System) -> str:
     return str(python)
 
 
-async def measure(system: System, readers: int, cases: list[Case]) -> list[Result]:
-    names = ["publisher", *(f"reader{number}" for number in range(readers))]
+@contextlib.asynccontextmanager
+async def start(system: System, roles: dict[str, str]) -> AsyncIterator[Cluster]:
+    """Run one process for each name in `roles`. The others connect to the first."""
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
-        make_keys(system, directory, names)
+        make_keys(system, directory, list(roles))
         async with server(system.module, directory) as (servers, server_options):
             members: list[Process] = []
-            address = None
+            options = server_options | {"certs": scratch}
             try:
-                for name in names:
-                    role = "reader" if members else "publisher"
-                    member_options = server_options | {
-                        "certs": scratch,
-                        "name": name,
-                        "address": address,
-                    }
-                    members.append(await Process.start(system, role, member_options))
-                    at = await members[-1].receive("address")
-                    address = address or at
-                pids = [*servers, *(each.pid for each in members)]
+                for name, role in roles.items():
+                    members.append(await Process.start(system, role, options | {"name": name}))
+                    if len(members) == 1:
+                        options |= await members[0].receive()
+                for each in members[1:]:
+                    await each.receive()
                 for each in members:
-                    each.send("settle", others=readers)
-                    await each.receive("settled")
-                await run_case(members, [], Case(**WARM_UP), directory)
-                return [await run_case(members, pids, each, directory) for each in cases]
+                    await each.call("settle", others=len(members) - 1)
+                yield Cluster(members, servers, directory)
             finally:
                 await asyncio.gather(*(each.stop() for each in members))
+
+
+@contextlib.asynccontextmanager
+async def start_all(
+    systems: dict[str, System], roles: dict[str, str]
+) -> AsyncIterator[dict[str, Cluster]]:
+    async with contextlib.AsyncExitStack() as stack:
+        yield {
+            name: await stack.enter_async_context(start(system, roles))
+            for name, system in systems.items()
+        }
+
+
+async def take_turns(
+    clusters: dict[str, Cluster], run: Callable[[Cluster], Awaitable[Result]], rounds: int
+) -> Turns:
+    """Run the systems in the order A B C, C B A, and so on, after one round of warm-up.
+
+    A shared machine changes its speed within seconds, so only adjacent turns are comparable.
+    """
+    turns: Turns = {name: [] for name in clusters}
+    for number in range(1 + rounds):
+        for name in reversed(clusters) if number % 2 else clusters:
+            await asyncio.sleep(PAUSE_S)
+            turns[name].append(await run(clusters[name]))
+    for results in turns.values():
+        # Losses and duplicates count even during the warm-up.
+        warm_up, first = results[:2]
+        lost, twice = warm_up.lost + first.lost, warm_up.twice + first.twice
+        results[:2] = [attrs.evolve(first, lost=lost, twice=twice)]
+    return turns
+
+
+@contextlib.asynccontextmanager
+async def start_broadcasting(
+    systems: dict[str, System], readers: int
+) -> AsyncIterator[dict[str, Cluster]]:
+    """Start a publisher and its subscribers for each system."""
+    roles = {"publisher": "publisher"} | {f"reader{number}": "reader" for number in range(readers)}
+    async with start_all(systems, roles) as clusters:
+        for each in clusters.values():
+            # The first messages build the broadcast tree.
+            await broadcast(Case(100, 300, 300.0), each)
+        yield clusters
 
 
 def make_keys(system: System, directory: Path, names: list[str]) -> None:
@@ -181,33 +261,24 @@ def make_keys(system: System, directory: Path, names: list[str]) -> None:
         keys.issue(directory, [*names, "server"])
 
 
-async def run_case(members: list[Process], pids: list[int], case: Case, directory: Path) -> Result:
-    publisher, *readers = members
+async def broadcast(case: Case, cluster: Cluster) -> Result:
+    publisher, *readers = cluster.members
     for each in readers:
-        each.send("expect", count=case.count)
-        await each.receive("expecting")
-    before = sum(map(cpu_s, pids))
-    publisher.send("publish", **attrs.asdict(case))
-    await publisher.receive("published")
+        await each.call("expect", count=case.count)
+    before = cluster.cpu_s()
+    await publisher.call("publish", **attrs.asdict(case))
     for each in readers:
         each.send("arrived", within_s=DELIVERY_TIMEOUT_S)
-    counted = [await each.receive("counted") for each in readers]
-    spent_s = sum(map(cpu_s, pids)) - before
-    times = []
-    for each in members:
-        each.send("times", path=str(directory / "times"))
-        await each.receive("written")
-        times.append(array.array("d", (directory / "times").read_bytes()))
-    sent, *received = times
+    counted = [await each.receive() for each in readers]
+    spent_s = cluster.cpu_s() - before
+    sent, *received = [await cluster.times(each) for each in cluster.members]
     # Latency to the last subscriber is undefined for a message that one of them missed.
     arrived = [(sent_at, *at) for sent_at, *at in zip(sent, *received, strict=True) if all(at)]
-    last = sorted(max(at) - sent_at for sent_at, *at in arrived)
     deliveries = case.count * len(readers)
     return Result(
-        cpu_us=1e6 * spent_s / deliveries,
-        deliveries_per_s=deliveries / (max(map(max, received)) - sent[0]),
-        last_ms_p50=1e3 * statistics.median(last),
-        last_ms_p99=1e3 * last[int(0.99 * len(last))],
+        1e6 * spent_s / deliveries,
+        deliveries / (max(map(max, received)) - sent[0]),
+        *percentiles_us([max(at) - sent_at for sent_at, *at in arrived]),
         lost=sum(each["lost"] for each in counted),
         twice=sum(each["twice"] for each in counted),
     )

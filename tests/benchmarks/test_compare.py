@@ -1,4 +1,4 @@
-"""The output, certificates and virtual environments of benchmarks/compare."""
+"""The turns, output, certificates and virtual environments of benchmarks/compare."""
 
 import contextlib
 import ssl
@@ -6,18 +6,51 @@ from pathlib import Path
 from subprocess import CalledProcessError
 
 import pytest
-from rich.console import Console
 
-from benchmarks.compare import keys, run, servers
-from benchmarks.compare.__main__ import CASES, SYSTEMS, short, table
+from benchmarks.compare import keys, report, run, servers
+from benchmarks.compare.__main__ import SYSTEMS
+from benchmarks.compare.report import short
+
+
+def result(value, lost=0):
+    return run.Result(value, value, value, value, lost, 0)
 
 
 def test_table_of_all_systems_fits_in_80_columns():
-    console = Console(width=80, record=True, quiet=True)
-    results = {name: [99_999.4] * len(CASES) for name in SYSTEMS}
-    rendered = table("CPU per delivery, µs", results, lambda _, value: short(value))
-    assert console.measure(rendered).minimum <= 80
-    assert console.measure(rendered).maximum <= 80
+    turns = {name + end: [result(999_999.4)] for name in SYSTEMS for end in ("", report.BASE)}
+    table = report.table("a case", report.summarize(turns | {"zenoh": [result(999)]}, "zenoh"))
+    assert max(map(len, table.splitlines())) <= 80
+
+
+def test_ratios_are_taken_within_each_round():
+    values = {"a": (2, 30, 4), "a@base": (4, 60, 8), "b": (1, 10, 4)}
+    summary = report.summarize({name: [*map(result, each)] for name, each in values.items()}, "b")
+    assert summary["a"]["cpu_us"] == 4
+    assert summary["a"]["ratios"]["b"]["cpu_us"] == [1.5, 2, 2.5]
+    assert summary["a"]["ratios"]["a@base"]["p99_us"] == [0.5, 0.5, 0.5]
+    assert summary["b"]["ratios"] == {}
+
+
+async def test_turns_alternate_and_only_losses_are_kept_from_the_warm_up(monkeypatch):
+    monkeypatch.setattr(run, "PAUSE_S", 0)
+    order = []
+
+    async def turn(cluster):
+        order.append(cluster)
+        return result(len(order), lost=len(order) == 1)
+
+    turns = await run.take_turns({"a": "A", "b": "B"}, turn, 2)
+    assert "".join(order) == "ABBAAB"
+    assert turns == {"a": [result(4, lost=1), result(5)], "b": [result(3), result(6)]}
+
+
+async def test_baseline_process_imports_its_own_checkout(tmp_path):
+    (tmp_path / "plumtree_quic").mkdir()
+    (tmp_path / "plumtree_quic/__init__.py").write_text("raise SystemExit(41)")
+    system = run.System("old", "plumtree", checkout=tmp_path)
+    with pytest.raises(SystemExit, match="status 41"):
+        async with run.start(system, {"a": "worker"}):
+            pass
 
 
 @pytest.mark.parametrize("error", [CalledProcessError(1, "pip"), KeyboardInterrupt()])

@@ -1,5 +1,6 @@
 """NATS: one server, to which the publisher and subscribers connect with mutual TLS."""
 
+import asyncio
 import logging
 import ssl
 
@@ -21,13 +22,15 @@ class Member:
         self._address = options["server"]
         self._on_message = on_message if role != "publisher" else None
         self._is_worker = role == "worker"
+        self._tasks = set()
 
     async def start(self):
         # Keep the default `pending_size`. With no limit, `publish` would never yield, and nothing
         # would be sent until the last message was queued.
         self._client = await nats.connect(f"tls://{self._address}", tls=self._tls)
         if self._is_worker:
-            await self._client.subscribe(SUBJECT, GROUP, cb=self._reply)
+            await self._client.subscribe("return", GROUP, cb=self._reply)
+            await self._client.subscribe("await", GROUP, cb=self._start_task)
             await self._client.flush()
         elif self._on_message is not None:
             limits = {"pending_msgs_limit": UNLIMITED, "pending_bytes_limit": UNLIMITED}
@@ -42,8 +45,20 @@ class Member:
         self._on_message(request.data)
         await request.respond(request.data)
 
-    async def request(self, payload):
-        return (await self._client.request(SUBJECT, payload, timeout=REPLY_S)).data
+    async def _start_task(self, request):
+        # nats-py runs a subscription's callbacks one at a time. A handler that waits needs its own
+        # task, or it would block the requests behind it.
+        task = asyncio.create_task(self._reply_later(request))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _reply_later(self, request):
+        self._on_message(request.data)
+        await asyncio.sleep(0)
+        await request.respond(request.data)
+
+    async def request(self, handler, payload):
+        return (await self._client.request(handler, payload, timeout=REPLY_S)).data
 
     async def settle(self, others):
         await self._client.flush()

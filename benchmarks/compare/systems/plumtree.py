@@ -1,9 +1,11 @@
 """plumtree-quic: a mesh of nodes with mutual TLS, every message signed by its origin."""
 
 import asyncio
+from pathlib import Path
 
 import attrs
 
+import plumtree_quic
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.net.udp import UdpSocket
 
@@ -21,6 +23,8 @@ def protocol(engine, **settings):
 
 class Member:
     def __init__(self, role, options, on_message):
+        if Path(plumtree_quic.__file__).parents[1] != Path(options["checkout"]):
+            raise SystemExit(f"error: imported {plumtree_quic.__file__}, not {options['checkout']}")
         if options.get("between_machines"):
             # Limit packets to 1,452 B, and make links run path MTU discovery.
             UdpSocket.is_loopback = property(lambda _: False)
@@ -33,9 +37,15 @@ class Member:
         self._on_message = on_message if role == "reader" else None
         if role == "worker":
 
-            @self._node.handler("echo")
+            @self._node.handler("return")
             async def echo(request):
                 on_message(request.payload)
+                return request.payload
+
+            @self._node.handler("await")
+            async def echo_later(request):
+                on_message(request.payload)
+                await asyncio.sleep(0)
                 return request.payload
 
         self._seed = options.get("address")
@@ -58,8 +68,8 @@ class Member:
     async def send(self, payload):
         await self._node.broadcast(payload)
 
-    async def request(self, payload):
-        return await self._node.request_any(payload, handler="echo", timeout=REPLY_S)
+    async def request(self, handler, payload):
+        return await self._node.request_any(payload, handler=handler, timeout=REPLY_S)
 
     async def stop(self):
         await self._node.leave()

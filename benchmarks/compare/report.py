@@ -1,0 +1,136 @@
+"""The options and the output that the broadcast and request comparisons share."""
+
+import argparse
+import json
+import statistics
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import attrs
+
+from benchmarks.compare.run import Result, System, Turns, median
+
+# Appended to the name of a system that runs the checkout given by `--baseline`.
+BASE = "@base"
+TITLES = {"cpu_us": "CPU, µs", "p50_us": "p50, µs", "p99_us": "p99, µs"}
+
+
+def add_choices(
+    parser: argparse.ArgumentParser, flag: str, known: Iterable[str], default: str = ""
+) -> None:
+    """Add an option that takes a comma-separated list. It defaults to all `known` names."""
+    choices = ",".join(known)
+
+    def names(text: str) -> list[str]:
+        if unknown := set(text.split(",")) - set(known):
+            raise argparse.ArgumentTypeError(
+                f"unknown name {', '.join(sorted(unknown))}; choose from {choices}"
+            )
+        return text.split(",")
+
+    help_text = f"any of: {choices} (default: {default or 'all'})"
+    parser.add_argument(flag, type=names, default=default or choices, help=help_text)
+
+
+def positive(text: str) -> int:
+    if (value := int(text)) < 1:
+        raise argparse.ArgumentTypeError(f"{text} is not a positive number")
+    return value
+
+
+def checkout(text: str) -> Path:
+    if not Path(text, "plumtree_quic/__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} is not a checkout of plumtree-quic")
+    return Path(text).resolve()
+
+
+def add_options(parser: argparse.ArgumentParser, against: str, repeats: int) -> None:
+    add = parser.add_argument
+    add("--against", default=against, help="reference system for ratios (default: %(default)s)")
+    add("--baseline", metavar="DIR", type=checkout, help=f"also run this checkout, as NAME{BASE}")
+    add("--repeats", type=positive, default=repeats, help="rounds per case (default: %(default)s)")
+    add("--json", metavar="FILE", type=Path, help="write medians, ratios and every turn")
+
+
+def select(known: dict[str, System], options: argparse.Namespace) -> dict[str, System]:
+    """Return the chosen systems, each followed by its baseline so that their turns are adjacent."""
+    systems = {}
+    for name in options.systems:
+        systems[name] = system = known[name]
+        if options.baseline and system.module == "plumtree":
+            title = f"{system.title}, from {options.baseline}"
+            systems[name + BASE] = attrs.evolve(system, title=title, checkout=options.baseline)
+    for name, system in systems.items():
+        print(f"{name}: {system.title}")
+    print("Ratios are taken within each round, and shown as median (quartiles).")
+    return systems
+
+
+def quartiles(values: Sequence[float], references: Sequence[float]) -> list[float]:
+    """Return the lower quartile, median and upper quartile of the pairwise ratios."""
+    ratios = [value / reference for value, reference in zip(values, references, strict=True)]
+    return statistics.quantiles(ratios, method="inclusive") if len(ratios) > 1 else ratios * 3
+
+
+def format_ratio(low: float, middle: float, high: float) -> str:
+    decimals = 2 if high < 9.995 else 1 if high < 99.95 else 0
+    return f"{middle:.{decimals}f} ({low:.{decimals}f}-{high:.{decimals}f})"
+
+
+def short(value: float) -> str:
+    """Format with at least two significant digits and no needless decimals."""
+    return f"{value:,.0f}" if value >= 99.5 else f"{value:,.1f}" if value >= 1 else f"{value:.2f}"
+
+
+def summarize(turns: Turns, against: str) -> dict[str, dict]:
+    """Return each system's medians, its ratios to `against` and to its baseline, and its turns."""
+
+    def ratios(*pair: list[Result]) -> dict[str, list[float]]:
+        return {
+            field: quartiles(*([getattr(each, field) for each in results] for results in pair))
+            for field in TITLES
+        }
+
+    return {
+        name: attrs.asdict(median(results))
+        | {
+            "ratios": {
+                other: ratios(results, turns[other])
+                for other in (against, name + BASE)
+                if other in turns and other != name
+            },
+            "turns": [attrs.asdict(each) for each in results],
+        }
+        for name, results in turns.items()
+    }
+
+
+def table(title: str, summary: dict[str, dict]) -> str:
+    """Format the summary of one case in 80 columns."""
+
+    def row(label: str, cells: Iterable[str], rate: str = "") -> str:
+        return f"{label:20}{''.join(f'{each:>17}' for each in cells)}{rate:>9}".rstrip()
+
+    lines = ["", title, row("", TITLES.values(), "per s")]
+    for name, found in summary.items():
+        lines.append(row(name, (short(found[field]) for field in TITLES), short(found["per_s"])))
+        for other, ratios in found["ratios"].items():
+            label = BASE if other == name + BASE else other
+            lines.append(row(f"  / {label}", (format_ratio(*each) for each in ratios.values())))
+        if found["lost"] or found["twice"]:
+            lines.append(f"  {found['lost']} lost, {found['twice']} duplicated")
+    return "\n".join(lines)
+
+
+class Report:
+    """Prints each case as soon as it is measured, and keeps the `--json` file up to date."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self.cases: dict[str, dict[str, dict]] = {}
+
+    def add(self, title: str, turns: Turns) -> None:
+        self.cases[title] = summarize(turns, self._options.against)
+        print(table(title, self.cases[title]), flush=True)
+        if self._options.json:
+            self._options.json.write_text(json.dumps(self.cases, indent=1) + "\n")
