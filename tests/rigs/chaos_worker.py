@@ -87,7 +87,20 @@ def lossy_config():
     )
 
 
-class _Worker:
+def emit(event, **fields):
+    sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
+    sys.stdout.flush()
+
+
+async def open_stdin():
+    reader = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
+    )
+    return reader
+
+
+class Worker:
     def __init__(self, options):
         self.options = options
         self.generation = options["generation"]
@@ -127,10 +140,6 @@ class _Worker:
     def record(self, kind, *fields):
         os.write(self.log, json.dumps([kind, self.generation, *fields]).encode() + b"\n")
 
-    def emit(self, event, **fields):
-        sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
-        sys.stdout.flush()
-
     def start(self, work):
         task = asyncio.create_task(self.supervise(work))
         self.tasks.add(task)
@@ -149,41 +158,50 @@ class _Worker:
             raise
 
     async def run(self):
-        reader = asyncio.StreamReader()
-        await asyncio.get_running_loop().connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
-        )
-        await self.node.start()
-        (local_member,) = self.node.members()
-        self.record("started", local_member.epoch, time.monotonic())
-        self.start(self.watch_members())
+        commands = await open_stdin()
+        await self.open()
         self.start(self.watch_health())
-        self.start(self.consume())
-        self.start(self.publish())
-        self.start(self.node.join(self.options["seeds"]))
-        self.emit("ready", address=self.node.address, node_id=self.node.id)
+        emit("ready", address=self.node.address, node_id=self.node.id)
         try:
-            while line := await reader.readline():
+            while line := await commands.readline():
                 request = json.loads(line)
                 match request["op"]:
                     case "publish":
-                        self.rate = request["rate"]
-                        self.publishing.set()
+                        self.set_rate(request["rate"])
                     case "pause":
-                        self.rate = 0.0
-                        self.publishing.clear()
+                        self.set_rate(0.0)
                     case "status":
-                        self.emit("status", **self.status())
+                        emit("status", **self.status())
                     case "stop":
                         self.is_leaving = True
                         self.publishing.clear()
                         await self.node.leave()
                         break
         finally:
-            for task in tuple(self.tasks):
-                task.cancel()
-            await asyncio.gather(*self.tasks, return_exceptions=True)
-            await self.node.shutdown()
+            await self.close()
+
+    async def open(self):
+        """Start the node, and join in the background."""
+        await self.node.start()
+        (local_member,) = self.node.members()
+        self.record("started", local_member.epoch, time.monotonic())
+        self.start(self.watch_members())
+        self.start(self.consume())
+        self.start(self.publish())
+        self.start(self.node.join(self.options["seeds"]))
+
+    async def close(self):
+        for task in tuple(self.tasks):
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await self.node.shutdown()
+
+    def set_rate(self, rate):
+        self.rate = rate
+        if rate:
+            self.publishing.set()
+        else:
+            self.publishing.clear()
 
     def status(self):
         health = self.node.health()
@@ -272,11 +290,11 @@ class _Worker:
         self.record("acked", *message_id)
 
 
-def main():
-    """Run a node with the JSON options in argv[1] until it is stopped or killed."""
+def main(worker=Worker):
+    """Run `worker` with the JSON options in argv[1] until it is stopped or killed."""
     options = json.loads(sys.argv[1])
     try:
-        asyncio.run(_Worker(options).run())
+        asyncio.run(worker(options).run())
     except PlumtreeError as error:
         sys.stderr.write(f"error: {error}\n")
         return 1

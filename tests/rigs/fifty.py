@@ -107,7 +107,7 @@ def _rings(config):
 # --- the run ------------------------------------------------------------------------------------
 
 
-class _Fifty(Fleet):
+class Fifty(Fleet):
     def options(self, name):
         seeds = [self.addresses[each] for each in self.record.names[:SEEDS] if each != name]
         return {"preset": "lan", "settings": self.plan.settings, "seeds": seeds}
@@ -168,7 +168,7 @@ async def run(plan, report=lambda text: None, keep=None):
     """Run the phases until all finish or one fails, and return the record."""
     record = FiftyRecord(names=[f"n{number}" for number in range(plan.nodes)])
     record.links_max = peak_link_limit(PlumtreeConfig.lan(**plan.settings), plan.nodes)
-    return await run_fleet(_Fifty, plan, record, report, keep)
+    return await run_fleet(Fifty, plan, record, report, keep)
 
 
 def main():

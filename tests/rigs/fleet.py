@@ -1,7 +1,7 @@
 """Node processes that publish and subscribe while a scenario injects faults.
 
-The scenarios are in chaos.py, regions.py, rolling.py, scaling.py and fifty.py. Each node writes a
-log that survives its restarts (chaos_worker.py), and log_checker.py checks these logs.
+The scenarios are in chaos.py, regions.py, rolling.py, scaling.py, fifty.py and hundreds.py. Each
+node writes a log that survives its restarts (chaos_worker.py), and log_checker.py checks the logs.
 """
 
 import asyncio
@@ -33,6 +33,7 @@ POLL_S = 1.0
 PROGRESS_INTERVAL_S = 10.0
 # Starting more at once would only contend for the CPU.
 START_BATCH_SIZE = 4
+MAX_EVENT_BYTES = 1 << 24
 
 
 class Fleet:
@@ -41,6 +42,8 @@ class Fleet:
     Args:
         relay: the relay whose addresses the nodes advertise, or None to advertise their own.
     """
+
+    converge_poll_s = POLL_S / 4
 
     def __init__(self, plan, cluster, record, report, relay=None):
         self.plan, self.cluster, self.record, self.report = plan, cluster, record, report
@@ -85,11 +88,11 @@ class Fleet:
         """
         return (sys.executable, "-m", "tests.rigs.chaos_worker"), None
 
-    async def spawn(self, name):
-        """Start the next generation of `name`, with its existing address and directory."""
+    def next_generation(self, name):
+        """Return all options for the next start of `name`."""
         cluster = self.cluster
         self.generations[name] += 1
-        options = {
+        return {
             "name": name,
             "generation": self.generations[name],
             "seed": self.plan.seed,
@@ -103,6 +106,8 @@ class Fleet:
             "has_store": self.record.have_stores,
             **self.options(name),
         }
+
+    async def start_process(self, name, options):
         command, environ = self.command(name)
         process = await asyncio.create_subprocess_exec(
             *command,
@@ -112,10 +117,15 @@ class Fleet:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
+            limit=MAX_EVENT_BYTES,
         )
         worker = WorkerProcess(name, process)
-        cluster.workers.append(worker)
-        self.running[name] = worker
+        self.cluster.workers.append(worker)
+        return worker
+
+    async def spawn(self, name):
+        """Start the next generation of `name`, with its existing address and directory."""
+        worker = self.running[name] = await self.start_process(name, self.next_generation(name))
         if self.publishing:
             self.publish(worker)
         return worker
@@ -210,7 +220,7 @@ class Fleet:
             reasons = {name: each for name, each in reasons.items() if each}
             if not reasons or time.monotonic() > deadline:
                 return reasons
-            await asyncio.sleep(POLL_S / 4)
+            await asyncio.sleep(self.converge_poll_s)
 
     async def wait_while(self, timeout_s, condition):
         """Wait until `condition(name, status)` is false everywhere. Returns the holdouts."""

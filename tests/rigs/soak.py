@@ -30,9 +30,13 @@ class Plan:
     timeout_s: float = option(60.0, "seconds to wait for each expected event")
     start_timeout_s: float = 60.0
 
+    max_nodes = 64
+
     def __attrs_post_init__(self):
-        if not 3 <= self.nodes <= 64 or self.rate <= 0:
-            raise ValueError("--nodes must be between 3 and 64, and --rate must be positive")
+        if not 3 <= self.nodes <= self.max_nodes or self.rate <= 0:
+            raise ValueError(
+                f"--nodes must be between 3 and {self.max_nodes}, and --rate must be positive"
+            )
 
     @property
     def limit_s(self):
@@ -78,7 +82,7 @@ def show(console, result):
     plan = result["plan"]
     if result.get("phases"):
         console.print(phase_table(result["phases"]))
-    table = Table("figure", "value", title=f"{plan['nodes']} node processes, seed {plan['seed']}")
+    table = Table("figure", "value", title=f"{plan['nodes']} nodes, seed {plan['seed']}")
     for name, value in result.items():
         if name in ("plan", "broken_rules", "logged", "phases"):
             continue
