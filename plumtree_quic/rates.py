@@ -37,5 +37,6 @@ class TokenBucket:
         if self.updated_at is None:
             self.updated_at = now
         elif now > self.updated_at:
-            self.level = min(self.burst, self.level + (now - self.updated_at) * self.rate)
+            level = self.level + (now - self.updated_at) * self.rate
+            self.level = level if level < self.burst else self.burst
             self.updated_at = now

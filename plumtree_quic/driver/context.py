@@ -62,6 +62,9 @@ class DriverContext(Protocol):
     def schedule_turn(self) -> None:
         """Schedule a turn: one iteration of the driver, which sends the queued frames."""
 
+    def schedule_transmit(self) -> None:
+        """Like `schedule_turn`, but cheaper. Only for callers that have changed no deadline."""
+
     def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
         """Withhold a peer's flow-control credit on a lane (a QUIC stream) until the given time."""
 

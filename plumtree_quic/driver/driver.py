@@ -3,7 +3,9 @@
 The endpoint (net/endpoint.py) owns the links, which are QUIC connections to peers. The core
 (proto/core.py) implements the protocol, and returns its actions as effects. Each iteration of the
 driver, called a turn, drains the socket, feeds the endpoint's events to the core, performs the
-resulting effects, flushes each link once and sets a single timer. A turn never awaits.
+resulting effects, flushes each link once and sets a single timer. A turn never awaits. RPC frames
+and QUIC ACKs do not concern the protocol, so a turn advances it only after other input or at a
+deadline.
 
 A bundle is a signed batch of broadcast messages, and a record is a member's signed identity and
 addresses. An epoch is a node's start time, which distinguishes restarts under the same node ID. A
@@ -118,6 +120,8 @@ logger = logging.getLogger("plumtree_quic")
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLE_FRAMES = (Gossip, Chunk, Repair)
+# Looking up an enum member is slow before Python 3.12.
+_PIECES_WANTED = DirectKind.PIECES_WANTED
 
 
 @attrs.frozen(kw_only=True)
@@ -203,6 +207,11 @@ class Driver:
         # Whether any link has come up in this epoch.
         self._has_connected = False
         self._scheduled_turn: Timer | None = None
+        # Whether the next turn must advance the protocol, and otherwise when that is next due.
+        self._must_advance = True
+        self._advance_at = 0.0
+        # Whether RPC frames were queued since the last transmit.
+        self._has_output = False
         # The peer that sent the bundle currently being processed.
         self._bundle_sender: NodeId | None = None
         # Whether this turn has received a repair (a retransmitted bundle).
@@ -266,6 +275,8 @@ class Driver:
         self._timer = DriverTimer(self, self._machine.clocks, settings.idle_s)
 
     def _request_pieces(self, transfer: IncomingTransfer) -> None:
+        # The transfer's timeout starts now.
+        self.schedule_turn()
         is_reply = bytes((transfer.is_reply,))
         self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, is_reply))
 
@@ -355,7 +366,7 @@ class Driver:
         if self.closed:
             return
         now = self.loop.time()
-        self._closing = True
+        self._closing = self._must_advance = True
         self.dialer.close()
         self.endpoint.close(now, CloseCode.GOING_AWAY, "shutdown")
         try:
@@ -397,7 +408,14 @@ class Driver:
     # --- turns ------------------------------------------------------------------------------------
 
     def schedule_turn(self) -> None:
-        """Schedule a turn, unless one is already scheduled."""
+        """Schedule a turn that advances the protocol. Call this after changing any deadline."""
+        self._must_advance = True
+        if self._scheduled_turn is None and not self.closed:
+            self._scheduled_turn = self.loop.call_soon(self._turn)
+
+    def schedule_transmit(self) -> None:
+        """Schedule a turn that only needs to send the frames queued on the links."""
+        self._has_output = True
         if self._scheduled_turn is None and not self.closed:
             self._scheduled_turn = self.loop.call_soon(self._turn)
 
@@ -417,20 +435,25 @@ class Driver:
 
     def on_timer(self) -> None:
         """Run a turn if anything is due."""
-        self._run_step(self._handle_timer, self.loop.time())
+        now = self.loop.time()
+        try:
+            self._handle_timer(now)
+        except Exception:
+            self._on_turn_failed(now)
 
     def _handle_timer(self, now: float) -> None:
+        self._must_advance = True
         if not self._closing:
             self._timer.check_clocks(now)
         if (
-            self._timer.mark_fired(now)
+            self._timer.mark_fired(now, self._next_advance_at(now))
             or self.publisher.has_waiters
             or self.piece_sender.active_queues
         ):
             self._turn()
         else:
             # Nothing is due after all, for example because a packet was acknowledged in time.
-            self._timer.arm()
+            self._set_timer(now)
 
     def _turn(self) -> None:
         if self.closed:
@@ -439,33 +462,41 @@ class Driver:
         self.counters.turns += 1
         # This turn makes any scheduled turn redundant.
         scheduled_turn, self._scheduled_turn = self._scheduled_turn, None
-        self._run_step(self._process, now)
+        try:
+            self._process(now)
+        except Exception:
+            self._on_turn_failed(now)
         if self._is_reading and self._has_rpc_frames and not self._has_other_frames:
             # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
             # piggybacked on the replies.
             if self._scheduled_turn is None:
-                self._scheduled_turn = scheduled_turn or self.loop.call_soon(self._defer_turn)
+                self._scheduled_turn = scheduled_turn or self.loop.call_soon(self._await_replies)
                 return
         else:
-            self._run_step(self._transmit, now)
-            self._run_step(self._set_timer, now)
+            try:
+                self._transmit(now)
+            except Exception:
+                self._on_turn_failed(now)
+            try:
+                self._set_timer(now)
+            except Exception:
+                self._on_turn_failed(now)
         if scheduled_turn is not None:
             scheduled_turn.cancel()
 
-    def _set_timer(self, _now: float) -> None:
-        self._timer.arm()
+    def _await_replies(self) -> None:
+        """Run the deferred turn, or give the application one more loop iteration to reply."""
+        if self._has_output:
+            self._scheduled_turn = None
+            self._turn()
+        else:
+            self._scheduled_turn = self.loop.call_soon(self._turn)
 
-    def _defer_turn(self) -> None:
-        """Defer the turn by one more loop iteration, so that handlers can queue their replies."""
-        self._scheduled_turn = self.loop.call_soon(self._turn)
-
-    def _run_step(self, step: Callable[[float], None], now: float) -> None:
-        try:
-            step(now)
-        except Exception:
-            # Peer input must never crash the node. An exception here is a bug.
-            self._timer.back_off(now)
-            self.report_error("unexpected error in the driver; continuing")
+    def _on_turn_failed(self, now: float) -> None:
+        # Peer input must never crash the node. An exception in a turn is a bug.
+        self._must_advance = True
+        self._timer.back_off(now)
+        self.report_error("unexpected error in the driver; continuing")
 
     def report_error(self, message: str) -> None:
         """Count and log the exception that is being handled."""
@@ -473,21 +504,34 @@ class Driver:
         logger.exception(message, extra={"event": "driver.error"})
 
     def _process(self, now: float) -> None:
+        if now >= self._timer.fires_at:
+            self._must_advance = True
+        elif not (self._is_reading or self._must_advance):
+            return
         if not self._closing:
             self._timer.check_clocks(now)
         endpoint = self.endpoint
-        deadline = endpoint.next_deadline()
-        if deadline is not None and deadline <= now:
-            endpoint.advance(now)
+        if self._must_advance:
+            deadline = endpoint.next_deadline()
+            if deadline is not None and deadline <= now:
+                endpoint.advance(now)
         events = endpoint.poll()
         if self._closing:
             # The application has shut down, so the events are discarded.
             return
         for event in events:
             try:
-                self._on_event(event, now)
+                if type(event) is FrameReceived or type(event) is DatagramReceived:
+                    self._on_frame(event.link, event.peer, event.message, now)
+                else:
+                    self._on_event(event, now)
             except Exception:
+                self._must_advance = True
                 self.report_error("failed to handle an endpoint event; continuing")
+        if self._must_advance:
+            self._advance(now)
+
+    def _advance(self, now: float) -> None:
         if self.dialer.seed_dials:
             self.dialer.poll(now)
         if self.reachability.dial_backs:
@@ -517,6 +561,7 @@ class Driver:
             self.listener.on_join_progress()
 
     def _transmit(self, now: float) -> None:
+        self._has_output = False
         datagrams = self.endpoint.transmit(now)
         if datagrams:
             self._socket.send(datagrams)
@@ -527,8 +572,15 @@ class Driver:
         if self.drain.turn_waiters.futures:
             self.drain.turn_waiters.wake()
 
-    def next_deadline(self, now: float) -> float:
-        """Return when the next turn is due."""
+    def _set_timer(self, now: float) -> None:
+        timer = self._timer
+        timer.refresh_deadlines(now, has_advanced=self._must_advance)
+        if self._must_advance:
+            self._advance_at = self._next_advance_at(now)
+            self._must_advance = self._scheduled_turn is not None or self._is_polling_links()
+        timer.arm(self._advance_at)
+
+    def _next_advance_at(self, now: float) -> float:
         deadline = min(
             self._backpressure.next_check_at,
             self.publisher.next_deadline(now),
@@ -538,23 +590,28 @@ class Driver:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
         if self.member_sync.is_pending:
             deadline = min(deadline, self.member_sync.next_deadline())
-        for when in (
-            self.endpoint.next_deadline(),
-            self.core.next_deadline(),
-            self.admission.next_deadline(),
-        ):
+        for when in (self.core.next_deadline(), self.admission.next_deadline()):
             if when is not None and when < deadline:
                 deadline = when
         return deadline
 
+    def _is_polling_links(self) -> bool:
+        """Whether a component waits for progress that causes no event, such as an ACK."""
+        return bool(
+            self.dialer.seed_dials
+            or self.reachability.dial_backs
+            or self.member_sync.is_pending
+            or self.publisher.is_polling_links
+            or self.piece_sender.active_queues
+            or self.piece_sender.in_flight_queues
+            or (self._store is not None and self.persistence.has_queued_repairs)
+        )
+
     # --- endpoint events --------------------------------------------------------------------------
 
     def _on_event(self, event: Event, now: float) -> None:
+        self._must_advance = True
         match event:
-            case FrameReceived(link, peer, message) | DatagramReceived(link, peer, message):
-                # Ignore frames from this node itself, or from another process with the same ID.
-                if peer != self.keys.node_id:
-                    self._on_frame(link, peer, message, now)
             case PeerActive(link, peer):
                 self._on_peer_active(link, peer, now)
             case Writable(_, peer, lane):
@@ -605,18 +662,23 @@ class Driver:
         self.perform(effects, now)
 
     def _on_frame(self, link: LinkProtocol, peer: NodeId, message: Frame, now: float) -> None:
+        if peer == self.keys.node_id:
+            # The frame is from this node itself, or from another process with the same ID.
+            return
         stats = link.context
         if type(stats) is LinkStats:
             stats.on_frame(link, now)
+        if type(message) is not Direct:
+            self._must_advance = True
         for frame in self.admission.admit_frame(link, peer, message, now):
-            if isinstance(frame, _BUNDLE_FRAMES):
-                self._on_bundle(peer, frame, now)
-            elif isinstance(frame, Direct):
-                if frame.kind is not DirectKind.PIECES_WANTED:
+            if type(frame) is Direct:
+                if frame.kind is not _PIECES_WANTED:
                     self._has_rpc_frames = True
                     self.listener.on_direct(peer, frame)
                     continue
                 self.piece_sender.on_requested(peer, frame.payload == b"\x01", frame.seq)
+            elif isinstance(frame, _BUNDLE_FRAMES):
+                self._on_bundle(peer, frame, now)
             elif isinstance(frame, Piece):
                 if not self.piece_receiver.receive(peer, frame, now):
                     reason = "piece length does not match the announced size"
@@ -626,7 +688,8 @@ class Driver:
             else:
                 self.perform(self.core.receive(peer, frame, now), now)
             self._has_other_frames = True
-        self._on_peer_active(link, peer, now)
+        if type(stats) is LinkStats and now >= stats.next_report_at:
+            self._on_peer_active(link, peer, now)
 
     def _on_bundle(self, peer: NodeId, message: Gossip | Chunk | Repair, now: float) -> None:
         bundle, counts = message.bundle, self.core.broadcasts.counters
@@ -649,6 +712,7 @@ class Driver:
             silent_s, self._last_received_at = now - self._last_received_at, now
             if silent_s > 3 * self._config.probe_interval:
                 self.listener.on_pause(silent_s)
+            self._must_advance = True
             self.core.on_activity(peer, now, *stats.report(link, now))
 
     def _on_link_up(self, event: LinkUp, now: float) -> None:
@@ -702,6 +766,7 @@ class Driver:
 
     def on_clock_step(self, stepped_s: float) -> None:
         """Redial after a wall clock step, since peers may have rejected the old timestamps."""
+        self._must_advance = True
         self._epoch_corrector.stepped_s += stepped_s
         if abs(stepped_s) <= MIN_CLOCK_STEP_S:
             return
@@ -771,6 +836,7 @@ class Driver:
 
     def perform(self, effects: Iterable[Effect], now: float) -> None:
         """Carry out the effects that the core has returned."""
+        self._must_advance = True
         for effect in effects:
             try:
                 self._perform_one(effect, now)
@@ -817,6 +883,7 @@ class Driver:
 
     def pause_peer(self, peer: NodeId, lane: Lane, until: float) -> None:
         """Withhold a peer's flow-control credit on a lane until the given time."""
+        self._must_advance = True
         self._backpressure.pause(peer, lane, until)
 
     def _send_datagram(self, effect: SendDatagram, now: float) -> None:

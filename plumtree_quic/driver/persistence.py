@@ -236,6 +236,11 @@ class Persistence:
         """Whether the write backlog is too large to accept more bundles."""
         return self._store is not None and self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES
 
+    @property
+    def has_queued_repairs(self) -> bool:
+        """Whether `advance` has repairs to resume once their links have drained."""
+        return bool(self._repair_queues)
+
     def is_pending(self, stream: StreamKey, seqs: Range | None = None) -> bool:
         """Whether any of `seqs` is uncommitted in the given stream. None means the whole stream."""
         pending = self._uncommitted_seqs.get(stream)

@@ -30,9 +30,6 @@ DUE_SOON_S = 0.012
 class TimerOwner(DriverContext, Protocol):
     """The driver as its timer sees it."""
 
-    def next_deadline(self, now: float) -> float:
-        """Return when the next turn is due."""
-
     def on_timer(self) -> None:
         """Handle expiry of the timer. Must call `DriverTimer.mark_fired`."""
 
@@ -49,36 +46,49 @@ class DriverTimer:
     _idle_timeout_s: float
     fires_at: float = inf
     _handle: Timer | None = None
-    # The heartbeat deadlines set by the last turn and by the one before it.
     _heartbeat_at: float = 0.0
-    _previous_heartbeat_at: float = 0.0
+    _last_turn_at: float = -inf
+    _previous_turn_at: float = -inf
     _backoff_until: float = 0.0
 
-    def arm(self) -> None:
-        """Arm the timer for the next deadline."""
-        now = self._driver.loop.time()
-        is_busy = now - (self._previous_heartbeat_at - HEARTBEAT_S) <= BUSY_WINDOW_S
-        self._previous_heartbeat_at, self._heartbeat_at = self._heartbeat_at, now + HEARTBEAT_S
+    def refresh_deadlines(self, now: float, *, has_advanced: bool) -> None:
+        """Record a turn, and drop the postponed deadlines that would cause a needless wakeup.
+
+        `has_advanced` is whether the turn advanced the protocol, or only moved packets.
+        """
+        is_busy = now - self._previous_turn_at <= BUSY_WINDOW_S
+        self._previous_turn_at, self._last_turn_at = self._last_turn_at, now
+        if has_advanced:
+            self._heartbeat_at = now + HEARTBEAT_S
         if not is_busy or (self._driver.endpoint.next_deadline() or 0.0) < now + DUE_SOON_S:
             self._driver.endpoint.reschedule_timers()
-            self._driver.core.swim.refresh_timer(now)
-        deadline = self._next_fire_time(now)
+            if has_advanced:
+                self._driver.core.swim.refresh_timer(now)
+
+    def arm(self, advance_at: float) -> None:
+        """Arm the timer for `advance_at`, or for the endpoint's deadline if that is earlier."""
+        deadline = self._next_fire_time(advance_at)
         if self._handle is not None:
             if self.fires_at == deadline:
                 return
             # Rearming the timer is far cheaper than letting it fire needlessly.
             self._handle.cancel()
-        self.fires_at = max(deadline, now)
-        self._handle = self._driver.loop.call_at(self.fires_at, self._driver.on_timer)
+        loop = self._driver.loop
+        self.fires_at = max(deadline, loop.time())
+        self._handle = loop.call_at(self.fires_at, self._driver.on_timer)
 
-    def _next_fire_time(self, now: float) -> float:
-        return max(min(self._heartbeat_at, self._driver.next_deadline(now)), self._backoff_until)
+    def _next_fire_time(self, advance_at: float) -> float:
+        deadline = advance_at if advance_at < self._heartbeat_at else self._heartbeat_at
+        link_deadline = self._driver.endpoint.next_deadline()
+        if link_deadline is not None and link_deadline < deadline:
+            deadline = link_deadline
+        return deadline if deadline > self._backoff_until else self._backoff_until
 
-    def mark_fired(self, now: float) -> bool:
+    def mark_fired(self, now: float, advance_at: float) -> bool:
         """Record that the timer fired, and return whether anything is still due."""
         self._handle, self.fires_at = None, inf
         self._driver.endpoint.reschedule_timers()
-        return self._next_fire_time(now) <= now
+        return self._next_fire_time(advance_at) <= now
 
     def back_off(self, now: float) -> None:
         """Delay the next firing by ERROR_BACKOFF_S, after an error aborted a turn."""
@@ -96,10 +106,10 @@ class DriverTimer:
     def check_clocks(self, now: float) -> None:
         """Detect process stalls and clock jumps.
 
-        Called in every turn, not only when the timer fires, because after a stall the event loop
-        processes packets before overdue timers. Stalls caused by garbage collection or other
-        threads need no special detection: a stall matters only if a timer came due during it, and
-        that timer then fires late.
+        Called before any input is handled, not only when the timer fires, because after a stall the
+        event loop processes packets before overdue timers. Stalls caused by garbage collection or
+        other threads need no special detection: a stall matters only if a timer came due during it,
+        and that timer then fires late.
         """
         late_s = now - self.fires_at
         if late_s >= 0.0:

@@ -204,7 +204,8 @@ class DialFailed:
     incompatible: bool = False
 
 
-@attrs.frozen
+# Not frozen, because one is created per frame and frozen classes are slow to construct.
+@attrs.define
 class FrameReceived:
     """A frame arrived. Frames on the same lane arrive in the order they were sent."""
 

@@ -458,8 +458,8 @@ ALSO = (
     (_ADMISSION, "policy.may_join(origin) and ", ""),
     (
         _ADMISSION,
-        "action = quota.charge(message, now) if quota is not None else QuotaAction.ACCEPT",
-        "action = QuotaAction.ACCEPT",
+        "action := quota.charge(message, now)",
+        "action := ACCEPT",
     ),
     (
         "plumtree_quic/driver/auth/keys.py",

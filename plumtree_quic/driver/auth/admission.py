@@ -12,12 +12,13 @@ from cryptography import x509
 
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.penalties import Penalties
-from plumtree_quic.driver.auth.quota import QuotaAction
+from plumtree_quic.driver.auth.quota import ACCEPT, QuotaAction
 from plumtree_quic.driver.compat import filter_for_legacy
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import LANE_OF, Frame
 from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.direct import Direct
 from plumtree_quic.messages.link import Hello
 from plumtree_quic.messages.signed import Bundle, Record
 from plumtree_quic.net.interface import LinkDown, LinkProtocol
@@ -29,6 +30,7 @@ from plumtree_quic.security.verifier import MessageVerifier, Rejection
 
 # Interval for evicting unused certificates and the quotas of departed peers.
 SWEEP_INTERVAL_S = 60.0
+_BUNDLE_FRAMES = (Gossip, Chunk, Repair)
 
 
 @attrs.define(eq=False, slots=False)
@@ -141,15 +143,17 @@ class Admission:
     ) -> Sequence[Frame]:
         """Return the valid part of `message`, plus queued frames that can now be verified."""
         quota = self._penalties.accounts.quota(peer)
-        action = quota.charge(message, now) if quota is not None else QuotaAction.ACCEPT
-        if action is QuotaAction.PAUSE and quota is not None:
+        if quota is not None and (action := quota.charge(message, now)) is not ACCEPT:
+            if action is not QuotaAction.PAUSE:
+                self._penalties.on_quota_exceeded(link, action, now)
+                if action is QuotaAction.DEMOTE:
+                    self._driver.perform(self._driver.core.broadcasts.demote(peer, now), now)
+                return ()
             self._driver.pause_peer(peer, LANE_OF[type(message)], quota.paused_until)
-        elif action is not QuotaAction.ACCEPT:
-            self._penalties.on_quota_exceeded(link, action, now)
-            if action is QuotaAction.DEMOTE:
-                self._driver.perform(self._driver.core.broadcasts.demote(peer, now), now)
-            return ()
-        if isinstance(message, Gossip | Chunk | Repair):
+        if type(message) is Direct:
+            # It ends at this node and carries no signature: the link authenticates its sender.
+            return (message,)
+        if isinstance(message, _BUNDLE_FRAMES):
             self._count_copy(message)
         admitted = self._verifier.admit(peer, message, now)
         if admitted.checked and quota is not None:

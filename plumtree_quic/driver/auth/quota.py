@@ -108,6 +108,10 @@ class QuotaAction(Enum):
     """Drop the frame and close the link. Returned once per escalation."""
 
 
+# Every frame needs this member, and looking it up on the enum is slow before Python 3.12.
+ACCEPT = QuotaAction.ACCEPT
+
+
 @attrs.define
 class PeerQuota:
     """One peer's token buckets, shared by all its links. Times are monotonic seconds.
@@ -144,7 +148,7 @@ class PeerQuota:
         if bucket is None:
             limit = LIMITS.get(frame_type)
             if limit is None:
-                return QuotaAction.ACCEPT
+                return ACCEPT
             bucket = self._buckets[frame_type] = TokenBucket(*limit)
         if isinstance(message, _PAUSABLE_FRAMES):
             return self._charge_direct(message, bucket, now)
@@ -168,20 +172,22 @@ class PeerQuota:
             if self._announcements.level <= 0:
                 return self._escalate("announcements", now)
             self._announcements.level -= len(message.announcements)
-        return QuotaAction.ACCEPT
+        return ACCEPT
 
     def _charge_direct(
         self, message: Direct | Piece, frame_bucket: TokenBucket, now: float
     ) -> QuotaAction:
         byte_bucket = self._bytes[LANE_OF[type(message)]]
-        frame_bucket.refill(now)
-        byte_bucket.refill(now)
+        if now != frame_bucket.updated_at:
+            # Frames that are read together have the same time, so only the first refills.
+            frame_bucket.refill(now)
+            byte_bucket.refill(now)
         if frame_bucket.level < -MAX_PAUSED_FRAMES:
             return self._escalate(f"{type(message).__name__} frames", now)
         frame_bucket.level -= 1
         byte_bucket.level -= len(message.payload)
         if frame_bucket.level >= 0 and byte_bucket.level >= 0:
-            return QuotaAction.ACCEPT
+            return ACCEPT
         self.paused_until = now - min(
             frame_bucket.level / frame_bucket.rate, byte_bucket.level / byte_bucket.rate
         )

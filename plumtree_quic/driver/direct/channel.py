@@ -44,7 +44,7 @@ class DirectChannel:
         if link is None:
             return False
         link.send(message)
-        self._driver.schedule_turn()
+        self._driver.schedule_transmit()
         return True
 
     def wake(self, peer: NodeId) -> None:

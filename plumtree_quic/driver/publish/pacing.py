@@ -26,7 +26,7 @@ class Pacer:
         self._remaining = 0
         self._started_at = float("-inf")
         # Whether a burst has been sent but not yet acknowledged.
-        self._is_in_flight = False
+        self.is_in_flight = False
         self._idle_until = float("-inf")
 
     def may_send(
@@ -52,18 +52,18 @@ class Pacer:
         Call this even when there is nothing to send. Otherwise, idle time would count toward the
         duration of the burst.
         """
-        if self._is_in_flight and (now >= self._started_at + self._timeout_s or is_acked()):
-            self._is_in_flight = False
+        if self.is_in_flight and (now >= self._started_at + self._timeout_s or is_acked()):
+            self.is_in_flight = False
             self._idle_until = now + min(IDLE_RATIO * (now - self._started_at), self._timeout_s)
-        return self._is_in_flight
+        return self.is_in_flight
 
     def on_sent(self) -> bool:
         """Record that a piece was sent, and return whether it completed the burst."""
         self._remaining -= 1
-        self._is_in_flight = not self._remaining
-        return self._is_in_flight
+        self.is_in_flight = not self._remaining
+        return self.is_in_flight
 
     def next_deadline(self, now: float) -> float | None:
         """Return when the current timeout or idle period ends, or None if neither is running."""
-        deadline = self._started_at + self._timeout_s if self._is_in_flight else self._idle_until
+        deadline = self._started_at + self._timeout_s if self.is_in_flight else self._idle_until
         return deadline if deadline > now else None

@@ -372,6 +372,11 @@ class Publisher:
         """Whether a caller or a large message is waiting for send capacity."""
         return self._large is not None or bool(self._writable_waiters.futures)
 
+    @property
+    def is_polling_links(self) -> bool:
+        """Whether `advance` must be called after every packet, to notice acknowledgments."""
+        return self.has_waiters or self._pacer.is_in_flight
+
     def bottleneck(self) -> Bottleneck:
         """Return what currently limits the publish rate."""
         if self._backpressure.is_store_backlogged:
