@@ -18,7 +18,7 @@ BLOCKING_THRESHOLD_S = 0.5
 """A step that takes longer counts as blocking the loop. A shorter one may be CPU contention."""
 
 
-@attrs.frozen
+@attrs.define(eq=False)
 class Stepper:
     """Awaits `awaitable` in a context from `user_code.isolate`, and returns (result, exception).
 
@@ -32,7 +32,7 @@ class Stepper:
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
         awaitable = self._awaitable
-        coro = awaitable if isinstance(awaitable, CoroutineType) else _await(awaitable)
+        coro = awaitable if type(awaitable) is CoroutineType else _await(awaitable)
         run, user_call = self._context.run, self._context[current_call]
         assert user_call is not None
         user_call.task_id = id(asyncio.current_task())

@@ -9,6 +9,7 @@ import math
 import operator
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -22,6 +23,8 @@ Payload = bytes | bytearray | memoryview
 """The types accepted as a payload."""
 
 _T = TypeVar("_T")
+_NOT_NUMBERS = (bool, str, bytes, bytearray)  # although float() accepts them
+_parse_node_id = lru_cache(maxsize=1_024)(NodeId.parse)  # every request names its target
 
 
 class NegativeTimeout(TimedOut, ConfigError):
@@ -114,18 +117,19 @@ def check_node_id(name: str, value: object) -> NodeId:
         example = f"{name}.node_id" if isinstance(node_id, str) else "'spiffe://example.org/node/a'"
         raise invalid_argument(name, value, f"the identity of a member, like {example}")
     try:
-        return NodeId.parse(str.__str__(value))
+        return _parse_node_id(str.__str__(value))
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}")
 
 
 def check_number(name: str, value: object, requirement: str, *, minimum: float = 0.0) -> float:
     """Convert `value` to a float of at least `minimum`. Infinity is allowed."""
-    if not isinstance(value, bool | str | bytes | bytearray):
-        with contextlib.suppress(TypeError, ValueError, OverflowError):
-            number = float(value)  # type: ignore[arg-type]
-            if number >= minimum:
-                return number
+    try:
+        number = math.nan if isinstance(value, _NOT_NUMBERS) else float(value)  # type: ignore[arg-type]
+    except (TypeError, ValueError, OverflowError):
+        number = math.nan
+    if number >= minimum:
+        return number
     hint = f", like {name}.total_seconds()" if hasattr(value, "total_seconds") else ""
     raise invalid_argument(name, value, requirement + hint)
 

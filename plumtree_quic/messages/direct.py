@@ -15,7 +15,7 @@ class DirectKind(IntEnum):
     FAILURE = 3
     """The reply to a request whose handler failed. Since version 1.2."""
     CALL = 4
-    """A request to a named handler; the payload is a `wire.CallPayload`. Since version 1.2."""
+    """A request to a named handler; the payload is a `CallPayload`. Since version 1.2."""
     CANCEL = 5
     """Cancels the CALL with this `seq`. Since version 1.2."""
     REFUSAL = 6
@@ -52,16 +52,29 @@ class RejectReason(IntEnum):
     """The node's policy denies the call. Requires `Feature.AUTHORIZATION`."""
 
 
-@attrs.frozen
+# These two are created for every request, and a frozen class takes three times as long to create.
+@attrs.define
+class CallPayload:
+    """A call to the handler `name`. `timeout_s` is the time left until the caller's deadline."""
+
+    name: str
+    timeout_s: float
+    headers: bytes = attrs.field(repr=False)
+    payload: bytes
+
+
+@attrs.define
 class Direct:
     """A point-to-point message, request or reply.
 
     Each side numbers its own messages with `seq`. A reply or CANCEL carries the request's `seq`.
+    The decoder has to parse a CALL's payload to validate it, and leaves the result in `call`.
     """
 
     kind: DirectKind
     seq: int
     payload: bytes = attrs.field(repr=False)  # for a call, includes the headers
+    call: CallPayload | None = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.frozen

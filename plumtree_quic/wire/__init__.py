@@ -17,6 +17,7 @@ compressed as one zstd frame. Varints are QUIC's (RFC 9000, section 16).
 
 from plumtree_quic.config.arguments import MAX_TOPIC_BYTES
 from plumtree_quic.ids import check_text
+from plumtree_quic.messages.direct import CallPayload
 from plumtree_quic.wire.bundles import (
     MAX_TOPICS,
     build_bundle,
@@ -29,7 +30,6 @@ from plumtree_quic.wire.calls import (
     MAX_CALL_SECONDS,
     MAX_HANDLER_LIST_BYTES,
     PIECE_BYTES,
-    CallPayload,
     check_handler_name,
     pack_call,
     pack_large_announcement,

@@ -11,12 +11,11 @@ The payload layouts, by `DirectKind`::
 """
 
 import re
-
-import attrs
+from functools import lru_cache
 
 from plumtree_quic.config.arguments import check_string
 from plumtree_quic.errors import ConfigError, WireError, quote
-from plumtree_quic.messages.direct import DirectKind, RejectReason
+from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
 from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
 from plumtree_quic.wire.values import MAX_MESSAGE_BYTES, MAX_PAYLOAD_BYTES, pull_varint, varint
 
@@ -28,23 +27,15 @@ PIECE_BYTES = 32_768
 """The size of each piece of a large call or reply. The last piece may be shorter."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,63}\Z")
-_NAME_BYTES = re.compile(rb"[A-Za-z0-9._-]{1,63}\Z")
-
-
-@attrs.frozen
-class CallPayload:
-    """A call to the handler `name`. `timeout_s` is the time left until the caller's deadline."""
-
-    name: str
-    timeout_s: float
-    headers: bytes = attrs.field(repr=False)
-    payload: bytes
+_MAX_TIMEOUT_MS = 1000 * MAX_CALL_SECONDS
+_KINDS = tuple(DirectKind)  # indexed by value
+_CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
 
 
 def check_handler_name(name: object) -> str:
     """Validate and return a handler name. Raises ConfigError."""
-    text = check_string("handler", name)
-    if not _NAME.match(text):
+    text = name if type(name) is str else check_string("handler", name)
+    if _name_field(text) is None:
         raise ConfigError(
             f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_NAME_BYTES} characters "
             "from A-Z, a-z, 0-9, '.', '_' and '-'"
@@ -52,31 +43,40 @@ def check_handler_name(name: object) -> str:
     return text
 
 
+@lru_cache(maxsize=1_024)
+def _name_field(name: str) -> bytes | None:
+    """Return a handler name with its length prefix, or None if the name is invalid."""
+    return bytes((len(name),)) + name.encode() if _NAME.match(name) else None
+
+
 def pack_call(call: CallPayload) -> bytes:
     """Return the payload of a CALL."""
-    timeout_ms = min(max(round(1000 * call.timeout_s), 1), 1000 * MAX_CALL_SECONDS)
-    name = call.name.encode()
-    prefix = varint(timeout_ms) + bytes((len(name),)) + name + varint(len(call.headers))
-    return prefix + call.headers + call.payload
+    timeout_ms = round(1000 * call.timeout_s) or 1
+    timeout_ms = min(timeout_ms, _MAX_TIMEOUT_MS)
+    name, headers = _name_field(call.name), call.headers
+    assert name is not None
+    return varint(timeout_ms) + name + varint(len(headers)) + headers + call.payload
 
 
 def read_call(data: bytes) -> CallPayload:
     """Read the payload of a CALL. Raises WireError."""
     timeout_ms, offset = pull_varint(data, 0)
-    name_start = offset + 1
-    name_end = name_start + int.from_bytes(data[offset:name_start], "big")
-    name = data[name_start:name_end]
+    try:
+        name_end = offset + 1 + data[offset]
+    except IndexError:
+        raise WireError("malformed call")
+    name = data[offset + 1 : name_end].decode("latin-1")
     headers_bytes, headers_start = pull_varint(data, name_end)
     payload_start = headers_start + headers_bytes
     if (
-        not 1 <= timeout_ms <= 1000 * MAX_CALL_SECONDS
-        or not _NAME_BYTES.match(name)
+        not 1 <= timeout_ms <= _MAX_TIMEOUT_MS
+        or _name_field(name) is None
         or headers_bytes > MAX_HEADERS_BYTES
         or payload_start > len(data)
     ):
         raise WireError("malformed call")
     headers = data[headers_start:payload_start]
-    return CallPayload(name.decode(), timeout_ms / 1000, headers, data[payload_start:])
+    return CallPayload(name, timeout_ms / 1000, headers, data[payload_start:])
 
 
 def pack_large_announcement(size: int, call: bytes = b"") -> bytes:
@@ -92,11 +92,25 @@ def read_large_announcement(data: bytes) -> tuple[int, bytes]:
     return size, data[offset:]
 
 
-def check_direct(kind: DirectKind, payload: bytes) -> None:
-    """Validate the payload of a direct frame. Raises WireError."""
-    if kind is DirectKind.CALL:
-        payload = read_call(payload).payload
-    elif kind is DirectKind.LARGE_CALL:
+def decode_direct(body: bytes) -> Direct:
+    """Decode a direct frame: type, kind, sequence number and payload. Raises WireError."""
+    try:
+        kind = _KINDS[body[1]]
+    except IndexError:
+        raise WireError("malformed Direct frame")
+    seq, offset = pull_varint(body, 2)
+    payload, call = body[offset:], None
+    if kind is _CALL:
+        call = read_call(payload)
+    elif kind is not _REPLY:
+        _check_announcement(kind, payload)
+    if len(payload if call is None else call.payload) > MAX_PAYLOAD_BYTES:
+        raise WireError("direct message is too large")
+    return Direct(kind, seq, payload, call)
+
+
+def _check_announcement(kind: DirectKind, payload: bytes) -> None:
+    if kind is DirectKind.LARGE_CALL:
         if read_call(read_large_announcement(payload)[1]).payload:
             raise WireError("large call has an inline payload")
     elif kind is DirectKind.LARGE_REPLY:
@@ -104,8 +118,6 @@ def check_direct(kind: DirectKind, payload: bytes) -> None:
             raise WireError("large reply has an inline payload")
     elif kind is DirectKind.PIECES_WANTED and payload not in (b"\x00", b"\x01"):
         raise WireError("invalid call/reply flag in a request for pieces")
-    if len(payload) > MAX_PAYLOAD_BYTES:
-        raise WireError("direct message is too large")
 
 
 def pack_refusal(reason: RejectReason) -> bytes:

@@ -25,7 +25,7 @@ from plumtree_quic.messages.broadcast import (
     Prune,
     Repair,
 )
-from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.direct import Direct, Piece
 from plumtree_quic.messages.link import (
     Certificates,
     CertificatesRequest,
@@ -47,7 +47,7 @@ from plumtree_quic.messages.membership import (
     StateUpdates,
 )
 from plumtree_quic.wire.bundles import parse_bundle
-from plumtree_quic.wire.calls import PIECE_BYTES, check_direct
+from plumtree_quic.wire.calls import PIECE_BYTES, decode_direct
 from plumtree_quic.wire.signed import (
     MAX_ADDRESS_BYTES,
     MAX_RECORD_BYTES,
@@ -399,19 +399,6 @@ def _decode_records(body: bytes) -> Records:
     return Records(records, read_updates(fields[1], MAX_ITEMS), addresses)
 
 
-_MAX_DIRECT_KIND = max(DirectKind)
-
-
-def _decode_direct(body: bytes) -> Direct:
-    if len(body) < 3 or body[1] > _MAX_DIRECT_KIND:
-        raise WireError("malformed Direct frame")
-    seq, offset = pull_varint(body, 2)
-    kind = DirectKind(body[1])
-    payload = body[offset:]
-    check_direct(kind, payload)
-    return Direct(kind, seq, payload)
-
-
 def _decode_piece(body: bytes) -> Piece:
     if len(body) < 2 or body[1] > 1:
         raise WireError("invalid call/reply flag in Piece")
@@ -462,7 +449,7 @@ _DECODERS: dict[int, Callable[[bytes], Frame]] = {
     _MEMBER_ENTRIES: _decode_member_entries,
     _RECORDS_REQUEST: _decode_records_request,
     _RECORDS: _decode_records,
-    _DIRECT: _decode_direct,
+    _DIRECT: decode_direct,
     CHUNK_TYPE: _decode_chunk,
     _PIECE: _decode_piece,
 }

@@ -9,7 +9,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.context import DriverContext
-from plumtree_quic.driver.publish.batch import check_message
+from plumtree_quic.errors import MessageTooLarge
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane
@@ -35,11 +35,11 @@ class DirectChannel:
         """Queue a message. Return False if there is no link to `peer`.
 
         Raises:
-            ConfigError, MessageTooLarge: the message is invalid, so the peer would close the link.
+            MessageTooLarge: the peer would close the link if it received the message.
         """
-        if message.kind is not DirectKind.CALL:
-            # The payload of a CALL (an RPC request) was already checked, before it was encoded.
-            check_message("", message.payload, b"", wire.MAX_PAYLOAD_BYTES)
+        # The payload of a CALL (an RPC request) was checked before its header was added.
+        if len(message.payload) > wire.MAX_PAYLOAD_BYTES and message.kind is not DirectKind.CALL:
+            raise MessageTooLarge(f"a direct message has at most {wire.MAX_PAYLOAD_BYTES} bytes")
         link = self._driver.endpoint.link(peer)
         if link is None:
             return False
@@ -65,11 +65,11 @@ LINGER_S = 10.0
 
 
 @attrs.define
-class _Lease:
-    """The number of pending requests on a link, and when the last one ended (monotonic seconds)."""
+class Lease:
+    """The number of pending requests on a link, and when `expire` first found that to be zero."""
 
     pending_requests: int = 0
-    last_request_ended_at: float = 0.0
+    idle_since: float | None = None
 
 
 @attrs.define(eq=False)
@@ -77,24 +77,20 @@ class LinkLeases:
     """Keeps links open while requests are using them, even if the overlay does not need them."""
 
     _driver: DriverContext
-    _leases: dict[NodeId, _Lease] = attrs.field(factory=dict)
+    _leases: dict[NodeId, Lease] = attrs.field(factory=dict)
 
-    def acquire(self, peer: NodeId, now: float) -> None:
-        """Lease the link to `peer` for one request."""
+    def acquire(self, peer: NodeId) -> Lease:
+        """Lease the link to `peer` for one request. Decrement `pending_requests` when it ends."""
         lease = self._leases.get(peer)
         if lease is None:
-            lease = self._leases[peer] = _Lease()
+            lease = self._leases[peer] = Lease()
             link = self._driver.endpoint.link(peer)
             if link is not None and not self._driver.core.overlay.wants(peer):
-                self._driver.endpoint.maintain_link(peer, (link.address,), now)
+                self._driver.endpoint.maintain_link(peer, (link.address,), self._driver.loop.time())
                 self._driver.schedule_turn()
         lease.pending_requests += 1
-
-    def release(self, peer: NodeId, now: float) -> None:
-        """Release the lease of a finished request."""
-        lease = self._leases[peer]
-        lease.pending_requests -= 1
-        lease.last_request_ended_at = now
+        lease.idle_since = None
+        return lease
 
     def disconnect_if_idle(self, peer: NodeId, now: float) -> None:
         """Drop a link that the overlay no longer needs, unless it is leased."""
@@ -104,7 +100,11 @@ class LinkLeases:
     def expire(self, now: float) -> None:
         """Drop leases that have been idle for LINGER_S. Call this once a second."""
         for peer, lease in tuple(self._leases.items()):
-            if not lease.pending_requests and lease.last_request_ended_at + LINGER_S <= now:
+            if lease.pending_requests:
+                continue
+            if lease.idle_since is None:
+                lease.idle_since = now
+            elif lease.idle_since + LINGER_S <= now:
                 del self._leases[peer]
                 if not self._driver.core.overlay.wants(peer):
                     self._driver.endpoint.release_link(peer, now)

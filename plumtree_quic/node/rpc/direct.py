@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from math import inf
 
 import attrs
 
@@ -17,7 +18,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.rpc.authorization import DELEGATE, Authorization
-from plumtree_quic.node.rpc.pending import PendingReplies
+from plumtree_quic.node.rpc.pending import PendingReplies, Response
 from plumtree_quic.node.rpc.transport import RpcTransport
 
 logger = logging.getLogger("plumtree_quic")
@@ -63,14 +64,15 @@ class DirectMessages:
     async def request(self, target: NodeId, payload: bytes) -> bytes:
         """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
-        future: asyncio.Future[Direct] = asyncio.get_running_loop().create_future()
-        self._pending[target, seq] = future
+        future: Response = asyncio.get_running_loop().create_future()
+        self._pending[target, seq] = future, inf  # `Node.request` applies the timeout
         self._pending.delegate_requests.add((target, seq))
         try:
             reply = await future
         finally:
             del self._pending[target, seq]
             self._pending.delegate_requests.remove((target, seq))
+        assert reply is not None
         if reply.kind is DirectKind.REPLY:
             return reply.payload
         if reply.kind is DirectKind.FAILURE:

@@ -15,9 +15,6 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 
-KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
-"""The direct message kinds that `GoAway.receive` handles."""
-
 
 @attrs.define(eq=False)
 class GoAway:

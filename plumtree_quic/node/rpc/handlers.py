@@ -14,12 +14,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.concurrency.stepping import call_async
+from plumtree_quic.concurrency.expiry import ExpiryTimer
+from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
     CallOutcome,
@@ -34,8 +35,9 @@ from plumtree_quic.concurrency.user_code import (
 )
 from plumtree_quic.config.arguments import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
+from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
+from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.observe.application import HandlerStats
@@ -54,14 +56,12 @@ MAX_WAITING = 1_000
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
 
-KINDS = (DirectKind.CALL, DirectKind.CANCEL, DirectKind.LARGE_CALL, DirectKind.REPLY_REFUSED)
-"""The direct message kinds that `Handlers.receive` handles."""
+_CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
 
 HandlerFunction = Callable[["Request"], bytes] | Callable[["Request"], Awaitable[bytes]]
 """A handler function, either a `def` or an `async def`."""
 
 
-@attrs.define(eq=False)
 class _CallerState:
     """Tracks whether the caller is still waiting. Also read from handler threads."""
 
@@ -108,6 +108,10 @@ class Request:
         return 0.0 if self._asker.is_gone else max(0.0, self.deadline - time.monotonic())
 
 
+class _RequestDraft(Draft, Request):
+    __slots__ = ()
+
+
 @attrs.define(eq=False)
 class _Handler:
     """A registered handler function and its requests.
@@ -152,21 +156,8 @@ class _Handler:
             issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=queued_count)
         return issue
 
-    def call(self, context: Context, request: Request) -> asyncio.Future[CallOutcome]:
-        """Start the function. Raises RuntimeError if no thread can be started."""
-        if self.threads is None:
-            return self.call_async(context, self.function, request)
-        loop = asyncio.get_running_loop()
-        return loop.run_in_executor(self.threads, call, context, self.function, request)
-
-    def call_async(
-        self, context: Context, function: Callable[..., Any], *args: object
-    ) -> asyncio.Task[CallOutcome]:
-        """Await the result of `function` in a task."""
-        coro = call_async(context, self._on_blocked, function, *args)
-        return asyncio.get_running_loop().create_task(coro)
-
-    def _on_blocked(self, elapsed_s: float) -> None:
+    def on_blocked(self, elapsed_s: float) -> None:
+        """Report a step of the function that blocked the event loop."""
         self.health.record_blocked(elapsed_s, time.monotonic())
         logger.warning(
             "handler %s blocked the event loop, and the whole node, for %.1f s: make it a plain "
@@ -182,21 +173,23 @@ class _Job:
     """One request, from its arrival until its handler returns.
 
     Attributes:
-        timer: fires at the deadline. Once the request is abandoned, it reports an overdue handler.
+        deadline: when the caller stops waiting, in event loop time.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
         transfer: receives a large request, and reserves its memory until the handler starts.
+        overdue_timer: reports a handler that keeps running after the request was abandoned.
     """
 
     handler: _Handler
     seq: int
     request: Request
     caller_state: _CallerState
-    timer: asyncio.TimerHandle
+    deadline: float
     arrived_at: float
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
     transfer: "IncomingTransfer | None" = None
+    overdue_timer: asyncio.TimerHandle | None = None
 
 
 @attrs.define
@@ -232,6 +225,10 @@ class Handlers:
     # Requests whose callers are still waiting, keyed by (caller, sequence number).
     _jobs: dict[tuple[NodeId, int], _Job] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
+    _timer: ExpiryTimer = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._timer = ExpiryTimer(self._expire)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -280,22 +277,15 @@ class Handlers:
 
     # --- requests -------------------------------------------------------------------------------
 
-    def receive(self, peer: NodeId, message: Direct) -> None:
-        """Handle a new call, or abandon a call whose caller canceled it or refused the reply."""
-        job, kind = self._jobs.get((peer, message.seq)), message.kind
-        if kind is DirectKind.CANCEL or kind is DirectKind.REPLY_REFUSED:
-            if job is not None:
-                if kind is DirectKind.REPLY_REFUSED:
-                    error_text = f"the reply exceeds the max_message_size of {peer}"
-                    self._record_error(job, MessageTooLarge(error_text))
-                self._abandon(job)
-            return
-        if job is not None:
+    def on_call(self, peer: NodeId, message: Direct) -> None:
+        """Handle a CALL or a LARGE_CALL."""
+        if (peer, message.seq) in self._jobs:
             return  # Duplicate: a handler never runs twice for one request.
-        announced_size, encoded_call = 0, message.payload
-        if kind is DirectKind.LARGE_CALL:
-            announced_size, encoded_call = wire.read_large_announcement(encoded_call)
-        call = wire.read_call(encoded_call)
+        if message.kind is _CALL:
+            announced_size, call = 0, message.call or wire.read_call(message.payload)
+        else:
+            announced_size, encoded_call = wire.read_large_announcement(message.payload)
+            call = wire.read_call(encoded_call)
         handler = self._handlers.get(call.name)
         if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
             self._send_rejection(peer, message.seq, reason)
@@ -303,13 +293,22 @@ class Handlers:
             self._send_rejection(peer, message.seq, RejectReason.LEAVING)
         elif handler is None:
             self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
-        elif max(announced_size, len(call.payload)) > self._max_bytes:
+        elif (announced_size or len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
         elif (handler.is_full or announced_size) and handler.is_queue_full:
             handler.stats.unanswered += 1
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         else:
             self._accept(handler, peer, message.seq, call, announced_size)
+
+    def on_cancel(self, peer: NodeId, message: Direct) -> None:
+        """Abandon a call whose caller canceled it or refused the reply."""
+        if (job := self._jobs.get((peer, message.seq))) is None:
+            return
+        if message.kind is DirectKind.REPLY_REFUSED:
+            error_text = f"the reply exceeds the max_message_size of {peer}"
+            self._record_error(job, MessageTooLarge(error_text))
+        self._abandon(job)
 
     def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
@@ -329,15 +328,17 @@ class Handlers:
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
     def _accept(
-        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int
+        self, handler: _Handler, peer: NodeId, seq: int, call: CallPayload, announced_size: int
     ) -> None:
-        caller_state, headers = _CallerState(), wire.read_headers(call.headers)
-        now = time.monotonic()
-        request = Request(
-            call.payload, peer, call.name, headers, now + call.timeout_s, caller_state
-        )
-        timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
-        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, timer, now)
+        now, caller_state = time.monotonic(), _CallerState()
+        request: Any = _RequestDraft()
+        request.payload, request.origin, request.handler = call.payload, peer, call.name
+        request.headers = wire.read_headers(call.headers) if call.headers else {}
+        request.deadline, request._asker = now + call.timeout_s, caller_state
+        request.__class__ = Request
+        deadline = asyncio.get_running_loop().time() + call.timeout_s
+        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, deadline, now)
+        self._timer.add(deadline)
         if announced_size:
             self._receive_pieces(job, announced_size)
         else:
@@ -354,7 +355,7 @@ class Handlers:
     def _receive_pieces(self, job: _Job, size: int) -> None:
         caller = job.request.origin
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
-        assert transfer is not None  # `receive` has already ruled out a duplicate.
+        assert transfer is not None  # `on_call` has already ruled out a duplicate.
         job.handler.arriving.add(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
@@ -377,34 +378,68 @@ class Handlers:
     def _start(self, job: _Job) -> None:
         if job.transfer is not None:
             self._release_memory(job)
-        context = isolate(self.context)
-        try:
-            future = job.handler.call(context, job.request)
-        except RuntimeError as error:
-            # The function has not run, so the caller can retry or fail over.
-            self._record_error(job, error)
-            self._reject(job, RejectReason.BUSY)
-            return
-        job.handler.running.add(job)
-        job.future, job.call = future, context[current_call]
-        future.add_done_callback(partial(self._on_outcome, job, context))
+        handler, context = job.handler, isolate(self.context)
+        if handler.threads is None:
+            self._start_task(job, context, handler.function)
+        else:
+            loop = asyncio.get_running_loop()
+            try:
+                job.future = thread = loop.run_in_executor(
+                    handler.threads, call, context, handler.function, job.request
+                )
+            except RuntimeError as error:
+                # No thread could be started, so the caller can retry or fail over.
+                self._record_error(job, error)
+                self._reject(job, RejectReason.BUSY)
+                return
+            thread.add_done_callback(partial(self._on_thread_done, job, context))
+        handler.running.add(job)
+        job.call = context[current_call]
+
+    def _start_task(
+        self, job: _Job, context: Context, function: Callable[[Request], Any]
+    ) -> asyncio.Task[None]:
+        job.future = task = asyncio.get_running_loop().create_task(
+            self._run(job, context, function)
+        )
+        task.add_done_callback(self._on_canceled_before_start)
+        return task
+
+    async def _run(self, job: _Job, context: Context, function: Callable[[Request], Any]) -> None:
+        """Call an async handler and respond. A done callback would respond one iteration later."""
+        assert job.future is not None
+        job.future.remove_done_callback(self._on_canceled_before_start)
+        result, error = call(context, function, job.request)
+        if error is None:
+            awaitable = cast("Awaitable[object]", result)
+            result, error = await Stepper(awaitable, context, job.handler.on_blocked)
+        self._on_outcome(job, result, error)
+
+    def _on_canceled_before_start(self, task: asyncio.Future[Any]) -> None:
+        jobs = (job for handler in self._handlers.values() for job in handler.running)
+        job = next(job for job in jobs if job.future is task)
+        self._on_outcome(job, None, asyncio.CancelledError())
+
+    def _on_thread_done(
+        self, job: _Job, context: Context, future: asyncio.Future[CallOutcome]
+    ) -> None:
+        result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
+        if is_awaitable(result) and not job.caller_state.is_gone:
+            task = self._start_task(job, context, lambda _: result)
+            # Close the coroutine in case the task is canceled before it starts.
+            task.add_done_callback(lambda _: discard(result))
+        else:
+            self._on_outcome(job, result, error)
 
     def _reject(self, job: _Job, reason: RejectReason) -> None:
-        self._remove(job)
+        del self._jobs[job.request.origin, job.seq]
         job.handler.stats.unanswered += 1
         job.caller_state.is_gone = True
         self._release_memory(job)
         self._send_rejection(job.request.origin, job.seq, reason)
 
-    def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[CallOutcome]) -> None:
-        result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
-        if is_awaitable(result):
-            if not (job.caller_state.is_gone or isinstance(future, asyncio.Task)):
-                job.future = task = job.handler.call_async(context, lambda: result)
-                task.add_done_callback(partial(self._on_outcome, job, context))
-                # Close the coroutine in case the task is canceled before it starts.
-                task.add_done_callback(lambda _: discard(result))
-                return
+    def _on_outcome(self, job: _Job, result: object, error: BaseException | None) -> None:
+        if type(result) is not bytes:
             discard(result)
         job.handler.stats.latency.observe(time.monotonic() - job.arrived_at)
         if job.caller_state.is_gone:
@@ -412,7 +447,7 @@ class Handlers:
                 self._record_error(job, error)
             self._release_slot(job)
             return
-        kind, payload, is_large = DirectKind.REPLY, b"", False
+        kind, payload, is_large = _REPLY, b"", False
         try:
             if error is not None:
                 raise error
@@ -460,7 +495,7 @@ class Handlers:
         self._transport.try_send(job.request.origin, response)
 
     def _finish_answered(self, job: _Job) -> None:
-        self._remove(job)
+        del self._jobs[job.request.origin, job.seq]
         self._counters.requests_answered += 1
 
     def _record_error(self, job: _Job, error: BaseException) -> None:
@@ -473,24 +508,30 @@ class Handlers:
         )
 
     def _release_slot(self, job: _Job) -> None:
-        job.timer.cancel()
+        if job.overdue_timer is not None:
+            job.overdue_timer.cancel()
+            job.handler.overdue.discard(job)
         job.handler.running.remove(job)
-        job.handler.overdue.discard(job)
         while job.handler.waiting and not job.handler.is_full:
             self._start(job.handler.waiting.popleft())
 
     # --- abandoned requests -----------------------------------------------------------------------
 
-    def _on_deadline(self, peer: NodeId, seq: int) -> None:
-        job = self._jobs[peer, seq]
-        if job not in job.handler.arriving:
-            extra = {"event": "handler.late", "peer": peer}
-            logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
-        self._abandon(job)
+    def _expire(self, now: float) -> float:
+        """Abandon the requests whose deadline has passed, and return the next deadline."""
+        for job in [job for job in self._jobs.values() if job.deadline <= now]:
+            if job not in job.handler.arriving:
+                label, extra = (
+                    job.handler.label,
+                    {"event": "handler.late", "peer": job.request.origin},
+                )
+                logger.info("handler %s exceeded the caller's deadline", label, extra=extra)
+            self._abandon(job)
+        return min((job.deadline for job in self._jobs.values()), default=math.inf)
 
     def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
-        self._remove(job)
+        del self._jobs[job.request.origin, job.seq]
         self._counters.requests_abandoned += 1
         job.handler.stats.unanswered += 1
         job.caller_state.is_gone = True
@@ -502,13 +543,9 @@ class Handlers:
             job.handler.waiting.remove(job)
             return
         loop = asyncio.get_running_loop()
-        job.timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
+        job.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
         if cancel and isinstance(job.future, asyncio.Task):
             job.future.cancel()
-
-    def _remove(self, job: _Job) -> None:
-        job.timer.cancel()
-        del self._jobs[job.request.origin, job.seq]
 
     def _report_overdue(self, job: _Job) -> None:
         handler = job.handler
@@ -552,6 +589,7 @@ class Handlers:
     def close(self, exempt: Collection[UserCall] = ()) -> None:
         """End all requests and cancel their calls, except those in `exempt`."""
         self.reject_waiting()
+        self._timer.cancel()
         for job in tuple(self._jobs.values()):
             self._abandon(job, cancel=job.call not in exempt)
         for handler in self._handlers.values():

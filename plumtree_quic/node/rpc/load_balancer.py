@@ -2,6 +2,9 @@
 
 This spreads requests almost as evenly as knowing every member's load would, and keeps callers from
 all choosing the same member (Mitzenmacher 2001, "The Power of Two Choices").
+
+A packet and a wakeup cost more CPU than a quick handler does. Requests to such a handler that are
+made in a burst therefore go to one member, a few at a time, so that they share both.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,23 +23,43 @@ EWMA_WEIGHT = 0.3
 RTT_CACHE_S = 1.0
 # Record a failure as at least this slow, or a member that fails fast would attract traffic.
 FAILURE_PENALTY_S = 1.0
+# A burst is up to this many requests within this time.
+MAX_BURST, BURST_WINDOW_S = 8, 0.001
+# A handler is quick if it has ever replied within QUICK_S and its average is below BUSY_S. The
+# average alone cannot tell a slow handler from a busy machine.
+QUICK_S, BUSY_S = 0.002, 0.05
 
 
-@attrs.define
-class _MemberStats:
-    """Load statistics for one handler on one member.
+@attrs.define(eq=False)
+class MemberLoad:
+    """Load statistics for one handler on one member. Times are monotonic seconds.
 
     Attributes:
-        in_flight: the number of pending requests.
+        in_flight: the number of pending requests, maintained by the caller.
         latency_s: the moving average of recent latencies, as of `updated_at`.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
+    member: NodeId
+    handler: str
     in_flight: int = 0
     latency_s: float = 0.0
     updated_at: float = 0.0
+    was_quick: bool = False
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
+
+    def record(self, started_at: float, now: float) -> None:
+        """Record the latency of a reply."""
+        latency_s = now - started_at
+        self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
+        self.updated_at = now
+        if latency_s < QUICK_S:
+            self.was_quick = True
+
+    def record_failure(self, started_at: float, now: float) -> None:
+        """Record a failed request as a slow one."""
+        self.record(min(started_at, now - FAILURE_PENALTY_S), now)
 
 
 @attrs.define(eq=False)
@@ -49,59 +72,59 @@ class Balancer:
 
     _rtt_s: Callable[[NodeId], float]
     _rng: Random
-    _stats: dict[tuple[NodeId, str], _MemberStats] = attrs.field(factory=dict)
+    _loads: dict[tuple[NodeId, str], MemberLoad] = attrs.field(factory=dict)
+    # The last choice, and how many more requests can join it until when.
+    _burst: MemberLoad | None = None
+    _burst_remaining: int = 0
+    _burst_ends_at: float = 0.0
 
-    def choose_member(self, members: Sequence[NodeId], handler: str, now: float) -> NodeId:
-        """Return the candidate with the lower expected latency, out of two picked at random."""
-        if len(members) == 1:
-            return members[0]
-        candidates = self._rng.sample(members, 2)
-        latencies_s = [self._latency_s(member, handler, now) for member in candidates]
+    def load_of(self, member: NodeId, handler: str) -> MemberLoad:
+        """Return the statistics of a handler on a member."""
+        return self._loads.setdefault((member, handler), MemberLoad(member, handler))
+
+    def choose(self, members: Sequence[NodeId], handler: str, now: float) -> MemberLoad:
+        """Return the statistics of the member that should get the next request."""
+        load = self._burst
+        if (
+            load is not None
+            and load.in_flight
+            and self._burst_remaining
+            and now < self._burst_ends_at
+            and load.handler == handler
+            and load.member in members
+        ):
+            self._burst_remaining -= 1
+            return load
+        load = self._better_of_two(members, handler, now)
+        self._loads[load.member, handler] = load
+        self._burst = load if load.was_quick and load.latency_s < BUSY_S else None
+        self._burst_remaining, self._burst_ends_at = MAX_BURST - 1, now + BURST_WINDOW_S
+        return load
+
+    def _better_of_two(self, members: Sequence[NodeId], handler: str, now: float) -> MemberLoad:
+        count, random, loads = len(members), self._rng.random, self._loads
+        index = int(count * random())
+        member = members[index]
+        first = loads.get((member, handler)) or MemberLoad(member, handler)
+        if count == 1:
+            return first
+        # Any other member. `Random.sample` would take longer than the rest of this method.
+        member = members[index - 1 - int((count - 1) * random())]
+        second = loads.get((member, handler)) or MemberLoad(member, handler)
+        first_s = first.latency_s * exp2((first.updated_at - now) / HALF_LIFE_S)
+        second_s = second.latency_s * exp2((second.updated_at - now) / HALF_LIFE_S)
         # Assume that a member with no latency samples is as fast as the other candidate. The
         # unmeasured member wins ties, so that it gets measured.
-        default_s = max(latencies_s)
-        scores = [
-            (self._expected_latency_s(member, handler, recent_s or default_s, now), recent_s > 0.0)
-            for member, recent_s in zip(candidates, latencies_s, strict=True)
-        ]
-        return candidates[scores.index(min(scores))]
+        first_score = (self._expected_latency_s(first, first_s or second_s, now), first_s > 0.0)
+        second_score = (self._expected_latency_s(second, second_s or first_s, now), second_s > 0.0)
+        return first if first_score <= second_score else second
 
-    def _latency_s(self, member: NodeId, handler: str, now: float) -> float:
-        """Return the decayed latency estimate, or 0 if there are no samples."""
-        stats = self._stats.get((member, handler))
-        if stats is None:
-            return 0.0
-        return stats.latency_s * exp2((stats.updated_at - now) / HALF_LIFE_S)
-
-    def _expected_latency_s(
-        self, member: NodeId, handler: str, latency_s: float, now: float
-    ) -> float:
-        stats = self._stats.get((member, handler))
-        if stats is None:
-            return max(latency_s, self._rtt_s(member))
-        if now >= stats.rtt_expires_at:
-            stats.rtt_s, stats.rtt_expires_at = self._rtt_s(member), now + RTT_CACHE_S
-        return max(latency_s, stats.rtt_s) * (1 + stats.in_flight)
-
-    def on_request_start(self, member: NodeId, handler: str) -> None:
-        """Count a request to `member` as in flight."""
-        self._stats.setdefault((member, handler), _MemberStats()).in_flight += 1
-
-    def on_request_end(
-        self, member: NodeId, handler: str, latency_s: float | None, now: float, *, failed: bool
-    ) -> None:
-        """Record the end of a request. `latency_s` is None if there is no useful sample."""
-        stats = self._stats.get((member, handler))
-        if stats is None:
-            return  # The member was removed while the request was in flight.
-        stats.in_flight = max(0, stats.in_flight - 1)
-        if latency_s is not None:
-            latency_s = max(latency_s, FAILURE_PENALTY_S) if failed else latency_s
-            weight = EWMA_WEIGHT if stats.updated_at else 1.0
-            stats.latency_s += weight * (latency_s - stats.latency_s)
-            stats.updated_at = now
+    def _expected_latency_s(self, load: MemberLoad, latency_s: float, now: float) -> float:
+        if now >= load.rtt_expires_at:
+            load.rtt_s, load.rtt_expires_at = self._rtt_s(load.member), now + RTT_CACHE_S
+        return max(latency_s, load.rtt_s) * (1 + load.in_flight)
 
     def remove(self, member: NodeId) -> None:
         """Discard the statistics for a disconnected member."""
-        for key in [key for key in self._stats if key[0] == member]:
-            del self._stats[key]
+        for key in [key for key in self._loads if key[0] == member]:
+            del self._loads[key]

@@ -1,28 +1,52 @@
 """The table of requests that are waiting for a response."""
 
 import asyncio
+from math import inf
 
+from plumtree_quic.concurrency.expiry import ExpiryTimer
 from plumtree_quic.errors import PlumtreeError, ReplyLost
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct
 
+Response = asyncio.Future[Direct | None]
+"""Resolves to the response frame, or to None if the deadline passes first."""
 
-class PendingReplies(dict[tuple[NodeId, int], asyncio.Future[Direct]]):
-    """Response futures, keyed by (target, sequence number). Each caller removes its own entry."""
+
+class PendingReplies(dict[tuple[NodeId, int], tuple[Response, float]]):
+    """Responses and their deadlines, keyed by (target, sequence number).
+
+    Each caller adds its deadline to `timer`, and removes its own entry.
+    """
 
     def __init__(self) -> None:
         # The keys of requests to `Delegate.on_request`, whose replies must fit in one frame.
         self.delegate_requests: set[tuple[NodeId, int]] = set()
+        self.timer = ExpiryTimer(self._expire)
+
+    def _expire(self, now: float) -> float:
+        next_deadline = inf
+        for response, deadline in self.values():
+            if deadline > now:
+                next_deadline = min(next_deadline, deadline)
+            elif not response.done():
+                response.set_result(None)
+        return next_deadline
 
     def fail_peer(self, peer: NodeId) -> None:
         """Fail the requests to a member that has failed or disconnected."""
-        for (target, _), response in self.items():
+        for (target, _), (response, _) in self.items():
             if target == peer:
                 error_text = f"{peer} disconnected before replying; its handler may have run"
                 fail(response, ReplyLost(error_text))
 
+    def close(self, error: PlumtreeError) -> None:
+        """Fail all requests."""
+        self.timer.cancel()
+        for response, _ in self.values():
+            fail(response, error)
 
-def fail(response: asyncio.Future[Direct], error: PlumtreeError) -> None:
+
+def fail(response: Response, error: PlumtreeError) -> None:
     """Fail a request, unless it has already finished."""
     if not response.done():
         response.set_exception(error)

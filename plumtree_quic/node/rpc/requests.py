@@ -14,6 +14,7 @@ from plumtree_quic.config.arguments import (
     check_timeout,
     invalid_argument,
 )
+from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.errors import (
     HandlerBusy,
     LinkError,
@@ -26,17 +27,21 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
+from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
-from plumtree_quic.node.rpc.pending import PendingReplies, fail
+from plumtree_quic.node.rpc.pending import PendingReplies, Response, fail
 from plumtree_quic.node.rpc.transport import RpcTransport
 
 _LEAVING_REFUSAL = wire.pack_refusal(RejectReason.LEAVING)
+_VALID_TIMEOUTS = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
+_CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
+_CALLS_SINCE = MIN_VERSION[_CALL]
 
 
-@attrs.frozen
+@attrs.define
 class OutgoingRequest:
     """A validated request, with its headers already encoded."""
 
@@ -60,12 +65,11 @@ class Requests:
         self, payload: object, handler: object, headers: object, timeout: object
     ) -> OutgoingRequest:
         """Validate the arguments of a request. See `Node.request` for errors."""
-        valid_range = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
         timeout_s = check_timeout(timeout)
         if timeout_s is None or timeout_s > wire.MAX_CALL_SECONDS:
-            raise invalid_argument("timeout", timeout, valid_range)
+            raise invalid_argument("timeout", timeout, _VALID_TIMEOUTS)
         if not timeout_s:
-            raise NegativeTimeout(f"timeout={timeout}: must be {valid_range}")
+            raise NegativeTimeout(f"timeout={timeout}: must be {_VALID_TIMEOUTS}")
         request = OutgoingRequest(
             wire.check_handler_name(handler),
             check_bytes("payload", payload),
@@ -88,107 +92,99 @@ class Requests:
     async def call(
         self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
     ) -> bytes:
-        """Like `request`, with separate event loop deadlines for the reply and for connecting."""
-        loop = asyncio.get_running_loop()
-        label = f"handler {request.handler!r} of {target}"
-        self._authorization.check_may_serve(target, request.handler)
-        if not self._transport.is_ready(target):
-            try:
-                async with asyncio.timeout_at(connect_deadline):
-                    await self._transport.connect(target)
-            except TimeoutError:
-                raise LinkError(f"{label} was not called: timed out waiting for a writable link")
-            # The policy may have changed while waiting.
-            self._authorization.check_may_serve(target, request.handler)
-        if not self._transport.supports(target, DirectKind.CALL):
-            if not self._transport.has_link(target):
-                raise LinkError(f"{label} was not called: the link closed")
+        """Like `request`, with separate event loop deadlines for the reply and for connecting.
+
+        Cancellation is propagated to the remote handler.
+        """
+        transport, handler = self._transport, request.handler
+        self._authorization.check_may_serve(target, handler)
+        link = transport.ready_link(target)
+        if link is None:
+            await self._connect(target, handler, connect_deadline)
+            link = transport.link(target)
+            if link is None:
+                raise LinkError(f"{_label(target, handler)} was not called: the link closed")
+        if link.version < _CALLS_SINCE:
             raise NoHandler(f"{target} runs an older version, which does not support handlers")
         if self._goaway.is_draining(target):
-            raise _rejection_error(RejectReason.LEAVING, label, 0)
+            raise _rejection_error(RejectReason.LEAVING, _label(target, handler), 0)
+        loop = asyncio.get_running_loop()
         remaining_s = deadline - loop.time()
         if remaining_s <= 0:
-            raise LinkError(f"{label} was not called: the deadline has passed")
-        call = wire.CallPayload(request.handler, remaining_s, request.headers, request.payload)
-        timeout_error = TimedOut(
-            f"{label} did not reply within {request.timeout_s:g} s; it may have run"
-        )
-        if len(call.payload) > wire.MAX_PAYLOAD_BYTES and target != self._transport.local_id:
-            response = await self._call_large(target, call, deadline, timeout_error)
-        else:
-            seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))
-            response = await self._wait_for_response(target, seq, deadline, timeout_error)
-        reply_size = len(response.payload)
-        if response.kind is DirectKind.REPLY and reply_size <= self._max_bytes:
-            return response.payload
-        if response.kind is DirectKind.FAILURE:
-            raise RemoteError(target, *wire.read_failure(response.payload), request.handler)
-        if response.kind in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
-            if response.kind is DirectKind.LARGE_REPLY:
-                reply_size, _ = wire.read_large_announcement(response.payload)
-            error_text = f"the reply of {reply_size} bytes exceeds the caller's max_message_size"
-            raise RemoteError(target, MessageTooLarge.__name__, error_text, request.handler)
-        raise _rejection_error(wire.read_refusal(response.payload), label, len(call.payload))
+            raise LinkError(f"{_label(target, handler)} was not called: the deadline has passed")
 
-    async def _call_large(
-        self, target: NodeId, call: wire.CallPayload, deadline: float, timeout_error: TimedOut
-    ) -> Direct:
+        call = CallPayload(handler, remaining_s, request.headers, request.payload)
+        if len(call.payload) > wire.MAX_PAYLOAD_BYTES and target != transport.local_id:
+            transfer = self._offer_large(target, call)
+            seq = transfer.seq
+        else:
+            transfer, seq = None, transport.send(target, _CALL, wire.pack_call(call))
+        lease = transport.lease_link(target)
+        future: Response = loop.create_future()
+        self._pending[target, seq] = future, deadline
+        self._pending.timer.add(deadline)
+        try:
+            response = await future
+        except asyncio.CancelledError:
+            transport.try_send(target, Direct(DirectKind.CANCEL, seq, b""))
+            raise
+        except ReplyLost:
+            _check_fully_sent(transfer, call)
+            raise
+        finally:
+            del self._pending[target, seq]
+            lease.pending_requests -= 1
+            if transfer is not None:
+                transport.stop_sending(transfer)
+
+        if response is None:
+            _check_fully_sent(transfer, call)
+            raise TimedOut(
+                f"{_label(target, handler)} did not reply within {request.timeout_s:g} s; "
+                "it may have run"
+            )
+        if response.kind is not _REPLY or len(response.payload) > self._max_bytes:
+            raise _response_error(target, call, response)
+        return response.payload
+
+    async def _connect(self, target: NodeId, handler: str, deadline: float) -> None:
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._transport.connect(target)
+        except TimeoutError:
+            label = _label(target, handler)
+            raise LinkError(f"{label} was not called: timed out waiting for a writable link")
+        # The policy may have changed while waiting.
+        self._authorization.check_may_serve(target, handler)
+
+    def _offer_large(self, target: NodeId, call: CallPayload) -> OutgoingTransfer:
         if not self._transport.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
                 f"accepts at most {wire.MAX_PAYLOAD_BYTES}"
             )
-        transfer = self._transport.offer_call(target, call)
-        try:
-            return await self._wait_for_response(target, transfer.seq, deadline, timeout_error)
-        except TimedOut:
-            if transfer.is_complete:
-                raise
-            raise LinkError(
-                f"handler {call.name!r} of {target} did not run: only {transfer.next_offset} of "
-                f"{len(call.payload)} bytes were sent"
-            )
-        finally:
-            self._transport.stop_sending(transfer)
-
-    async def _wait_for_response(
-        self, target: NodeId, seq: int, deadline: float, timeout_error: TimedOut
-    ) -> Direct:
-        """Wait for the response to a request. Cancellation is propagated to the remote handler."""
-        loop = asyncio.get_running_loop()
-        response: asyncio.Future[Direct] = loop.create_future()
-        timer = loop.call_at(deadline, fail, response, timeout_error)
-        self._pending[target, seq] = response
-        self._transport.lease_link(target)
-        try:
-            return await response
-        except asyncio.CancelledError:
-            self._transport.try_send(target, Direct(DirectKind.CANCEL, seq, b""))
-            raise
-        finally:
-            timer.cancel()
-            self._transport.release_link(target)
-            del self._pending[target, seq]
+        return self._transport.offer_call(target, call)
 
     def on_response(self, peer: NodeId, response: Direct) -> None:
         """Complete the pending request that `response` belongs to."""
-        future = self._pending.get((peer, response.seq))
-        if future is None:
+        entry = self._pending.get((peer, response.seq))
+        if entry is None:
             return
-        if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING_REFUSAL:
-            # Older releases send no GOAWAY, so this is the only sign that they are stopping.
-            self._goaway.mark_draining(peer)
+        future, kind = entry[0], response.kind
+        is_large = False
+        if kind is not _REPLY:
+            if kind is DirectKind.REFUSAL and response.payload == _LEAVING_REFUSAL:
+                # Older releases send no GOAWAY, so this is the only sign that they are stopping.
+                self._goaway.mark_draining(peer)
+            is_large = kind is DirectKind.LARGE_REPLY
         if future.done():
             return
-        is_large = response.kind is DirectKind.LARGE_REPLY
         if is_large and (peer, response.seq) not in self._pending.delegate_requests:
             self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)
 
-    def _receive_pieces(
-        self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]"
-    ) -> None:
+    def _receive_pieces(self, peer: NodeId, response: Direct, future: Response) -> None:
         seq, (size, _) = response.seq, wire.read_large_announcement(response.payload)
         if size > self._max_bytes:
             self._transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
@@ -207,6 +203,33 @@ class Requests:
 
         transfer.payload.add_done_callback(on_payload)
         future.add_done_callback(lambda _: self._transport.release(transfer))
+
+
+def _label(target: NodeId, handler: str) -> str:
+    return f"handler {handler!r} of {target}"
+
+
+def _check_fully_sent(transfer: OutgoingTransfer | None, call: CallPayload) -> None:
+    """Raise LinkError, which makes a retry safe, if a large call was sent only in part."""
+    if transfer is not None and not transfer.is_complete:
+        raise LinkError(
+            f"{_label(transfer.peer, call.name)} did not run: only {transfer.next_offset} of "
+            f"{len(call.payload)} bytes were sent"
+        )
+
+
+def _response_error(target: NodeId, call: CallPayload, response: Direct) -> PlumtreeError:
+    """Return the error for any response other than a reply of acceptable size."""
+    if response.kind is DirectKind.FAILURE:
+        return RemoteError(target, *wire.read_failure(response.payload), call.name)
+    if response.kind not in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
+        reason = wire.read_refusal(response.payload)
+        return _rejection_error(reason, _label(target, call.name), len(call.payload))
+    size = len(response.payload)
+    if response.kind is DirectKind.LARGE_REPLY:
+        size, _ = wire.read_large_announcement(response.payload)
+    error_text = f"the reply of {size} bytes exceeds the caller's max_message_size"
+    return RemoteError(target, MessageTooLarge.__name__, error_text, call.name)
 
 
 def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeError:

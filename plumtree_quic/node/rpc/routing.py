@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from math import inf
 from random import Random
 
@@ -21,7 +21,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.handlers import Handlers
-from plumtree_quic.node.rpc.load_balancer import Balancer
+from plumtree_quic.node.rpc.load_balancer import Balancer, MemberLoad
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
@@ -54,8 +54,8 @@ class Router:
     _authorization: Authorization
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
-    # Handler name -> (the members that serve it, when this cache entry expires).
-    _cache: dict[str, tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
+    # (handler name, own) -> (the members that serve it, when this cache entry expires).
+    _cache: dict[tuple[str, bool], tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._balancer = Balancer(self._transport.rtt_s, self.rng)
@@ -65,20 +65,25 @@ class Router:
     ) -> tuple[NodeId, bytes]:
         """See `Node.request_any`. Return the member that replied, and its reply."""
         loop = asyncio.get_running_loop()
-        deadline, backoff_s = loop.time() + request.timeout_s, INITIAL_BACKOFF_S
+        now, handler = loop.time(), request.handler
+        deadline, backoff_s, poll_until = now + request.timeout_s, INITIAL_BACKOFF_S, inf
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
-        await self._wait_for_servers(request.handler, among, deadline, own=own)
-        poll_until = inf
+        candidates = self._servers_of(handler, among, own, now)
+        if not candidates:
+            await self._wait_for_servers(handler, among, deadline, own=own)
         while True:
-            members = self._servers_of(request.handler, among, own=own)
-            candidates = [node for node in members if node not in errors] if errors else members
+            if not candidates:
+                now = loop.time()
+                members = self._servers_of(handler, among, own, now)
+                candidates = [member for member in members if member not in errors]
             if candidates:
-                target = self._balancer.choose_member(candidates, request.handler, loop.time())
-                connect_deadline = min(deadline, loop.time() + CONNECT_TIMEOUT_S)
+                load = self._balancer.choose(candidates, handler, now)
+                candidates = ()
                 try:
-                    return target, await self._call(target, request, deadline, connect_deadline)
+                    reply = await self._call(load, request, now, deadline, CONNECT_TIMEOUT_S)
+                    return load.member, reply
                 except (LinkError, MessageTooLarge, NotAllowed) as error:
-                    errors[target] = error
+                    errors[load.member] = error
                     continue
             if all(isinstance(error, NoHandler) for error in errors.values()):
                 poll_until = min(poll_until, deadline, loop.time() + NO_HANDLER_WAIT_S)
@@ -102,13 +107,13 @@ class Router:
         self, request: OutgoingRequest, among: _Among, *, own: bool
     ) -> AsyncIterator[Reply]:
         """See `Node.request_all`."""
-        deadline = asyncio.get_running_loop().time() + request.timeout_s
-        targets = among
+        loop = asyncio.get_running_loop()
+        deadline, targets = loop.time() + request.timeout_s, among
         if targets is None:
             await self._wait_while_joining(lambda: False, deadline)  # until the join is complete
             # The cached list may have been built during the join, when some members were unknown.
-            self._cache.pop(request.handler, None)
-            targets = tuple(self._servers_of(request.handler, None, own=own))
+            self._cache.pop((request.handler, own), None)
+            targets = tuple(self._servers_of(request.handler, None, own, loop.time()))
         else:
             await self._wait_for_servers(request.handler, targets, deadline, own=own)
         tasks = [
@@ -125,70 +130,70 @@ class Router:
     async def _call_capturing_errors(
         self, target: NodeId, request: OutgoingRequest, deadline: float
     ) -> Reply:
+        load, now = (
+            self._balancer.load_of(target, request.handler),
+            asyncio.get_running_loop().time(),
+        )
         try:
-            return Reply(target, None, await self._call(target, request, deadline, deadline))
+            return Reply(target, None, await self._call(load, request, now, deadline, inf))
         except (LinkError, MessageTooLarge, NotAllowed, RemoteError, TimedOut) as error:
             return Reply(target, error)
 
     async def _call(
-        self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
+        self,
+        load: MemberLoad,
+        request: OutgoingRequest,
+        now: float,
+        deadline: float,
+        connect_timeout_s: float,
     ) -> bytes:
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        latency_s, has_failed = None, False
-        self._balancer.on_request_start(target, request.handler)
+        """Call `load.member`, and record the outcome for the load balancer."""
+        clock = asyncio.get_running_loop().time
+        connect_deadline = min(deadline, now + connect_timeout_s)
+        load.in_flight += 1
         try:
-            reply = await self._requests.call(target, request, deadline, connect_deadline)
-            latency_s = loop.time() - started_at
-            return reply
+            reply = await self._requests.call(load.member, request, deadline, connect_deadline)
         except (LinkError, RemoteError, TimedOut):
-            latency_s, has_failed = loop.time() - started_at, True
+            load.record_failure(now, clock())
             raise
         finally:
-            now = loop.time()
-            self._balancer.on_request_end(
-                target, request.handler, latency_s, now, failed=has_failed
-            )
+            load.in_flight -= 1
+        load.record(now, clock())
+        return reply
 
     def link_down(self, member: NodeId) -> None:
         """Discard the cached state for a disconnected member."""
         self._cache.clear()
         self._balancer.remove(member)
 
-    def _servers_of(self, handler: str, among: _Among, *, own: bool) -> list[NodeId]:
+    def _servers_of(self, handler: str, among: _Among, own: bool, now: float) -> Sequence[NodeId]:
         """Return the live members that have this handler and are authorized to serve it."""
-        now = asyncio.get_running_loop().time()
-        servers, expires_at = self._cache.get(handler, ((), 0.0))
-        eligible = self._filter(servers, among, own=own) if now < expires_at else []
-        if not eligible:
-            # Use the local handler names for this node, whose membership record may be out of date.
-            local_id, local_names = self._state.node_id, self._handlers.names
-            servers = [
-                record.node_id
-                for record, state in self._state.driver().core.table.members()
-                if handler in (local_names if record.node_id == local_id else record.handlers)
-                and state in (MemberState.ALIVE, MemberState.SUSPECT)
-                and self._authorization.may_serve(record.node_id, handler)
-            ]
-            eligible = self._filter(servers, among, own=own)
-            if servers:
-                self._cache[handler] = (servers, now + CACHE_TTL_S)
-        return eligible
-
-    def _filter(self, members: Iterable[NodeId], among: _Among, *, own: bool) -> list[NodeId]:
-        return [
-            member
-            for member in members
-            if (among is None or member in among) and (own or member != self._state.node_id)
+        servers, expires_at = self._cache.get((handler, own), ((), 0.0))
+        if among is not None:
+            servers = [member for member in servers if member in among]
+        if servers and now < expires_at:
+            return servers
+        # Use the local handler names for this node, whose membership record may be out of date.
+        local_id, local_names = self._state.node_id, self._handlers.names if own else ()
+        servers = [
+            record.node_id
+            for record, state in self._state.driver().core.table.members()
+            if handler in (local_names if record.node_id == local_id else record.handlers)
+            and state in (MemberState.ALIVE, MemberState.SUSPECT)
+            and self._authorization.may_serve(record.node_id, handler)
         ]
+        if servers:
+            self._cache[handler, own] = (servers, now + CACHE_TTL_S)
+        return servers if among is None else [member for member in servers if member in among]
 
     async def _wait_for_servers(
         self, handler: str, among: _Among, deadline: float, *, own: bool
     ) -> None:
-        if not self._servers_of(handler, among, own=own):
-            await self._wait_while_joining(
-                lambda: bool(self._servers_of(handler, among, own=own)), deadline
-            )
+        def has_servers() -> bool:
+            return bool(self._servers_of(handler, among, own, asyncio.get_running_loop().time()))
+
+        if not has_servers():
+            await self._wait_while_joining(has_servers, deadline)
 
     async def _wait_while_joining(self, condition: Callable[[], bool], deadline: float) -> None:
         """Wait until `condition` is true, the node has finished joining, or `deadline` passes."""

@@ -12,7 +12,7 @@ from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc import goaway, handlers
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.direct import DirectMessages
-from plumtree_quic.node.rpc.pending import PendingReplies, fail
+from plumtree_quic.node.rpc.pending import PendingReplies
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.rpc.routing import Router
 from plumtree_quic.node.rpc.transport import RpcTransport
@@ -51,20 +51,18 @@ class RpcService:
         self.router = Router(state, self.handlers, self.requests, transport, auth)
         max_frame_bytes = min(max_bytes, wire.MAX_PAYLOAD_BYTES)
         self.direct = DirectMessages(max_frame_bytes, callbacks, transport, auth, self.pending)
+        self._receivers: dict[DirectKind, Callable[[NodeId, Direct], None]] = {
+            **dict.fromkeys(DirectKind, self.requests.on_response),
+            **dict.fromkeys((DirectKind.CALL, DirectKind.LARGE_CALL), self.handlers.on_call),
+            **dict.fromkeys((DirectKind.CANCEL, DirectKind.REPLY_REFUSED), self.handlers.on_cancel),
+            **dict.fromkeys((DirectKind.GOAWAY, DirectKind.GOAWAY_ACK), self.goaway.receive),
+            **dict.fromkeys((DirectKind.MESSAGE, DirectKind.REQUEST), self.direct.receive),
+        }
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a direct message from `peer`, which may be this node."""
-        if not self._state.is_live():
-            return
-        kind = message.kind
-        if kind in handlers.KINDS:
-            self.handlers.receive(peer, message)
-        elif kind in goaway.KINDS:
-            self.goaway.receive(peer, message)
-        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST):
-            self.direct.receive(peer, message)
-        else:
-            self.requests.on_response(peer, message)
+        if self._state.is_live():
+            self._receivers[message.kind](peer, message)
 
     def link_down(self, peer: NodeId) -> None:
         """Abandon the requests from a disconnected peer, and fail this node's requests to it."""
@@ -75,5 +73,4 @@ class RpcService:
 
     def close(self, error: PlumtreeError) -> None:
         """Fail all pending requests, because the node has stopped."""
-        for response in self.pending.values():
-            fail(response, error)
+        self.pending.close(error)

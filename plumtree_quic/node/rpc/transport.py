@@ -7,12 +7,12 @@ The transport assigns sequence numbers, and makes senders wait while a link's se
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Awaitable, Callable
 
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.driver.direct.channel import Lease
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
 from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.driver.driver import Driver
@@ -30,6 +30,20 @@ LOOPBACK_RTT_S = 0.000_1
 # The estimated round-trip time to a member without a link, including the handshake.
 NO_LINK_RTT_S = 0.1
 _GONE_STATES = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
+_DIRECT_LANE = Lane.DIRECT
+
+
+class _Loopback:
+    """Stands in for the link from a node to itself, which supports everything and is never full."""
+
+    version = max(MIN_VERSION.values())
+    features = sum(Feature)
+
+    def send_capacity(self, _lane: Lane) -> int:
+        return 1
+
+
+_LOOPBACK = _Loopback()
 
 
 @attrs.define(eq=False)
@@ -55,15 +69,15 @@ class RpcTransport:
         """Raise NodeClosed, or the error that stopped the node, if it is not running."""
         self._state.driver()
 
-    def is_ready(self, target: NodeId) -> bool:
-        """Return whether `connect` would return immediately, so the caller needs no timeout."""
+    def ready_link(self, target: NodeId) -> "LinkProtocol | _Loopback | None":
+        """Return the link to `target` if `connect` would return immediately."""
         if target == self._state.node_id:
-            return True
+            return _LOOPBACK
         driver = self._state.driver()
-        if driver.core.table.state_of(member_key(target)) in _GONE_STATES:
-            return False
         link = driver.endpoint.link(target)
-        return link is not None and link.send_capacity(Lane.DIRECT) > 0
+        if link is None or link.send_capacity(_DIRECT_LANE) <= 0:
+            return None
+        return None if driver.core.table.state_of(member_key(target)) in _GONE_STATES else link
 
     async def connect(self, target: NodeId) -> None:
         """Wait until there is a writable link to `target`, dialing it if necessary.
@@ -100,52 +114,48 @@ class RpcTransport:
         except TimeoutError:
             raise LinkError(f"could not connect to {target} within {CONNECT_TIMEOUT_S:.0f} s")
 
-    def has_link(self, target: NodeId) -> bool:
-        """Return whether a link to `target` is up."""
-        return self._link(target) is not None
+    def link(self, target: NodeId) -> "LinkProtocol | _Loopback | None":
+        """Return the link to `target`, or None if there is none or the node has stopped."""
+        if target == self._state.node_id:
+            return _LOOPBACK
+        try:
+            return self._state.driver().endpoint.link(target)
+        except PlumtreeError:
+            return None
 
     def supports(self, target: NodeId, kind: DirectKind) -> bool:
         """Return whether `target` is connected and its wire version supports this message kind."""
-        if target == self._state.node_id:
-            return True
-        link = self._link(target)
+        link = self.link(target)
         return link is not None and link.version >= MIN_VERSION.get(kind, (0, 0))
 
     def has_feature(self, target: NodeId, feature: Feature) -> bool:
         """Return whether `target` is connected and supports `feature`."""
-        if target == self._state.node_id:
-            return True
-        link = self._link(target)
+        link = self.link(target)
         return link is not None and bool(link.features & feature)
 
     def rtt_s(self, target: NodeId) -> float:
         """Return the round-trip time to `target`, or an estimate if there is no link yet."""
-        if target == self._state.node_id:
+        link = self.link(target)
+        if isinstance(link, _Loopback):
             return LOOPBACK_RTT_S
-        link = self._link(target)
         return NO_LINK_RTT_S if link is None else link.path().rtt_s
 
-    def lease_link(self, target: NodeId) -> None:
-        """Keep the link to `target` open for a pending reply, until `release_link` is called."""
-        if target != self._state.node_id:
-            self._state.driver().leases.acquire(target, time.monotonic())
-
-    def release_link(self, target: NodeId) -> None:
-        """Release the lease taken by `lease_link`."""
-        if target != self._state.node_id:
-            with contextlib.suppress(PlumtreeError):
-                self._state.driver().leases.release(target, time.monotonic())
+    def lease_link(self, target: NodeId) -> Lease:
+        """Keep the link to `target` open for a pending reply. See `LinkLeases.acquire`."""
+        if target == self._state.node_id:
+            return Lease()
+        return self._state.driver().leases.acquire(target)
 
     def is_writable(self, target: NodeId) -> bool:
         """Return whether `wait_writable` would return immediately."""
-        link = self._link(target)
-        return link is None or link.send_capacity(Lane.DIRECT) > 0
+        link = self.link(target)
+        return link is None or link.send_capacity(_DIRECT_LANE) > 0
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
         """Send a message, and return its new sequence number. Raises LinkError or NodeClosed."""
-        self._state.driver()  # raises if the node is not running
         self._last_seq += 1
         if not self.try_send(target, Direct(kind, self._last_seq, payload)):
+            self.check_running()
             raise LinkError(f"the link to {target} went down before the message was sent")
         return self._last_seq
 
@@ -154,13 +164,13 @@ class RpcTransport:
 
         Returns False if there is no link or the node has stopped.
         """
-        if target == self._state.node_id:
-            asyncio.get_running_loop().call_soon(self._receive, target, message)
-            return True
         try:
             direct = self._state.driver().direct
         except PlumtreeError:
             return False
+        if target == self._state.node_id:
+            asyncio.get_running_loop().call_soon(self._receive, target, message)
+            return True
         return direct.send(target, message)
 
     def offer_call(self, target: NodeId, call: wire.CallPayload) -> OutgoingTransfer:
@@ -212,9 +222,3 @@ class RpcTransport:
         with contextlib.suppress(PlumtreeError):
             now = asyncio.get_running_loop().time()
             self._state.driver().piece_receiver.release(transfer, now)
-
-    def _link(self, target: NodeId) -> LinkProtocol | None:
-        try:
-            return self._state.driver().endpoint.link(target)
-        except PlumtreeError:
-            return None

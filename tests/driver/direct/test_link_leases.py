@@ -39,16 +39,20 @@ def endpoint():
 @pytest.fixture
 def leases(endpoint, neighbors):
     core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbors.__contains__))
-    return LinkLeases(SimpleNamespace(core=core, endpoint=endpoint, schedule_turn=lambda: None))
+    loop = SimpleNamespace(time=lambda: 0.0)
+    return LinkLeases(
+        SimpleNamespace(core=core, endpoint=endpoint, loop=loop, schedule_turn=lambda: None)
+    )
 
 
 def test_link_lingers_after_the_last_lease_is_released(leases, endpoint):
-    leases.acquire(PEER, 1.0)
-    leases.acquire(PEER, 2.0)
-    leases.release(PEER, 3.0)
-    leases.expire(100.0)
+    leases.acquire(PEER).pending_requests -= 1
+    leases.expire(1.0)
+    lease = leases.acquire(PEER)
+    leases.expire(50.0)
     assert endpoint.maintained == {PEER}
-    leases.release(PEER, 100.0)
+    lease.pending_requests -= 1
+    leases.expire(100.0)
     leases.expire(100.0 + LINGER_S - 1)
     assert endpoint.maintained == {PEER}
     leases.expire(100.0 + LINGER_S)
@@ -58,19 +62,20 @@ def test_link_lingers_after_the_last_lease_is_released(leases, endpoint):
 def test_link_dropped_by_the_overlay_stays_open_while_leased(leases, endpoint, neighbors):
     neighbors.add(PEER)
     endpoint.maintained.add(PEER)
-    leases.acquire(PEER, 1.0)
+    lease = leases.acquire(PEER)
     neighbors.remove(PEER)
     leases.disconnect_if_idle(PEER, 2.0)
     assert endpoint.maintained == {PEER}
-    leases.release(PEER, 3.0)
+    lease.pending_requests -= 1
+    leases.expire(3.0)
     leases.expire(3.0 + LINGER_S)
     assert not endpoint.maintained
 
 
 def test_link_wanted_by_the_overlay_outlives_its_lease(leases, endpoint, neighbors):
-    leases.acquire(PEER, 1.0)
+    leases.acquire(PEER).pending_requests -= 1
     neighbors.add(PEER)
-    leases.release(PEER, 1.0)
+    leases.expire(1.0)
     leases.expire(1.0 + LINGER_S)
     assert endpoint.maintained == {PEER}
     leases.disconnect_if_idle(PEER, 100.0)

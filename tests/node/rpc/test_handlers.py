@@ -96,7 +96,7 @@ class Gate:
 
 def send_calls(handlers, *payloads, remaining_s=10.0):
     for seq, payload in enumerate(payloads, 1):
-        handlers.receive(CALLER, call(seq, payload, remaining_s=remaining_s))
+        handlers.on_call(CALLER, call(seq, payload, remaining_s=remaining_s))
 
 
 def test_requests_queue_above_concurrency_and_are_rejected_when_full(handlers, transport):
@@ -132,7 +132,7 @@ def test_handler_is_cancelled_at_the_callers_deadline(handlers, transport):
 @pytest.mark.parametrize(
     "end",
     [
-        lambda handlers: handlers.receive(CALLER, Direct(DirectKind.CANCEL, 1, b"")),
+        lambda handlers: handlers.on_cancel(CALLER, Direct(DirectKind.CANCEL, 1, b"")),
         lambda handlers: handlers.link_down(CALLER),
         lambda handlers: handlers.close(),
     ],
@@ -149,6 +149,54 @@ def test_handler_is_cancelled_when_its_caller_stops_waiting(handlers, transport,
         assert gate.cancelled == [b"a"]
         assert not transport.frames
         assert handlers.stats()["requests_abandoned"] == 1
+
+    run(main())
+
+
+def test_each_request_expires_at_its_own_deadline(handlers):
+    async def main():
+        gate = Gate()
+        handlers.add("price", gate, 10)
+        for seq, remaining_s in enumerate((5.0, 1.0, 3.0)):
+            handlers.on_call(CALLER, call(seq, b"%d" % remaining_s, remaining_s=remaining_s))
+        await asyncio.sleep(0.9)
+        for expected in ([], [b"1"], [b"1", b"3"], [b"1", b"3", b"5"]):
+            assert gate.cancelled == expected
+            await asyncio.sleep(2)
+
+    run(main())
+
+
+def test_each_call_has_its_own_task_and_is_answered_within_it(handlers, transport):
+    tasks = []
+
+    async def price(_request):
+        tasks.append(asyncio.current_task())
+        return b""
+
+    async def main():
+        handlers.add("price", price, 10)
+        send_calls(handlers, b"a", b"b")
+        await asyncio.sleep(0)
+        assert len(transport.frames) == len(set(tasks)) == 2
+
+    run(main())
+
+
+@pytest.mark.parametrize("by_caller", [True, False])
+def test_call_cancelled_before_it_starts_frees_its_slot(handlers, transport, by_caller):
+    async def main():
+        gate = Gate()
+        handlers.add("price", gate, 1)
+        send_calls(handlers, b"a", b"b")
+        if by_caller:
+            handlers.on_cancel(CALLER, Direct(DirectKind.CANCEL, 1, b""))
+        else:
+            (task,) = asyncio.all_tasks() - {asyncio.current_task()}
+            task.cancel()
+        await asyncio.sleep(1)
+        assert gate.started == [b"b"]
+        assert [each.kind for each in transport.frames] == [DirectKind.FAILURE] * (not by_caller)
 
     run(main())
 
@@ -207,8 +255,8 @@ def test_handler_that_blocks_the_loop_is_logged(handlers, transport, caplog, mon
     async def main():
         handlers.add("price", slow, 1)
         handlers.add("block", blocking, 1)
-        handlers.receive(CALLER, call(1, remaining_s=100))
-        handlers.receive(CALLER, call(2, name="block"))
+        handlers.on_call(CALLER, call(1, remaining_s=100))
+        handlers.on_call(CALLER, call(2, name="block"))
         await asyncio.sleep(90)
         assert [payload for *_, payload in transport.sent()] == [b"2", b"1"]
         (record,) = [each for each in caplog.records if each.event == "handler.blocking"]
@@ -277,9 +325,9 @@ def test_stopping_node_finishes_running_requests_and_rejects_others(handlers, tr
         gate = Gate()
         handlers.add("price", gate, 1)
         send_calls(handlers, b"running", b"queued")
-        handlers.receive(CALLER, large_call(3))
+        handlers.on_call(CALLER, large_call(3))
         handlers.withdraw()
-        handlers.receive(CALLER, call(4))
+        handlers.on_call(CALLER, call(4))
         handlers.reject_waiting()
         transport.arriving[3].set_result(None)
         gate.open.set()
@@ -343,8 +391,8 @@ def test_large_request_takes_no_slot_until_fully_received(handlers, transport):
     async def main():
         gate = Gate()
         handlers.add("price", gate, 1)
-        handlers.receive(CALLER, large_call(1))
-        handlers.receive(CALLER, call(2, b"small"))
+        handlers.on_call(CALLER, large_call(1))
+        handlers.on_call(CALLER, call(2, b"small"))
         await asyncio.sleep(1)
         assert gate.started == [b"small"]
         transport.arriving[1].set_result(b"large")
@@ -374,14 +422,14 @@ def test_large_request_that_cannot_be_received_is_rejected(handlers, transport):
     async def main():
         gate = Gate()
         handlers.add("price", gate, 1)
-        handlers.receive(CALLER, large_call(1))
-        handlers.receive(CALLER, large_call(2, 100_001))
+        handlers.on_call(CALLER, large_call(1))
+        handlers.on_call(CALLER, large_call(2, 100_001))
         assert transport.sent() == [refusal(2, RejectReason.TOO_LARGE)]
         transport.arriving[1].set_result(None)
         await asyncio.sleep(1)
         assert transport.sent()[1:] == [refusal(1, RejectReason.BUSY)]
         for seq in range(MAX_WAITING + 1):
-            handlers.receive(CALLER, large_call(seq))
+            handlers.on_call(CALLER, large_call(seq))
         assert transport.sent()[2:] == [refusal(MAX_WAITING, RejectReason.BUSY)]
         handlers.link_down(CALLER)
         assert handlers.stats()["requests_abandoned"] == MAX_WAITING

@@ -1,9 +1,20 @@
 """Load balancing of requests across members."""
 
 from collections import Counter
+from itertools import groupby, product
 from random import Random
 
-from plumtree_quic.node.rpc.load_balancer import FAILURE_PENALTY_S, HALF_LIFE_S, Balancer
+import pytest
+
+from plumtree_quic.node.rpc.load_balancer import (
+    BURST_WINDOW_S,
+    BUSY_S,
+    FAILURE_PENALTY_S,
+    HALF_LIFE_S,
+    MAX_BURST,
+    QUICK_S,
+    Balancer,
+)
 
 NEAR, FAR, OTHER = "near", "far", "other"
 RTT_S = {NEAR: 0.001, FAR: 0.05, OTHER: 0.001}
@@ -14,12 +25,28 @@ def make_balancer():
 
 
 def chosen(balancer, members, now=0.0, times=300):
-    return Counter(balancer.choose_member(members, "price", now) for _ in range(times))
+    return Counter(balancer.choose(members, "price", now).member for _ in range(times))
 
 
 def complete(balancer, member, took_s, now, *, failed=False):
-    balancer.on_request_start(member, "price")
-    balancer.on_request_end(member, "price", took_s, now, failed=failed)
+    load = balancer.load_of(member, "price")
+    (load.record_failure if failed else load.record)(now - took_s, now)
+
+
+def start_requests(balancer, count, now, members=(NEAR, OTHER), spacing_s=0.0):
+    """Start requests that never end, and return the members that got them."""
+    loads = []
+    for index in range(count):
+        loads.append(balancer.choose(members, "price", now + index * spacing_s))
+        loads[-1].in_flight += 1
+    return [load.member for load in loads]
+
+
+def quick_balancer():
+    balancer = make_balancer()
+    for member in (NEAR, OTHER):
+        complete(balancer, member, QUICK_S / 2, 1.0)
+    return balancer
 
 
 def test_nearer_member_is_preferred():
@@ -33,19 +60,43 @@ def test_equal_members_share_the_requests():
 
 def test_member_with_outstanding_requests_is_avoided():
     balancer = make_balancer()
-    for _ in range(100):
-        balancer.on_request_start(NEAR, "price")
+    balancer.load_of(NEAR, "price").in_flight = 100
     assert chosen(balancer, [FAR, NEAR]) == {FAR: 300}
 
 
 def test_burst_is_shared_with_a_member_that_has_not_replied_yet():
-    balancer, asked = make_balancer(), Counter()
+    balancer = make_balancer()
     complete(balancer, NEAR, 1.0, 1.0)
-    for _ in range(10):
-        member = balancer.choose_member([NEAR, OTHER], "price", 1.0)
-        balancer.on_request_start(member, "price")
-        asked[member] += 1
-    assert asked == {NEAR: 5, OTHER: 5}
+    assert Counter(start_requests(balancer, 10, 1.0)) == {NEAR: 5, OTHER: 5}
+
+
+def test_burst_for_a_quick_handler_goes_to_one_member_at_a_time():
+    members = start_requests(quick_balancer(), 2 * MAX_BURST, 1.0)
+    assert [len(list(run)) for _, run in groupby(members)] == [MAX_BURST, MAX_BURST]
+
+
+@pytest.mark.parametrize("latencies_s", [[2 * QUICK_S], [QUICK_S / 2, 10 * BUSY_S]])
+def test_burst_for_a_slow_handler_is_spread_evenly(latencies_s):
+    balancer = make_balancer()
+    for member, latency_s in product((NEAR, OTHER), latencies_s):
+        complete(balancer, member, latency_s, 1.0)
+    assert Counter(start_requests(balancer, 4, 1.0)) == {NEAR: 2, OTHER: 2}
+
+
+def test_spaced_or_sequential_requests_are_not_a_burst():
+    members = start_requests(quick_balancer(), 4, 1.0, spacing_s=2 * BURST_WINDOW_S)
+    assert Counter(members) == {NEAR: 2, OTHER: 2}
+    balancer = quick_balancer()
+    first = balancer.choose([NEAR, OTHER], "price", 1.0)
+    first.record(0.0, 1.0)
+    assert balancer.choose([NEAR, OTHER], "price", 1.0) is not first
+
+
+def test_burst_stays_within_the_allowed_members_and_the_handler():
+    balancer = quick_balancer()
+    start_requests(balancer, 1, 1.0, [NEAR])
+    assert start_requests(balancer, 1, 1.0, [OTHER]) == [OTHER]
+    assert balancer.choose([OTHER], "stock", 1.0).handler == "stock"
 
 
 def test_slow_member_is_retried_after_a_while():
@@ -64,7 +115,7 @@ def test_failing_quickly_does_not_attract_requests():
 
 def test_removed_member_loses_its_history():
     balancer = make_balancer()
-    balancer.on_request_start(NEAR, "price")
+    load = balancer.load_of(NEAR, "price")
     balancer.remove(NEAR)
-    balancer.on_request_end(NEAR, "price", 1.0, 1.0, failed=False)
+    load.record(0.0, 1.0)
     assert chosen(balancer, [FAR, NEAR], 1.0) == {NEAR: 300}
