@@ -217,14 +217,11 @@ class Bundle:
         return self.extras.chunk[2]
 
     @property
-    def _signature_offset(self) -> int:
-        return 4 + int.from_bytes(self.raw[:2], "big")
-
-    @property
     def body_offset(self) -> int:
-        """The offset of the body in `raw`, after header and signature."""
-        offset = self._signature_offset
-        return offset + int.from_bytes(self.raw[offset - 2 : offset], "big")
+        """The offset of the body in `raw`. Header and signature each follow a two-byte length."""
+        raw = self.raw
+        header_end = 2 + raw[0] * 256 + raw[1]
+        return header_end + 2 + raw[header_end] * 256 + raw[header_end + 1]
 
     @property
     def body_bytes(self) -> int:
@@ -234,7 +231,7 @@ class Bundle:
     @property
     def signature(self) -> bytes:
         """The origin's signature, or empty if signing is disabled."""
-        return self.raw[self._signature_offset : self.body_offset]
+        return self.raw[4 + self.raw[0] * 256 + self.raw[1] : self.body_offset]
 
     @property
     def last(self) -> int:
@@ -256,7 +253,7 @@ class Bundle:
     def signed_parts(self) -> tuple[bytes, bytes]:
         """The signed bytes, as (header, body)."""
         raw = self.raw
-        return raw[2 : 2 + int.from_bytes(raw[:2], "big")], raw[self.body_offset :]
+        return raw[2 : 2 + raw[0] * 256 + raw[1]], raw[self.body_offset :]
 
     def has_same_content(self, other: "Bundle") -> bool:
         """Whether header and body are equal. Ignores signatures, which can be randomized."""

@@ -5,12 +5,14 @@ A message too large for one bundle is split across several bundles, called chunk
 
 from collections.abc import Sequence
 from functools import lru_cache
+from io import BytesIO
 from typing import Any
 
 import zstandard
 
 from plumtree_quic.config.arguments import MAX_TOPIC_BYTES
 from plumtree_quic.errors import WireError
+from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.signed import (
     NO_EXTRAS,
@@ -53,11 +55,18 @@ MAX_ZSTD_WINDOW_BYTES = 1 << 17
 _compressors: dict[int, zstandard.ZstdCompressor] = {}
 _decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES)
 
-# Interns the header fields that an origin's bundles have in common. This cuts the memory used by a
-# small cached bundle by a fifth. The table is kept small because any member can fill it.
-_CommonFields = tuple[MemberKey, int, tuple[str, ...], bytes]
-_interned: dict[_CommonFields, _CommonFields] = {}
-_MAX_INTERNED = 512
+# Kept small because any member can fill the cache of `_read_common_fields`.
+COMMON_FIELDS_CACHE_SIZE = 512
+_MAX_COMPRESSION = max(Compression)
+_UNCOMPRESSED = Compression.NONE  # looking up an enum member is slow before Python 3.12
+# The smallest first byte of a varint that is longer than two bytes.
+_MIN_VARINT_4_BYTE_PREFIX = 0x80
+
+
+class _DraftBundle(Draft, Bundle):
+    """A mutable `Bundle` that is faster to fill in. See frozen.py."""
+
+    __slots__ = ()
 
 
 @lru_cache(maxsize=4_096)
@@ -103,11 +112,11 @@ def build_bundle(
         parts += (_payload_prefix(topics.setdefault(topic, len(topics)), len(payload)), payload)
     body = b"".join(parts)
     body_bytes = len(body)
-    compression = Compression.NONE
+    compression = _UNCOMPRESSED
     if zstd_level is not None and body_bytes >= min_zstd_bytes:
         body, compression = _compress(body, zstd_level)
     topic_names = tuple(topics)
-    packed_traces = b"".join(index.to_bytes(2, "big") + context for index, context in traces)
+    packed_traces = b"".join([index.to_bytes(2, "big") + context for index, context in traces])
     fields: list[object] = [origin, epoch, first, len(messages), topic_names, *chunk]
     fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
     # Trailing empty fields are omitted from the extension array.
@@ -128,7 +137,7 @@ def build_bundle(
         count=len(messages),
         topics=topic_names,
         compression=compression,
-        uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
+        uncompressed_bytes=0 if compression is _UNCOMPRESSED else body_bytes,
         algorithm=algorithm,
         key_id=key_id,
         signed_at=signed_at,
@@ -152,21 +161,20 @@ def parse_bundle(raw: bytes) -> Bundle:
     if len(raw) > MAX_BUNDLE_BYTES + 1_024:
         raise WireError("bundle is too large")
     header_end = 2 + int.from_bytes(raw[:2], "big")
-    header = raw[2:header_end]
-    signature_end = header_end + 2 + int.from_bytes(raw[header_end : header_end + 2], "big")
-    if signature_end > len(raw):
+    signature_bytes = int.from_bytes(raw[header_end : header_end + 2], "big")
+    body_offset = header_end + 2 + signature_bytes
+    if body_offset > len(raw):
         raise WireError("truncated bundle header")
-    signature = raw[header_end + 2 : signature_end]
-    if len(signature) > MAX_SIGNATURE_BYTES:
+    if signature_bytes > MAX_SIGNATURE_BYTES:
         raise WireError("bundle signature is too long")
-    fields = unpack_array(header, 13)
+    fields = unpack_array(raw[2:header_end], 13)
     first_seq = read_integer(fields[2], 1, MAX_SEQ)
     message_count = read_integer(fields[3], 1, MAX_BUNDLE_MESSAGES)
     if first_seq + message_count - 1 > MAX_SEQ:
         raise WireError("sequence number overflow")
-    topics = tuple(read_text(item, MAX_TOPIC_BYTES) for item in read_array(fields[4], MAX_TOPICS))
-    if not topics or len(set(topics)) != len(topics):
-        raise WireError("bundle has no topics or a duplicate topic")
+    origin, epoch, topics, compression, algorithm, key_id = _read_common_fields(
+        fields[0], fields[1], fields[4], fields[8], fields[10], fields[11]
+    )
     chunk_index = read_integer(fields[5], 0, MAX_CHUNKS - 1)
     chunk_count = read_integer(fields[6], 1, MAX_CHUNKS)
     if chunk_index >= chunk_count:
@@ -182,30 +190,57 @@ def parse_bundle(raw: bytes) -> Bundle:
             raise WireError("chunk has the wrong size")
     elif message_bytes:
         raise WireError("chunk size set on an unchunked bundle")
-    compression = Compression(read_integer(fields[8], 0, max(Compression)))
-    if len(_interned) >= _MAX_INTERNED:
-        _interned.clear()
-    common_fields = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
-    origin, epoch, topics, key_id = _interned.setdefault(common_fields, common_fields)
-    if compression is Compression.NONE and len(raw) - signature_end != body_bytes:
+    if compression is _UNCOMPRESSED and len(raw) - body_offset != body_bytes:
         raise WireError("bundle body does not match its declared size")
-    return Bundle(
-        origin=origin,
-        epoch=epoch,
-        first=first_seq,
-        count=message_count,
-        topics=topics,
-        compression=compression,
-        uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
-        algorithm=read_algorithm(fields[10]),
-        key_id=key_id,
-        signed_at=read_integer(fields[12], 0, MAX_MILLISECONDS),
-        raw=raw,
-        extras=_make_extras(
-            (chunk_index, chunk_count, message_bytes),
-            _read_previous_epoch(fields[1], fields[13:15]) if len(fields) >= 15 else None,
-            *(_read_extension(fields, message_count) if len(fields) > 13 else (b"", "", False)),
-        ),
+    draft: Any = _DraftBundle()
+    draft.origin = origin
+    draft.epoch = epoch
+    draft.first = first_seq
+    draft.count = message_count
+    draft.topics = topics
+    draft.compression = compression
+    draft.uncompressed_bytes = 0 if compression is _UNCOMPRESSED else body_bytes
+    draft.algorithm = algorithm
+    draft.key_id = key_id
+    draft.signed_at = read_integer(fields[12], 0, MAX_MILLISECONDS)
+    draft.raw = raw
+    draft.extras = _make_extras(
+        (chunk_index, chunk_count, message_bytes),
+        _read_previous_epoch(epoch, fields[13:15]) if len(fields) >= 15 else None,
+        *(_read_extension(fields, message_count) if len(fields) > 13 else (b"", "", False)),
+    )
+    draft.__class__ = Bundle
+    bundle: Bundle = draft
+    return bundle
+
+
+# `typed` keeps an invalid True or 1.0 from matching a cached 1.
+@lru_cache(maxsize=COMMON_FIELDS_CACHE_SIZE, typed=True)
+def _read_common_fields(
+    origin: object,
+    epoch: object,
+    topics: object,
+    compression: object,
+    algorithm: object,
+    key_id: object,
+) -> tuple[MemberKey, int, tuple[str, ...], Compression, SignatureAlgorithm, bytes]:
+    """Read the header fields that an origin's bundles have in common.
+
+    The cache validates them once, and lets bundles share the objects. Sharing cuts the memory of a
+    small cached bundle by a fifth.
+    """
+    names = read_array(topics, MAX_TOPICS)
+    for name in names:
+        read_text(name, MAX_TOPIC_BYTES)
+    if not names or len(set(names)) != len(names):
+        raise WireError("bundle has no topics or a duplicate topic")
+    return (
+        read_key(origin),
+        read_epoch(epoch),
+        names,
+        Compression(read_integer(compression, 0, _MAX_COMPRESSION)),
+        read_algorithm(algorithm),
+        read_id(key_id),
     )
 
 
@@ -280,33 +315,30 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
         WireError: the body does not match the header. Decompression stops at the size declared in
             the header, which is at most MAX_BUNDLE_BYTES.
     """
-    body = bundle.raw[bundle.body_offset :]
-    if bundle.compression is Compression.ZSTD:
-        body = _decompress(body, bundle.body_bytes)
-    topics = bundle.topics
+    data, offset = bundle.raw, bundle.body_offset
+    if bundle.compression is not _UNCOMPRESSED:
+        data, offset = _decompress(data[offset:], bundle.body_bytes), 0
+    # BytesIO shares `data` instead of copying it, and is faster than slicing at computed offsets.
+    body = BytesIO(data)
+    body.seek(offset)
+    topics, read = bundle.topics, body.read
     messages: list[tuple[str, bytes]] = []
-    offset = 0
     try:
         for _ in range(bundle.count):
-            topic_index, size = body[offset], body[offset + 1]
-            if topic_index < MIN_VARINT_2_BYTE and size < 2 * MIN_VARINT_2_BYTE:
-                # Fast path: decode short varints inline.
-                offset += 2
-                if size >= MIN_VARINT_2_BYTE:
-                    size = (size - MIN_VARINT_2_BYTE) << 8 | body[offset]
-                    offset += 1
-            else:
-                topic_index, offset = pull_varint(body, offset)
-                size, offset = pull_varint(body, offset)
+            topic_index, size = read(2)
+            if topic_index >= MIN_VARINT_2_BYTE or size >= _MIN_VARINT_4_BYTE_PREFIX:
+                topic_index, offset = pull_varint(data, body.tell() - 2)
+                size, offset = pull_varint(data, offset)
                 if size > MAX_PAYLOAD_BYTES:
                     raise WireError("a message in the bundle is too large")
-            end = offset + size
-            messages.append((topics[topic_index], body[offset:end]))
-            offset = end
-    except IndexError:
+                body.seek(offset)
+            elif size >= MIN_VARINT_2_BYTE:
+                size = (size - MIN_VARINT_2_BYTE) * 256 + read(1)[0]
+            messages.append((topics[topic_index], read(size)))
+    except (IndexError, ValueError):
         raise WireError("a message in the bundle is truncated or has an invalid topic index")
-    # This also catches truncation, which leaves the offset past the end of the body.
-    if offset != len(body):
+    # Only the last payload can be short: after an earlier one, reading the next prefix fails.
+    if len(messages[-1][1]) != size or read(1):
         raise WireError("message lengths do not add up to the size of the bundle's body")
     return messages
 
