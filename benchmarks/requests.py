@@ -99,7 +99,11 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    known = [name for name, each in SYSTEMS.items() if each.module in ("plumtree", "nats")]
+    known = [
+        name
+        for name, each in SYSTEMS.items()
+        if each.module in ("plumtree", "nats") and not each.options.get("batch")
+    ]
     report.add_choices(parser, "--systems", known, "plumtree-1452,plumtree-turbo,nats")
     report.add_choices(parser, "--cases", CASES)
     report.add_choices(parser, "--handlers", HANDLERS)

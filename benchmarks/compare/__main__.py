@@ -35,6 +35,11 @@ SYSTEMS = {
         "plumtree",
         options={"engine": "qh3", "between_machines": True},
     ),
+    "plumtree-batch": System(
+        "plumtree-quic, packets of 1,452 B, engine qh3, broadcast_many and batches()",
+        "plumtree",
+        options={"engine": "qh3", "between_machines": True, "batch": True},
+    ),
     "zenoh": System("Zenoh, QUIC and mutual TLS", "zenoh", "eclipse-zenoh==1.10.2"),
     "nats": System("NATS, mutual TLS", "nats", "nats-py==2.17.0"),
     "redis": System("Redis pub/sub, mutual TLS", "redis", "redis==8.2.1 hiredis==3.5.0"),
@@ -60,7 +65,8 @@ def plot(cases: dict[str, dict[str, dict]], systems: dict[str, System], path: st
         width = 0.8 / len(systems)
         for number, (name, system) in enumerate(systems.items()):
             at = [index + number * width for index in range(len(cases))]
-            axis.bar(at, [each[name][field] for each in cases.values()], width, label=system.title)
+            values = [each[name][field] if name in each else 0 for each in cases.values()]
+            axis.bar(at, values, width, label=system.title)
         middle = [index + 0.4 - width / 2 for index in range(len(cases))]
         axis.set_xticks(middle, [each.replace(", ", "\n") for each in cases])
         axis.set_yscale("log")
@@ -75,7 +81,13 @@ async def compare(options: argparse.Namespace) -> None:
     systems, output = report.select(SYSTEMS, options), report.Report(options)
     async with start_broadcasting(systems, options.readers) as clusters:
         for case in map(CASES.get, options.cases):
-            turns = await take_turns(clusters, partial(broadcast, case), options.repeats)
+            # At a fixed rate, messages are due one at a time, so there is nothing to batch.
+            running = {
+                name: cluster
+                for name, cluster in clusters.items()
+                if case.rate is None or not systems[name].options.get("batch")
+            }
+            turns = await take_turns(running, partial(broadcast, case), options.repeats)
             output.add(str(case), turns)
     if options.plot:
         plot(output.cases, systems, options.plot)

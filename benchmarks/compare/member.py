@@ -19,6 +19,8 @@ from typing import Any
 
 # Each message starts with its sequence number.
 NUMBER_BYTES = 4
+# Messages per call, for a system with the option "batch".
+BATCH_SIZE = 1_000
 
 
 class Arrivals:
@@ -55,6 +57,18 @@ async def publish(
                 await asyncio.sleep(delay_s)
         sent.append(time.monotonic())
         await send(number.to_bytes(NUMBER_BYTES, "big") + padding)
+    return sent
+
+
+async def publish_batches(
+    send_many: Callable[[list[bytes]], Awaitable[object]], count: int, size: int
+) -> array.array:
+    """Publish at full speed, BATCH_SIZE messages per call. Return the send times."""
+    padding, sent = bytes(size - NUMBER_BYTES), array.array("d")
+    for first in range(0, count, BATCH_SIZE):
+        numbers = range(first, min(first + BATCH_SIZE, count))
+        sent.extend([time.monotonic()] * len(numbers))
+        await send_many([number.to_bytes(NUMBER_BYTES, "big") + padding for number in numbers])
     return sent
 
 
@@ -123,6 +137,9 @@ async def main(system: str, role: str, options: dict[str, str]) -> None:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(arrivals.complete.wait(), command["within_s"])
                 reply(lost=arrivals.left, twice=arrivals.twice)
+            case "publish" if options.get("batch") and command["rate"] is None:
+                times = await publish_batches(member.send_many, command["count"], command["size"])
+                reply(published=len(times))
             case "publish":
                 times = await publish(member.send, **command)
                 reply(published=len(times))

@@ -57,7 +57,8 @@ def select(known: dict[str, System], options: argparse.Namespace) -> dict[str, S
     systems = {}
     for name in options.systems:
         systems[name] = system = known[name]
-        if options.baseline and system.module == "plumtree":
+        # Older checkouts cannot read in batches.
+        if options.baseline and system.module == "plumtree" and not system.options.get("batch"):
             title = f"{system.title}, from {options.baseline}"
             systems[name + BASE] = attrs.evolve(system, title=title, checkout=options.baseline)
     for name, system in systems.items():

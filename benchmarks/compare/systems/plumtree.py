@@ -49,11 +49,13 @@ class Member:
                 return request.payload
 
         self._seed = options.get("address")
+        self._is_batched = options.get("batch", False)
 
     async def start(self):
         await self._node.start()
         if self._on_message is not None:
-            self._reading = asyncio.create_task(self._read(self._on_message))
+            read = self._read_batches if self._is_batched else self._read
+            self._reading = asyncio.create_task(read(self._on_message))
         if self._seed:
             await self._node.join([self._seed])
         return self._node.address
@@ -65,8 +67,16 @@ class Member:
         async for message in self._node.subscribe():
             on_message(message.payload)
 
+    async def _read_batches(self, on_message):
+        async for messages in self._node.subscribe().batches():
+            for message in messages:
+                on_message(message.payload)
+
     async def send(self, payload):
         await self._node.broadcast(payload)
+
+    async def send_many(self, payloads):
+        await self._node.broadcast_many(payloads)
 
     async def request(self, handler, payload):
         return await self._node.request_any(payload, handler=handler, timeout=REPLY_S)
