@@ -10,7 +10,6 @@ schedules dials, and `Revalidator` rechecks certificates.
 import datetime
 import logging
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -20,7 +19,7 @@ from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.accept.acceptor import Acceptor
-from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classify
+from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classify, short_header_cid
 from plumtree_quic.net.black_hole import BlackHoleDetector
 from plumtree_quic.net.connector import Connector
 from plumtree_quic.net.engine import utc_now
@@ -33,7 +32,7 @@ from plumtree_quic.net.interface import (
     FrameReceived,
     SecurityEvent,
 )
-from plumtree_quic.net.link import CloseCode, Link, LinkState
+from plumtree_quic.net.link import ENDED_STATES, OPEN_STATES, UP, CloseCode, Link, LinkState
 from plumtree_quic.net.peer_links import LinkGroup, PeerLinks
 from plumtree_quic.net.reconnect import Reconnector
 from plumtree_quic.net.rejections import Rejections
@@ -50,7 +49,6 @@ MAX_TRACEBACKS = 10
 # A new link's events are held back while `PeerLinks` chooses between that link and an older one. If
 # more than this many accumulate, they are passed to the driver without waiting.
 MAX_HELD_EVENTS = 64
-_GET_PAYLOAD = itemgetter(0)
 
 
 class Endpoint:
@@ -212,7 +210,7 @@ class Endpoint:
         Any frames that those links have received since the last `poll` are discarded.
         """
         for link in tuple(self._links):
-            if link.authenticated_id is None or link.state in (LinkState.CLOSING, LinkState.CLOSED):
+            if link.authenticated_id is None or link.state in ENDED_STATES:
                 continue
             violation = self._revalidator.find_violation(link)
             if violation is None:
@@ -269,8 +267,7 @@ class Endpoint:
     def closed(self) -> bool:
         """Whether every link has sent its CONNECTION_CLOSE."""
         return self._closing and all(
-            link.state in (LinkState.CLOSING, LinkState.CLOSED) and not link.engine.close_pending
-            for link in self._links
+            link.state in ENDED_STATES and not link.engine.close_pending for link in self._links
         )
 
     # --- datagrams ------------------------------------------------------------------------------
@@ -290,7 +287,7 @@ class Endpoint:
         link = self._by_cid.get(data[1:9])
         if (
             link is None
-            or link.state is not LinkState.UP
+            or link.state is not UP
             or link.address != address
             or data[0] & 0xC0 != 0x40  # not a short header
             or batch.segment_size > self._max_receive_bytes
@@ -313,6 +310,10 @@ class Endpoint:
         """Process one UDP payload. Never raises, whatever it contains."""
         self.counters.datagrams_in += 1
         self.counters.bytes_in += len(data)
+        link = self._by_cid.get(short_header_cid(data, self._max_receive_bytes))
+        if link is not None:
+            self._receive_on_link(link, data, address, now)
+            return
         header = classify(data, self._max_receive_bytes)
         if header.kind is DatagramType.DROP:
             self.counters.filtered += 1
@@ -373,7 +374,7 @@ class Endpoint:
         except Exception:
             self._abort(link, now)
             return
-        if link.state is LinkState.UP:
+        if link.state is UP:
             # Datagrams arrive in bursts, so `_process_input` handles their events together.
             self._links_with_input[link] = None
             self._last_input_at = now
@@ -388,9 +389,9 @@ class Endpoint:
 
     def transmit(self, now: float) -> list[tuple[bytes, Address]]:
         """Return the outgoing packets of all links, each with its destination address."""
-        self._process_input()
+        if self._links_with_input:
+            self._process_input()
         packets, self._outgoing = self._outgoing, []
-        arm_timer = self._timers.arm
         while self._dirty:
             dirty_links = [*self._dirty]
             self._dirty.clear()
@@ -398,12 +399,8 @@ class Endpoint:
                 if link not in self._links:
                     continue
                 try:
-                    link.flush(now)
-                    packets += link.engine.datagrams_to_send(now)
-                    while link.has_datagram_ready:
-                        link.flush(now)
-                        packets += link.engine.datagrams_to_send(now)
-                    arm_timer(link)
+                    packets += link.transmit(now)
+                    self._timers.arm(link)
                 except Exception:
                     self._abort(link, now)
                     continue
@@ -411,7 +408,8 @@ class Endpoint:
                 if group is None or group.candidates:
                     self._process_events(link, now)
         self.counters.datagrams_out += len(packets)
-        self.counters.bytes_out += sum(map(len, map(_GET_PAYLOAD, packets)))
+        for payload, _ in packets:
+            self.counters.bytes_out += len(payload)
         return packets
 
     # --- timers -----------------------------------------------------------------------------------
@@ -459,7 +457,8 @@ class Endpoint:
 
     def poll(self) -> list[Event]:
         """Return and clear the pending events."""
-        self._process_input()
+        if self._links_with_input:
+            self._process_input()
         events = self._events[:]
         self._events.clear()
         return events
@@ -475,16 +474,18 @@ class Endpoint:
             events, hello_received, handshake_done = link.process_events(now)
             if handshake_done and link.state is LinkState.AWAITING_HELLO:
                 self._on_handshake_completed(link, now)
-            self._refresh_cids(link)
+            if link.engine.connection_ids is not link.engine_cids:
+                self._refresh_cids(link)
             if hello_received:
                 self._on_hello(link, now)
         except Exception:
             self._abort(link, now)
             return
         group = self._by_peer.get(link.peer) if link.was_established else None
-        if link.state in (LinkState.UP, LinkState.DRAINING) or link.announced:
+        if link.state in OPEN_STATES or link.announced:
             if link.announced or len(link.held_events) + len(events) > MAX_HELD_EVENTS:
-                self._events += link.pop_held_events()
+                if link.held_events:
+                    self._events += link.pop_held_events()
                 self._events += events
             else:
                 link.held_events += events
@@ -496,7 +497,7 @@ class Endpoint:
                 self._events += link.writable_events()
             if group.candidates:
                 self._peer_links.resolve_duplicates(group, now)
-        if link.state in (LinkState.CLOSING, LinkState.CLOSED):
+        if link.state in ENDED_STATES:
             self._on_link_ended(link, now)
 
     def _on_handshake_completed(self, link: Link, now: float) -> None:
@@ -517,7 +518,7 @@ class Endpoint:
             link.send_hello(self._hello.build(link))
 
     def _refresh_cids(self, link: Link) -> None:
-        active_cids = link.engine.connection_ids
+        active_cids = link.engine_cids = link.engine.connection_ids
         routed_cids = link.connection_ids
         for cid in active_cids:
             if cid not in routed_cids:
@@ -550,7 +551,7 @@ class Endpoint:
                 self._close_group(group, CloseCode.GOING_AWAY, "not wanted", now)
 
     def _is_active(self, link: Link) -> bool:
-        return link.state is LinkState.UP and self._by_peer[link.peer].active is link
+        return link.state is UP and self._by_peer[link.peer].active is link
 
     def _close_link(self, link: Link, code: int, reason: str, now: float) -> None:
         link.close(code, reason, now)

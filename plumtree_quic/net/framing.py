@@ -9,6 +9,7 @@ from collections import deque
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.wire import MAX_FRAME_BYTES, MAX_HELLO_BYTES, varint
+from plumtree_quic.wire.values import pull_varint
 
 MAX_CONTROL_FRAME_BYTES = MAX_HELLO_BYTES + 16_384
 _MAX_SMALL_FRAME_BYTES = 65_536
@@ -26,10 +27,11 @@ MAX_FRAME_BYTES_BY_LANE: dict[Lane, int] = {
 
 
 def add_length_prefix(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Return the parts of a frame body, prefixed with their total length."""
+    """Return the one or two parts of a frame body, prefixed with their total length."""
     if len(parts) == 1:
         return (varint(len(parts[0])) + parts[0],)
-    return (varint(sum(map(len, parts))) + parts[0], *parts[1:])
+    header, payload = parts
+    return (varint(len(header) + len(payload)) + header, payload)
 
 
 def pop_bytes(parts: deque[bytes], queued: int, limit: int) -> bytes:
@@ -80,11 +82,15 @@ class FrameReader:
         frames: list[tuple[bytes, int]] = []
         offset, end = 0, len(data)
         while offset < end:
-            prefix_bytes = 1 << (data[offset] >> 6)
+            size = data[offset]
+            prefix_bytes = 1 << (size >> 6)
             start = offset + prefix_bytes
             if start > end:
                 break
-            size = int.from_bytes(data[offset:start], "big") & ((1 << (8 * prefix_bytes - 2)) - 1)
+            if prefix_bytes == 2:
+                size = (size & 0x3F) << 8 | data[offset + 1]
+            elif prefix_bytes > 2:
+                size, _ = pull_varint(data, offset)
             if not 0 < size <= self._max_frame_bytes:
                 raise WireError("invalid frame length")
             if start + size > end:

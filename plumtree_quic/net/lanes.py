@@ -13,7 +13,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages import LANE_OF, Frame
-from plumtree_quic.messages.link import Credit, Hello, Lane
+from plumtree_quic.messages.link import Credit, Lane
 from plumtree_quic.net import framing
 from plumtree_quic.net.engine import Engine
 from plumtree_quic.net.framing import FrameReader, add_length_prefix, pop_bytes
@@ -32,6 +32,8 @@ MAX_BACKLOG_BYTES = 4 << 20
 # memory of a half-open connection at 192 KiB. A well-behaved peer sends at most one initial
 # congestion window of data before its Hello is acknowledged.
 MAX_PRE_HELLO_BYTES = 131_072
+# Looking up an enum member is slow before Python 3.12.
+_CONTROL = Lane.CONTROL
 
 
 @attrs.define
@@ -84,6 +86,8 @@ class SendingLanes:
         self._max_in_flight = MAX_CONTROL_BACKLOG_BYTES + sum(
             stream.window for stream in self._lanes
         )
+        # How many more bytes can be written before a limit on unacknowledged data may be exceeded.
+        self._headroom = 0
         self.is_blocked = False
         self.queued = 0
         self.over_limit = ""
@@ -96,42 +100,53 @@ class SendingLanes:
     def add(self, message: Frame) -> None:
         """Queue `message` on its lane."""
         parts = add_length_prefix(self._encoder.encode(message))
-        stream = self._lanes[Lane.CONTROL if isinstance(message, Hello) else LANE_OF[type(message)]]
-        size = sum(map(len, parts))
+        stream = self._lanes[LANE_OF[type(message)]]
+        size = 0
+        for part in parts:
+            stream.queue.append(part)
+            size += len(part)
         stream.queued += size
         self.queued += size
-        stream.queue.extend(parts)
         if self.queued > MAX_BACKLOG_BYTES:
             self.over_limit = "send backlog"
-        elif self._lanes[Lane.CONTROL].queued > MAX_CONTROL_BACKLOG_BYTES:
+        elif stream.lane is _CONTROL and stream.queued > MAX_CONTROL_BACKLOG_BYTES:
             self.over_limit = "control backlog"
 
     def write(self) -> None:
         """Pass queued frames to the engine, highest priority first."""
         for stream in self._lanes:
-            if stream.queue:
+            if stream.queued:
                 self._write_lane(stream)
-        control = self._lanes[Lane.CONTROL]
+        if self._headroom < 0:
+            self._check_unacknowledged()
+
+    def _check_unacknowledged(self) -> None:
+        control = self._lanes[_CONTROL]
         unacked_control_bytes = control.sent - self.engine.acknowledged_bytes(control.stream_id)
-        if unacked_control_bytes > MAX_CONTROL_BACKLOG_BYTES:
+        control_headroom = MAX_CONTROL_BACKLOG_BYTES - unacked_control_bytes
+        total_headroom = self._max_in_flight - self.engine.unacknowledged_bytes()
+        self._headroom = min(control_headroom, total_headroom)
+        if control_headroom < 0:
             self.over_limit = "control backlog"
-        elif self.engine.unacknowledged_bytes() > self._max_in_flight:
+        elif total_headroom < 0:
             # This can only happen if the peer grants credit for bytes that it never acknowledges.
             self.over_limit = "unacknowledged data"
 
     def _write_lane(self, stream: _SendingLane) -> None:
         # The control lane is exempt from flow control because it carries the Credit frames.
         capacity = stream.window - (stream.sent - stream.consumed)
-        if stream.lane is Lane.CONTROL:
+        if stream.lane is _CONTROL:
             capacity = stream.queued
         if capacity < stream.queued:
             stream.blocked = self.is_blocked = True
             if capacity <= 0:
                 return
         data = pop_bytes(stream.queue, stream.queued, capacity)
-        stream.queued -= len(data)
-        self.queued -= len(data)
-        stream.sent += len(data)
+        size = len(data)
+        stream.queued -= size
+        self.queued -= size
+        self._headroom -= size
+        stream.sent += size
         self.engine.send_stream_data(stream.stream_id, data)
 
     def apply_credit(self, credit: Credit) -> bool:
@@ -232,6 +247,7 @@ class ReceivingLanes:
     Attributes:
         hello_received: whether the peer's Hello has arrived. Until then, data on other lanes is
             buffered, because QUIC does not order data across streams.
+        is_credit_due: whether `next_credit` may have a frame to return.
     """
 
     def __init__(self, *, dialed: bool) -> None:
@@ -239,8 +255,7 @@ class ReceivingLanes:
         self._stream_type = 3 if dialed else 2
         self._lanes: dict[int, _ReceivingLane] = {}
         self._withheld: set[Lane] = set()
-        # True if a Credit frame may be due on some lane.
-        self._is_credit_due = False
+        self.is_credit_due = False
         self._pre_hello: dict[int, bytearray] = {}
         self._pre_hello_bytes = 0
         self.hello_received = False
@@ -257,7 +272,7 @@ class ReceivingLanes:
         if stream is None:
             stream, data = self._open(stream_id, data)
         lane = stream.lane
-        if not self.hello_received and lane is not Lane.CONTROL:
+        if not self.hello_received and lane is not _CONTROL:
             self._pre_hello_bytes += len(data)
             if self._pre_hello_bytes > MAX_PRE_HELLO_BYTES:
                 raise WireError("too much data before Hello")
@@ -267,9 +282,9 @@ class ReceivingLanes:
             message = self._decoder.decode(lane, body)
             stream.consumed += size
             if stream.consumed - stream.granted >= CREDIT_STEP_BYTES:
-                self._is_credit_due = True
+                self.is_credit_due = True
             yield lane, message
-        if lane is Lane.CONTROL:
+        if lane is _CONTROL:
             if self.hello_received and self._pre_hello:
                 buffered, self._pre_hello = self._pre_hello, {}
                 for buffered_id, buffered_data in buffered.items():
@@ -296,13 +311,13 @@ class ReceivingLanes:
             self._withheld.add(lane)
         else:
             self._withheld.discard(lane)
-        self._is_credit_due = True
+        self.is_credit_due = True
 
     def next_credit(self) -> Credit | None:
         """Return the next Credit frame to send, or None if too little has been consumed."""
-        if not self._is_credit_due:
+        if not self.is_credit_due:
             return None
-        self._is_credit_due = False
+        self.is_credit_due = False
         due_streams = [
             stream
             for stream in self._lanes.values()

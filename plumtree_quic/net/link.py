@@ -87,6 +87,12 @@ class LinkState(Enum):
     CLOSED = "closed"
 
 
+# Every packet needs these, and looking up an enum member is slow before Python 3.12.
+UP = LinkState.UP
+OPEN_STATES = (LinkState.UP, LinkState.DRAINING)
+ENDED_STATES = (LinkState.CLOSING, LinkState.CLOSED)
+_CONTROL, _BULK = Lane.CONTROL, Lane.BULK
+
 _TRANSITIONS: dict[LinkState, tuple[LinkState, ...]] = {
     LinkState.DIALING: (LinkState.AWAITING_HELLO, LinkState.CLOSING, LinkState.CLOSED),
     LinkState.AWAITING_HELLO: (LinkState.UP, LinkState.CLOSING, LinkState.CLOSED),
@@ -107,6 +113,7 @@ class Link:
         announced: whether the driver (the I/O layer above) has been told about the link.
         close_code, close_reason, closed_by_peer: how the link ended.
         connection_ids: the IDs that the endpoint routes to this link.
+        engine_cids: the engine's connection IDs when `connection_ids` was last updated.
         context: reserved for the driver's own state.
         dialed: whether this node is the dialer.
         ended: whether the endpoint, which owns all links, has handled the end of this one.
@@ -153,12 +160,14 @@ class Link:
     replaces: bytes = b""
     resume_hello_at: float = float("inf")
     connection_ids: set[bytes] = attrs.field(factory=set)
+    engine_cids: tuple[bytes, ...] = ()
     timer_at: float | None = None
     liveness_confirmed: bool = False
     liveness_timed_out: bool = False
     legacy_filter: Callable[[Frame], Frame | None] | None = None
     _peer: NodeId | None = None
     _datagrams: deque[tuple[float, bytes]] = attrs.field(factory=deque)
+    # When the datagram that was passed to the engine expires, or 0 if it is known to have left.
     _pending_datagram_expires_at: float = 0.0
     _next_ping_at: float = 0.0
     _peer_active_emitted_at: float = 0.0
@@ -223,7 +232,7 @@ class Link:
         At most 4 MiB are queued for a peer that does not read, of which 1 MiB may be control
         frames. Beyond that, frames are dropped and `flush` closes the link with LIMIT_EXCEEDED.
         """
-        if self.state in (LinkState.UP, LinkState.DRAINING) and not self._sending.over_limit:
+        if self.state in OPEN_STATES and not self._sending.over_limit:
             if self.legacy_filter is not None:
                 filtered = self.legacy_filter(message)
                 if filtered is None:
@@ -233,7 +242,7 @@ class Link:
 
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None:
         """Queue a SWIM ping or ack. It is dropped if it has not been sent by `expires_at`."""
-        if self.state is not LinkState.UP:
+        if self.state is not UP:
             return
         data = wire.encode((self.legacy_filter and self.legacy_filter(message)) or message)
         if len(data) > MAX_DATAGRAM_PAYLOAD_BYTES or len(self._datagrams) >= MAX_QUEUED_DATAGRAMS:
@@ -256,7 +265,7 @@ class Link:
 
     def close(self, code: int, reason: str, now: float) -> None:
         """Close immediately with an application close code."""
-        if self.state in (LinkState.CLOSING, LinkState.CLOSED):
+        if self.state in ENDED_STATES:
             return
         self.close_code, self.close_reason = code, reason
         self.engine.close(error_code=code, reason_phrase=reason)
@@ -289,13 +298,13 @@ class Link:
 
     def drain(self, now: float) -> None:
         """Close gracefully once all queued data is acknowledged, or when `drain_s` expires."""
-        if self.state is LinkState.UP:
+        if self.state is UP:
             self._set_state(LinkState.DRAINING)
             self._state_deadline = now + self._settings.drain_s
 
     def close_if_expired(self, now: float) -> None:
         """Close the link if either side's certificate has expired."""
-        if self.state not in (LinkState.UP, LinkState.DRAINING):
+        if self.state not in OPEN_STATES:
             return
         self._update_cert_expiry(now)
         if self._cert_expires_at <= now:
@@ -354,11 +363,11 @@ class Link:
         handshake_done = False
         engine = self.engine
         while (event := engine.next_event()) is not None:
-            if isinstance(event, ConnectionTerminated):
+            if type(event) is ConnectionTerminated:
                 self._record_close(event)
                 if self.state is not LinkState.CLOSED:
                     self._set_state(LinkState.CLOSED)
-            elif self.state in (LinkState.CLOSING, LinkState.CLOSED):
+            elif self.state in ENDED_STATES:
                 # Ignore anything that arrives after the link has started to close.
                 continue
             elif isinstance(event, StreamDataReceived):
@@ -383,12 +392,12 @@ class Link:
                     self._set_state(LinkState.AWAITING_HELLO)
             elif isinstance(event, StreamReset):
                 self.close(CloseCode.PROTOCOL_ERROR, "unexpected stream reset", now)
-        if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
+        if engine.ended and self.state not in ENDED_STATES:
             # Record the close reason now; ConnectionTerminated comes after the closing period.
             if engine.close_event is not None:
                 self._record_close(engine.close_event)
             self._start_closing(now)
-        if self.state in (LinkState.UP, LinkState.DRAINING):
+        if self.state in OPEN_STATES and engine.last_ack_at > self._reported_ack_at:
             self._track_acks(events, now)
         # Ignore the Hello if a protocol violation right after it has closed the link.
         is_awaiting_hello = not had_hello and self.state is LinkState.AWAITING_HELLO
@@ -400,21 +409,17 @@ class Link:
         self._last_seen_at = max(self._last_seen_at, acked_at)
         if self._liveness_deadline is not None and acked_at > self._liveness_sent_at:
             self._confirm_liveness()
-        if (
-            self.state is LinkState.UP
-            and acked_at > self._reported_ack_at
-            and now - self._peer_active_emitted_at >= PEER_ACTIVE_INTERVAL_S
-        ):
+        if self.state is UP and now - self._peer_active_emitted_at >= PEER_ACTIVE_INTERVAL_S:
             self._reported_ack_at, self._peer_active_emitted_at = acked_at, now
             events.append(PeerActive(self, self.peer))
 
     def flush(self, now: float) -> None:
         """Pass queued frames to the engine in priority order, as far as credit allows."""
-        if self.state not in (LinkState.UP, LinkState.DRAINING, LinkState.AWAITING_HELLO):
+        state, sending = self.state, self._sending
+        if state not in OPEN_STATES and state is not LinkState.AWAITING_HELLO:
             return
-        sending = self._sending
         if not sending.over_limit:
-            if self.state is not LinkState.AWAITING_HELLO:
+            if self._receiving.is_credit_due and state in OPEN_STATES:
                 credit = self._receiving.next_credit()
                 if credit is not None:
                     sending.add(credit)
@@ -423,30 +428,35 @@ class Link:
         if sending.over_limit:
             self.close(CloseCode.LIMIT_EXCEEDED, sending.over_limit, now)
             return
-        self._write_datagrams(now)
+        if self._datagrams or self._pending_datagram_expires_at:
+            self._write_datagrams(now)
         if self._mtu.current_size > HANDSHAKE_PACKET_BYTES:
             self._mtu.check_losses(now)
-        if self.state is LinkState.DRAINING:
+        if state is not UP and state is LinkState.DRAINING:
             self._finish_draining(now)
+
+    def transmit(self, now: float) -> list[tuple[bytes, Address]]:
+        """Flush the link, and return the packets that can be sent now."""
+        self.flush(now)
+        packets = self.engine.datagrams_to_send(now)
+        # The engine takes only one datagram at a time.
+        while self._datagrams and self.state is UP and not self.engine.pending_datagrams():
+            self.flush(now)
+            packets += self.engine.datagrams_to_send(now)
+        return packets
 
     def _write_datagrams(self, now: float) -> None:
         if self.engine.pending_datagrams():
             if self._pending_datagram_expires_at > now:
                 return
             self.engine.drop_pending_datagrams()
+        self._pending_datagram_expires_at = 0.0
         while self._datagrams:
             expires_at, data = self._datagrams.popleft()
             if expires_at > now:
                 self._pending_datagram_expires_at = expires_at
                 self.engine.send_datagram_frame(data)
                 return
-
-    @property
-    def has_datagram_ready(self) -> bool:
-        """Whether a datagram is queued and the engine can accept it."""
-        if not self._datagrams:
-            return False
-        return self.state is LinkState.UP and not self.engine.pending_datagrams()
 
     def writable_events(self) -> list[Event]:
         """Return a Writable event for each blocked lane that is writable again."""
@@ -457,23 +467,28 @@ class Link:
     @property
     def is_up_and_unblocked(self) -> bool:
         """Whether the link is up and no lane is blocked, so sending cannot have produced events."""
-        return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_blocked
+        return self.state is UP and not self.engine.ended and not self._sending.is_blocked
 
     # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return the time at which `advance` must next be called."""
-        engine_deadline = self.engine.get_timer()
-        earliest = min(self._state_deadline, self.resume_hello_at)
-        if engine_deadline is not None:
-            earliest = min(earliest, engine_deadline)
-        if self.state in (LinkState.UP, LinkState.DRAINING):
-            last_seen_at, settings = self._last_seen_at, self._settings
-            ping_at = max(last_seen_at + settings.ping_s, self._next_ping_at)
-            earliest = min(earliest, ping_at, last_seen_at + settings.idle_s, self._mtu.probe_at)
-            earliest = min(earliest, self._cert_expires_at)
-        if self._liveness_deadline is not None:
-            earliest = min(earliest, self._liveness_deadline)
+        # This runs for every packet, and comparisons are much faster than `min`.
+        earliest = self._state_deadline
+        earliest = min(earliest, self.resume_hello_at)
+        if (deadline := self.engine.get_timer()) is not None and deadline < earliest:
+            earliest = deadline
+        if (deadline := self._liveness_deadline) is not None and deadline < earliest:
+            earliest = deadline
+        if self.state in OPEN_STATES:
+            ping_at = self._last_seen_at + self._settings.ping_s
+            for deadline in (
+                ping_at if ping_at > self._next_ping_at else self._next_ping_at,
+                self._last_seen_at + self._settings.idle_s,
+                self._mtu.probe_at,
+                self._cert_expires_at,
+            ):
+                earliest = min(earliest, deadline)
         return earliest
 
     def advance(self, now: float) -> None:
@@ -490,7 +505,7 @@ class Link:
                 self.check_liveness(now)
         if self._state_deadline <= now:
             self._on_state_timeout(now)
-        if self.state in (LinkState.UP, LinkState.DRAINING):
+        if self.state in OPEN_STATES:
             if self._last_seen_at + self._settings.idle_s <= now:
                 self.close_code, self.close_reason = 0, "idle"
                 self._set_state(LinkState.CLOSED)
@@ -531,10 +546,10 @@ class Link:
             raise WireError("unexpected end of stream")
         peer = self.peer
         for lane, message in self._receiving.decode(event.stream_id, event.data):
-            if lane is Lane.BULK:
+            if lane is _BULK:
                 # The sender waits for this ACK before it sends the next piece of a large payload.
                 self.engine.acknowledge_now()
-            elif lane is Lane.CONTROL and self._on_control(message):
+            elif lane is _CONTROL and self._on_control(message):
                 continue
             events.append(FrameReceived(self, peer, message))
 
@@ -570,7 +585,7 @@ class Link:
             raise WireError("too many redundant frames")
 
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:
-        if self.hello is None or self.state not in (LinkState.UP, LinkState.DRAINING):
+        if self.hello is None or self.state not in OPEN_STATES:
             return
         # Peers on a newer minor version may send datagram types that this node does not know.
         with contextlib.suppress(WireError):

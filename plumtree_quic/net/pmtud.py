@@ -76,8 +76,9 @@ class MtuDiscovery:
     def check_losses(self, now: float) -> None:
         """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
-        self._baseline_losses = min(self._baseline_losses, losses)
-        if losses - self._baseline_losses >= MAX_LARGE_PACKET_LOSSES:
+        if losses < self._baseline_losses:
+            self._baseline_losses = losses
+        elif losses - self._baseline_losses >= MAX_LARGE_PACKET_LOSSES:
             self.current_size = HANDSHAKE_PACKET_BYTES
             self.engine.set_packet_size(HANDSHAKE_PACKET_BYTES)
             self._attempts = len(PROBE_INTERVALS_S) - 1

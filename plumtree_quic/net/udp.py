@@ -136,15 +136,17 @@ class UdpSocket:
             return
         index, count, unbatched_until = 0, len(datagrams), 0
         while index < count:
-            batch_size = self._batch_size(datagrams, index) if index >= unbatched_until else 1
+            data, address = datagrams[index]
+            batch_size = 1
+            if unbatched_until <= index < count - 1 and datagrams[index + 1][1] == address:
+                batch_size = self._batch_size(datagrams, index)
             try:
                 if batch_size > 1:
                     self._send_batch(datagrams[index : index + batch_size], source)
                 elif source:
-                    data, address = datagrams[index]
                     self._socket.sendmsg((data,), source, 0, address)
                 else:
-                    self._socket.sendto(*datagrams[index])
+                    self._socket.sendto(data, address)
             except (BlockingIOError, InterruptedError):
                 self._enqueue(datagrams[index:], source)
                 self._loop.add_writer(self._socket.fileno(), self._on_writable)
@@ -229,9 +231,9 @@ class UdpSocket:
             elif len(address) != 2:
                 address = _normalize_address(address)
             if segment_size >= total_bytes:
-                received.append((bytes(buffer[:total_bytes]), address))
+                received.append((buffer[:total_bytes].tobytes(), address))
                 continue
-            batch = DatagramBatch(bytes(buffer[:total_bytes]), segment_size)
+            batch = DatagramBatch(buffer[:total_bytes].tobytes(), segment_size)
             read_count += total_bytes // segment_size
             if self.delivers_batches:
                 received.append((batch, address))

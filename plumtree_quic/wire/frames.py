@@ -5,6 +5,8 @@ datagrams. docs/wire.md specifies the layouts.
 """
 
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
@@ -25,7 +27,7 @@ from plumtree_quic.messages.broadcast import (
     Prune,
     Repair,
 )
-from plumtree_quic.messages.direct import Direct, Piece
+from plumtree_quic.messages.direct import Direct, DirectKind, Piece
 from plumtree_quic.messages.link import (
     Certificates,
     CertificatesRequest,
@@ -77,6 +79,7 @@ from plumtree_quic.wire.values import (
     varint,
 )
 
+_MAX_LANE = max(Lane)
 _HASHES_BYTES = BUCKETS * HASH_BYTES
 MAX_HELLO_BYTES = 16_384
 MAX_RECORDS_FRAME_BYTES = 61_440
@@ -124,13 +127,35 @@ def encode(frame: Frame) -> bytes:
 
     IHave and Digest refer to origins (publishers) by a per-link index, so they need `LinkEncoder`.
     """
+    encoder = PAYLOAD_ENCODERS.get(type(frame))
+    return _encode_control(frame) if encoder is None else b"".join(encoder(frame))
+
+
+def _encode_bundle(type_byte: int, frame: Gossip | Chunk | Repair) -> tuple[bytes, bytes]:
+    return bytes((type_byte, frame.hop if frame.hop < MAX_HOP else MAX_HOP)), frame.bundle.raw
+
+
+def _encode_direct(frame: Direct) -> tuple[bytes, bytes]:
+    return _DIRECT_HEADERS[frame.kind] + varint(frame.seq), frame.payload
+
+
+def _encode_piece(frame: Piece) -> tuple[bytes, bytes]:
+    return bytes((_PIECE, frame.is_reply)) + varint(frame.seq) + varint(frame.index), frame.payload
+
+
+_DIRECT_HEADERS = {kind: bytes((_DIRECT, kind)) for kind in DirectKind}
+PAYLOAD_ENCODERS: dict[type, Callable[[Any], tuple[bytes, ...]]] = {
+    Gossip: partial(_encode_bundle, GOSSIP_TYPE),
+    Chunk: partial(_encode_bundle, CHUNK_TYPE),
+    Repair: partial(_encode_bundle, REPAIR_TYPE),
+    Direct: _encode_direct,
+    Piece: _encode_piece,
+}
+"""For frames that carry application data: returns the header and the uncopied payload."""
+
+
+def _encode_control(frame: Frame) -> bytes:
     match frame:
-        case Gossip(hop_count, bundle):
-            return bytes((GOSSIP_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
-        case Chunk(hop_count, bundle):
-            return bytes((CHUNK_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
-        case Repair(hop_count, bundle):
-            return bytes((REPAIR_TYPE, min(hop_count, MAX_HOP))) + bundle.raw
         case Credit(consumed):
             items = b"".join(bytes((lane,)) + varint(count) for lane, count in consumed)
             return bytes((_CREDIT,)) + items
@@ -170,10 +195,6 @@ def encode(frame: Frame) -> bytes:
         case Records(records, updates, addresses):
             blobs = tuple(record.raw for record in records)
             return bytes((_RECORDS,)) + pack((blobs, tuple(u.raw for u in updates), addresses))
-        case Direct(kind, seq, payload):
-            return bytes((_DIRECT, kind)) + varint(seq) + payload
-        case Piece(is_reply, seq, index, payload):
-            return bytes((_PIECE, is_reply)) + varint(seq) + varint(index) + payload
         case LinkWanted(wanted):
             return bytes((_LINK_WANTED, wanted))
         case Goodbye(code, reason):
@@ -244,7 +265,7 @@ def _decode_credit(body: bytes) -> Credit:
     consumed: list[tuple[Lane, int]] = []
     offset = 1
     while offset < len(body):
-        if body[offset] > max(Lane) or len(consumed) > max(Lane):
+        if body[offset] > _MAX_LANE or len(consumed) > _MAX_LANE:
             raise WireError("unknown lane in Credit")
         lane = Lane(body[offset])
         count, offset = pull_varint(body, offset + 1)

@@ -14,22 +14,17 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages import Frame
 from plumtree_quic.messages.broadcast import (
     Announcement,
-    Chunk,
     Digest,
     DigestEntry,
-    Gossip,
     IHave,
-    Repair,
 )
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.wire.frames import (
-    CHUNK_TYPE,
     DIGEST_TYPE,
-    GOSSIP_TYPE,
     IHAVE_TYPE,
     MAX_HOP,
-    REPAIR_TYPE,
+    PAYLOAD_ENCODERS,
     decode,
     encode,
 )
@@ -54,7 +49,10 @@ class LinkEncoder:
         self._digest_origins: dict[tuple[MemberKey, int], int] = {}
 
     def encode(self, frame: Frame) -> tuple[bytes, ...]:
-        """Return the frame body in parts, to avoid copying a bundle."""
+        """Return the frame body in parts, to avoid copying a payload."""
+        encoder = PAYLOAD_ENCODERS.get(type(frame))
+        if encoder is not None:
+            return encoder(frame)
         match frame:
             case IHave(announcements):
                 out = bytearray((IHAVE_TYPE,))
@@ -64,12 +62,6 @@ class LinkEncoder:
                     out += varint(entry.last - entry.first)
                     out.append(min(entry.hop, MAX_HOP))
                 return (bytes(out),)
-            case Gossip(hop_count, bundle):
-                return (bytes((GOSSIP_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
-            case Chunk(hop_count, bundle):
-                return (bytes((CHUNK_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
-            case Repair(hop_count, bundle):
-                return (bytes((REPAIR_TYPE, min(hop_count, MAX_HOP))), bundle.raw)
             case Digest(entries):
                 flags = frame.is_last | frame.seen_only << 2
                 out = bytearray((DIGEST_TYPE, flags | frame.round << 3))

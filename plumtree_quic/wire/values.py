@@ -60,6 +60,8 @@ def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
     end = offset + size
     if end > len(data):
         raise WireError("truncated varint")
+    if size == 2:
+        return (first_byte & 0x3F) << 8 | data[offset + 1], end
     return int.from_bytes(data[offset:end], "big") & ((1 << (8 * size - 2)) - 1), end
 
 

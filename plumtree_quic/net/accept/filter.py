@@ -53,16 +53,21 @@ class DatagramHeader:
 _DROP = DatagramHeader(DatagramType.DROP)
 
 
+def short_header_cid(data: bytes, max_bytes: int) -> bytes:
+    """Return the connection ID of a valid short header packet, or b"" for any other payload."""
+    if MIN_SHORT_PACKET_BYTES <= len(data) <= max_bytes and data[0] & 0xC0 == 0x40:
+        return data[1 : 1 + LOCAL_CID_BYTES]
+    return b""
+
+
 def classify(data: bytes, max_bytes: int) -> DatagramHeader:
     """Classify one UDP payload. Anything larger than `max_bytes` is dropped."""
     size = len(data)
     if size < MIN_DATAGRAM_BYTES or size > max_bytes:
         return _DROP
-    first_byte = data[0]
-    if not first_byte & 0x80:
-        if not first_byte & 0x40 or size < MIN_SHORT_PACKET_BYTES:
-            return _DROP
-        return DatagramHeader(DatagramType.SHORT, data[1 : 1 + LOCAL_CID_BYTES])
+    if not data[0] & 0x80:
+        cid = short_header_cid(data, max_bytes)
+        return DatagramHeader(DatagramType.SHORT, cid) if cid else _DROP
     if size > MAX_LONG_HEADER_DATAGRAM_BYTES:
         return _DROP
     try:

@@ -288,8 +288,8 @@ class Engine(Protocol):
         """Retransmit unacknowledged data now. Called only when `is_black_holed` is true."""
 
     @property
-    def connection_ids(self) -> list[bytes]:
-        """The active local connection IDs."""
+    def connection_ids(self) -> tuple[bytes, ...]:
+        """The active local connection IDs. The same object is returned until they change."""
 
     @property
     def address_changes(self) -> int:

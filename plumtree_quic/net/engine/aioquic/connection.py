@@ -94,6 +94,7 @@ class GuardedConnection(quic.QuicConnection):
         self.last_ack_at = 0.0
         self.tls: Any = None
         super().__init__(configuration=configuration, **kwargs)
+        self.connection_ids: tuple[bytes, ...] = (self.host_cid,)
         disable_logging(self)
         self._local_max_streams_bidi.value = self._local_max_streams_bidi.sent = 0
         self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.max_streams
@@ -103,6 +104,11 @@ class GuardedConnection(quic.QuicConnection):
         # aioquic's 16 KiB buffer is too small for a 16 KiB chain plus the other messages.
         self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=MAX_FLIGHT_BYTES)
         MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)
+
+    def _replenish_connection_ids(self) -> None:
+        # aioquic also calls this after it has retired a connection ID.
+        super()._replenish_connection_ids()
+        self.connection_ids = tuple(host_cid.cid for host_cid in self._host_cids)
 
     # --- peer identity and close state ------------------------------------------------------------
 
@@ -138,10 +144,6 @@ class GuardedConnection(quic.QuicConnection):
     @property
     def key_exchange(self) -> str:
         return self.tls.key_exchange if self.tls is not None else ""
-
-    @property
-    def connection_ids(self) -> list[bytes]:
-        return [host_cid.cid for host_cid in self._host_cids]
 
     @property
     def close_event(self) -> ConnectionTerminated | None:

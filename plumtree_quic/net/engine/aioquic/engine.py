@@ -472,7 +472,7 @@ class AioquicEngine(GuardedConnection):
             unacknowledged_bytes=lambda: unacknowledged,
             acknowledged_bytes=lambda stream_id: acknowledged.get(stream_id, 0),
             _state=quic.QuicConnectionState.TERMINATED,
-            _host_cids=[],
+            connection_ids=(),
             _network_paths=[],
             _events=deque(),
         )

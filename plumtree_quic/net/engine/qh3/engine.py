@@ -85,7 +85,7 @@ class Qh3Engine:
         self._peer_ack_delay_s = handover.peer_limits.ack_delay_s
         # `_new_address` is the latest source address other than the peer's: a possible migration.
         self._peer_address = self._new_address = handover.address
-        self._cids = [handover.connection_id]
+        self.connection_ids: tuple[bytes, ...] = (handover.connection_id,)
         self._core = make_core(handover, path_settings, now)
         self._send_queue = SendQueue(self._core, is_client=self._is_client)
         self._events: deque[EngineEvent] = deque()
@@ -203,9 +203,9 @@ class Qh3Engine:
                     self._confirm_handshake()
                 self._core.handshake_confirmed()
             case "connection_id_issued":
-                self._cids.append(event[1])
+                self.connection_ids += (event[1],)
             case "connection_id_retired":
-                self._cids.remove(event[1])
+                self.connection_ids = tuple(cid for cid in self.connection_ids if cid != event[1])
             case "peer_migration":
                 self._on_peer_migration()
             case "path_validated":
@@ -303,14 +303,17 @@ class Qh3Engine:
             or now - self._key_updated_at >= limits.KEY_UPDATE_S
         ):
             self._update_keys(now)
-        if self._must_poll or self._send_queue.is_recovering:
+        send_queue = self._send_queue
+        has_polled = self._must_poll
+        if has_polled or send_queue.is_recovering:
             # Retransmissions go first.
             self._poll(now, out)
-        if self._send_queue.feed_core(self._max_packet_bytes):
+        while (send_queue.queued or send_queue.datagrams) and send_queue.feed_core(
+            self._max_packet_bytes
+        ):
             self._poll(now, out)
-            while self._send_queue.feed_core(self._max_packet_bytes):
-                self._poll(now, out)
-        elif not self._must_poll:
+            has_polled = True
+        if not has_polled:
             self._poll(now, out)
         self._after_transmit(core, now, len(out) - count_before)
 
@@ -345,16 +348,18 @@ class Qh3Engine:
         if not self._bytes_in_flight:
             self._ack_wait_since = now
         self._bytes_in_flight = in_flight
-        window_open = in_flight + self._max_packet_bytes <= core.congestion_window
-        was_recovering = self._send_queue.on_transmitted(window_open=window_open)
-        # After a loss, the core is slow to report that everything has been acknowledged. The link
-        # may be waiting for that report, so check again shortly.
-        has_recovered = was_recovering and not self._send_queue.retransmit_pending
-        self._recheck_at = now + RECHECK_DELAY_S if has_recovered else None
-        if was_recovering and not in_flight:
-            # `_on_received` could not mark the data as acknowledged earlier, because some lost data
-            # might still have needed retransmission.
-            self._send_queue.on_nothing_in_flight()
+        self._recheck_at = None
+        if self._send_queue.is_recovering:
+            window_open = in_flight + self._max_packet_bytes <= core.congestion_window
+            self._send_queue.on_retransmitted(window_open=window_open)
+            if not self._send_queue.retransmit_pending:
+                # After a loss, the core is slow to report that everything has been acknowledged.
+                # The link may be waiting for that report, so check again shortly.
+                self._recheck_at = now + RECHECK_DELAY_S
+            if not in_flight:
+                # `_on_received` could not mark the data as acknowledged earlier, because some lost
+                # data might still have needed retransmission.
+                self._send_queue.on_nothing_in_flight()
         if not sent_count:
             return
         self._packets_sent += sent_count
@@ -520,10 +525,6 @@ class Qh3Engine:
             last_ack_at=self.last_ack_at,
         )
 
-    @property
-    def connection_ids(self) -> list[bytes]:
-        return self._cids
-
     def get_peer_address(self) -> Address:
         return self._peer_address
 
@@ -552,13 +553,13 @@ class Qh3Engine:
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        if self._termination is None and self._core is not None and self._core.has_events:
-            self._drain_events()
-        return self._termination
+        return self._termination if self.ended else None
 
     @property
     def ended(self) -> bool:
-        return self.close_event is not None
+        if self._termination is None and self._core is not None and self._core.has_events:
+            self._drain_events()
+        return self._termination is not None
 
     def release(self) -> None:
         try:

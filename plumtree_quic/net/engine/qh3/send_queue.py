@@ -48,19 +48,19 @@ class SendQueue:
 
     def write(self, stream_id: int, data: bytes) -> None:
         """See `Engine.send_stream_data`."""
-        lane = self.lanes.get(stream_id)
+        lane, size = self.lanes.get(stream_id), len(data)
         if lane is None:
             lane = self._open(stream_id)
         elif (
-            lane.written - lane.acknowledged + len(data) > MAX_STREAM_BUFFER_BYTES
-            and lane.written - self.acknowledged(stream_id) + len(data) > MAX_STREAM_BUFFER_BYTES
+            lane.written - lane.acknowledged + size > MAX_STREAM_BUFFER_BYTES
+            and lane.written - self.acknowledged(stream_id) + size > MAX_STREAM_BUFFER_BYTES
         ):
             raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
         if data:
             lane.queue.append(data)
-            lane.queued += len(data)
-            lane.written += len(data)
-            self.queued += len(data)
+            lane.queued += size
+            lane.written += size
+            self.queued += size
 
     def _open(self, stream_id: int) -> _Lane:
         try:
@@ -80,8 +80,6 @@ class SendQueue:
         The core must not get more than the window allows, or it would hold back ACKs as well. Lanes
         are served in priority order, and a call stops once it has passed a full packet's worth.
         """
-        if not self.queued and not self.datagrams:
-            return False
         core = self._core
         payload_bytes = packet_bytes - PACKET_OVERHEAD_BYTES
         packets_left = (core.congestion_window - core.bytes_in_flight) // packet_bytes
@@ -94,15 +92,18 @@ class SendQueue:
             passed_bytes += len(datagram)
             packets_left -= 1
         for stream_id, lane in self.lanes.items():
+            if not lane.queued:
+                continue
             if packets_left <= 0 or passed_bytes >= payload_bytes:
                 break
-            if lane.queued and not core.get_send_buffer_size(stream_id):
+            if not core.get_send_buffer_size(stream_id):
                 data = pop_bytes(lane.queue, lane.queued, packets_left * payload_bytes)
                 core.send_stream(stream_id, data)
-                lane.queued -= len(data)
-                self.queued -= len(data)
-                passed_bytes += len(data)
-                packets_left -= -(-len(data) // payload_bytes)
+                size = len(data)
+                lane.queued -= size
+                self.queued -= size
+                passed_bytes += size
+                packets_left -= -(-size // payload_bytes)
         return passed_bytes > 0
 
     @property
@@ -110,17 +111,16 @@ class SendQueue:
         """Whether some lost data is neither in flight nor in the core's send buffer."""
         return self.retransmit_pending or self._core.loss_total != self._last_loss_total
 
-    def on_transmitted(self, *, window_open: bool) -> bool:
-        """Update `retransmit_pending` after sending. Return the previous value of `is_recovering`.
+    def on_retransmitted(self, *, window_open: bool) -> None:
+        """Update `retransmit_pending` after sending while `is_recovering`.
 
         `window_open` is whether the congestion window allows another packet.
         """
         core = self._core
-        was_recovering = self.is_recovering
         self._last_loss_total = core.loss_total
-        has_unsent = window_open and (self.queued > 0 or core.get_send_buffer_size() > 0)
-        self.retransmit_pending = was_recovering and (has_unsent or not window_open)
-        return was_recovering
+        self.retransmit_pending = (
+            not window_open or self.queued > 0 or core.get_send_buffer_size() > 0
+        )
 
     def on_nothing_in_flight(self) -> None:
         """Mark all data as acknowledged if nothing is in flight, queued or awaiting retransmission.
