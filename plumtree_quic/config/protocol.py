@@ -194,9 +194,9 @@ class PlumtreeConfig:
     Default: 6 / 6 / 8 / 10 (guide)."""
 
     ihave_interval: float = seconds_field(0.1, 0.001, 60)
-    """Seconds for which IHAVE announcements are batched. The delay is usually longer across zones
-    and in a full mesh. A longer interval sends fewer frames but delays repair.
-    Default: 0.1 / 0.05 / 0.2 / 0.15 s (guide)."""
+    """Seconds for which IHAVE announcements are batched after a failure. Otherwise a node hears of
+    a lost message after about two to four intervals. A longer interval sends fewer frames but
+    delays repair. Default: 0.1 / 0.05 / 0.2 / 0.15 s (guide)."""
 
     message_cache_ttl: float = seconds_field(60.0, 0.1, 86_400)
     """Seconds for which a message stays cached for other members to fetch, space permitting. A
@@ -213,8 +213,8 @@ class PlumtreeConfig:
     optimization. Default: 3 / 2 / 4 / 5 (guide)."""
 
     ihave_batch_size: int = count_field(16, 1, 64)
-    """Number of queued announcements that triggers a flush before `ihave_interval` has elapsed.
-    Default: 16 / 8 / 16 / 32 (guide)."""
+    """Number of urgent announcements, such as those after a failure, that triggers a flush before
+    `ihave_interval` has elapsed. Default: 16 / 8 / 16 / 32 (guide)."""
 
     graft_timeout: float = seconds_field(0.5, 0.01, 60)
     """Seconds that a node normally waits for an announced message before sending a Graft. Use at

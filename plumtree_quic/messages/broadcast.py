@@ -125,7 +125,8 @@ class Behind:
     keys: bytes
 
 
-@attrs.frozen
+# These three are created for every bundle, and a frozen class takes three times as long to create.
+@attrs.define
 class Announcement:
     """Announces that the sender has messages `first` to `last`, and their hop count (`hop`)."""
 
@@ -136,14 +137,14 @@ class Announcement:
     hop: int
 
 
-@attrs.frozen
+@attrs.define
 class IHave:
     """Lazy push: announces messages that the receiver can graft if no eager push delivers them."""
 
     announcements: tuple[Announcement, ...]
 
 
-@attrs.frozen
+@attrs.define
 class Gossip:
     """Eager push of a bundle down the origin's tree. `hop` is the hop count, including this link.
 

@@ -18,7 +18,8 @@ from plumtree_quic.messages.signed import Bundle, Range, Record
 # --- commands -------------------------------------------------------------------------------------
 
 
-@attrs.frozen
+# The effects of every bundle are not frozen, because frozen classes are slow to create.
+@attrs.define
 class Send:
     """Queue `message` on the link to `peer`, on the lane given by LANE_OF."""
 
@@ -26,7 +27,7 @@ class Send:
     message: Frame
 
 
-@attrs.frozen
+@attrs.define
 class Push:
     """Queue the same frame for all `peers`, on the gossip or bulk lane."""
 
@@ -98,7 +99,7 @@ class DialSeed:
 # --- broadcast events -----------------------------------------------------------------------------
 
 
-@attrs.frozen
+@attrs.define
 class Deliver:
     """Deliver `bundle`, received from `peer`, to the application. `hop` is its hop count.
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from plumtree_quic import PlumtreeConfig
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.journal import Violation
@@ -49,6 +50,29 @@ def test_crash_scenario_delivers_everything_to_the_survivors():
     outcome = run_scenario(SCENARIOS["crash"], ScenarioRun(nodes=20, seed=3, fraction=0.5))
     assert outcome.passed, outcome
     assert metrics(outcome)["survivors"] == 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 3, 4])
+def test_large_cluster_preset_delivers_within_a_second_after_most_nodes_crash(seed):
+    """With these seeds, the links between the survivors still connect them all."""
+    run = ScenarioRun(nodes=100, seed=seed, preset="large_cluster", fraction=0.8)
+    outcome = run_scenario(SCENARIOS["crash"], run)
+    assert outcome.passed, outcome
+
+
+def test_busy_cluster_on_rings_sends_little_more_than_one_frame_per_delivery():
+    cluster = Cluster(config=PlumtreeConfig.lan(), seed=1)
+    hosts = cluster.start_converged(20)
+
+    def publish_rounds(count):
+        for host in hosts[:5] * count:
+            host.publish()
+            cluster.run(0.01)
+        return cluster.report()
+
+    before, after = publish_rounds(5), publish_rounds(10)
+    assert after.frames - before.frames < 1.25 * (after.delivered - before.delivered)
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ MAX_CACHE_BYTES = 96 << 20
 ENTRY_OVERHEAD_BYTES = 250
 
 
-@attrs.frozen(eq=False, weakref_slot=False)
+@attrs.define(eq=False, weakref_slot=False)
 class CachedBundle:
     """A bundle kept in encoded form, which saves about 10% of memory for small messages.
 

@@ -15,7 +15,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason
+from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason, IHave
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import MAX_GRAFT_RANGES, GraftBatch
 from plumtree_quic.proto.broadcast.join.first_sync import DIGEST_TIMEOUT_S
@@ -25,7 +25,7 @@ from plumtree_quic.proto.broadcast.streams import Origin, Streams
 from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.proto.broadcast.sync.pull import Puller
 from plumtree_quic.proto.broadcast.trees import ACTIVITY_WINDOW_S, ORIGIN_IDLE_S, Trees
-from plumtree_quic.proto.effects import Effect, GraftFailed
+from plumtree_quic.proto.effects import Effect, GraftFailed, Send
 
 # Cap on the adaptive wait for a slow push, as a multiple of `graft_timeout`.
 MAX_LAG_FACTOR = 5
@@ -36,8 +36,8 @@ CHILD_LIMIT_BACKOFF_S = 10.0
 # The maximum number of origins that get a new parent immediately when their parent's link goes
 # down. This many fit in four frames. The rest get one on their next IHAVE.
 MAX_REPARENTED_ORIGINS = 4 * MAX_GRAFT_RANGES
-# Number of IHAVEs sent without batching after a tree breaks, so that it converges again quickly
-# (see CONVERGENCE_BUNDLES in streams.py). Not tuned.
+# Number of bundles for which a tree converges again after it breaks (see CONVERGENCE_BUNDLES in
+# streams.py). Not tuned.
 RECONVERGENCE_BUNDLES = 8
 # While a peer is serving other requests, a graft's timeout may grow by up to this factor.
 MAX_TIMEOUT_FACTOR = 8
@@ -80,11 +80,28 @@ class Grafter:
             now = max(now, self._cross_zone_graft_at(origin_key, parent, announced_at))
         if parent is None or parent.peer == announcer or parent.peer not in self._links.by_peer:
             return now
-        silent_at = max(parent.last_active_at, announced_at) + parent.silent_after_s
+        if now < self._links.alert_until:
+            silent_at = parent.last_active_at + parent.silent_after_s
+        elif parent.checked_at > parent.last_active_at:
+            silent_at = parent.checked_at + parent.silent_after_s
+        else:
+            # Without another sign of failure, a briefly silent parent is probably just idle.
+            silent_after_s = max(parent.silent_after_s, self._config.probe_timeout)
+            silent_at = max(parent.last_active_at, announced_at) + silent_after_s
         typical_s = min(self._typical_lag_s, MAX_LAG_FACTOR * self._config.graft_timeout)
         return max(
             now, min(announced_at + self._config.graft_timeout, silent_at), announced_at + typical_s
         )
+
+    def check_parent(self, origin: Origin, now: float, effects: list[Effect]) -> None:
+        """Find out whether a silent parent is idle or gone, because another peer is ahead of it.
+
+        An empty IHAVE has no effect on the parent, except that QUIC acknowledges it.
+        """
+        parent = origin.parent
+        if parent and parent.checked_at <= parent.last_active_at < now - parent.silent_after_s:
+            parent.checked_at = now
+            effects.append(Send(parent.peer, IHave(())))
 
     def _cross_zone_graft_at(
         self, origin_key: MemberKey, parent: TreeLink | None, announced_at: float
@@ -354,6 +371,7 @@ class Grafter:
                 if not (origin.eager_links | origin.child_limit_links) & link.bit:
                     origin.promoted_at = now
                     origin.fast_ihaves_left = max(origin.fast_ihaves_left, RECONVERGENCE_BUNDLES)
+                    origin.announced_hops = inf
                     self._trees.set_parent(origin, link, effects)
                     batch.add(link.peer, (origin.key, max(origin.epochs)), None, push=True)
                     break

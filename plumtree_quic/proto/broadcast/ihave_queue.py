@@ -7,6 +7,7 @@ tree change. A stream (not a QUIC stream) is the messages of one publisher betwe
 
 from collections.abc import Sequence
 from operator import attrgetter
+from random import Random
 
 import attrs
 
@@ -18,6 +19,8 @@ IHavesByLink = dict[int, tuple[Announcement, ...]]
 
 # Once a stream has this many queue entries, they are no longer split.
 MAX_ENTRIES_PER_STREAM = 64
+
+_FIRST, _QUEUED_AT = attrgetter("first"), attrgetter("queued_at")
 
 
 @attrs.define(eq=False)
@@ -96,7 +99,16 @@ class IHaveQueue:
             entry.mask &= ~bit
 
     def _split(self, entry: PendingIHave, bit: int, first: int, last: int) -> None:
-        remainder = attrs.evolve(entry, first=first, last=last, mask=bit)
+        remainder = PendingIHave(
+            entry.key,
+            first,
+            last,
+            entry.hop,
+            bit,
+            entry.queued_at,
+            entry.siblings,
+            entry.is_deferred,
+        )
         # Insert at the front, because `add` tries to extend the last entry.
         entry.siblings.insert(0, remainder)
         self._entries.append(remainder)
@@ -149,26 +161,37 @@ class IHaveQueue:
                 links |= entry.mask
         return links
 
-    def oldest_queued_at(self) -> float | None:
-        """Return the earliest `queued_at` among pending entries."""
-        return min((entry.queued_at for entry in self._entries if entry.mask), default=None)
+    def oldest_queued_at(self, links: int) -> float | None:
+        """Return the earliest `queued_at` among the entries for `links`."""
+        return min([entry.queued_at for entry in self._entries if entry.mask & links], default=None)
+
+    def links_by_age(self, links: int, rng: Random) -> list[int]:
+        """Return the bits of those `links` that have entries, longest wait first.
+
+        Ties are broken at random, so that neighbors do not all announce to the same node first.
+        """
+        ordered: list[int] = []
+        for entry in sorted(self._entries, key=_QUEUED_AT):
+            if entry.mask & links:
+                tied = _bits(entry.mask & links)
+                rng.shuffle(tied)
+                ordered += tied
+                links &= ~entry.mask
+        return ordered
 
     def pop(self, links: int) -> IHavesByLink:
         """Remove and return all announcements for the links in the bitmask `links`."""
         selected = [entry for entry in self._entries if entry.mask & links]
         # Splitting can leave entries out of order.
-        selected.sort(key=attrgetter("first"))
+        selected.sort(key=_FIRST)
         common_links, remaining_links = links, 0
         for entry in selected:
             common_links &= entry.mask
             remaining_links |= entry.mask
-        remaining_links &= links
         # Most links need the same announcements, so build those once.
         common_announcements = _announcements(selected) if common_links else ()
         result: IHavesByLink = {}
-        while remaining_links:
-            bit = remaining_links & -remaining_links
-            remaining_links ^= bit
+        for bit in _bits(remaining_links & links):
             if common_links & bit:
                 result[bit] = common_announcements
             else:
@@ -192,18 +215,19 @@ class IHaveQueue:
         self._entries = remaining
 
 
+def _bits(mask: int) -> list[int]:
+    return [1 << index for index in range(mask.bit_length()) if mask >> index & 1]
+
+
 def _announcements(entries: Sequence[PendingIHave]) -> tuple[Announcement, ...]:
     """Merge adjacent entries with equal hop counts into announcements."""
-    ranges: list[tuple[StreamKey, int, int, int]] = []
-    # Index of each stream's latest range.
-    indexes: dict[StreamKey, int] = {}
+    announcements: list[Announcement] = []
+    latest: dict[StreamKey, Announcement] = {}
     for entry in entries:
-        index = indexes.get(entry.key)
-        if index is not None:
-            key, first, last, hops = ranges[index]
-            if last + 1 == entry.first and hops == entry.hop:
-                ranges[index] = (key, first, entry.last, hops)
-                continue
-        indexes[entry.key] = len(ranges)
-        ranges.append((entry.key, entry.first, entry.last, entry.hop))
-    return tuple(Announcement(*key, first, last, hops) for key, first, last, hops in ranges)
+        previous = latest.get(entry.key)
+        if previous is not None and previous.last + 1 == entry.first and previous.hop == entry.hop:
+            previous.last = entry.last
+        else:
+            latest[entry.key] = new = Announcement(*entry.key, entry.first, entry.last, entry.hop)
+            announcements.append(new)
+    return tuple(announcements)

@@ -25,9 +25,10 @@ class TreeLink:
         cross_zone: whether the peer is in another zone.
         last_active_at: time of the last sign of life from the peer.
         last_frame_at: time of the last broadcast frame from the peer.
+        checked_at: when this node last sent a frame just to see whether it is acknowledged.
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
-        silent_after_s: idle time after which this node stops waiting for the peer's pushes.
+        silent_after_s: how long an acknowledgment from the peer may take.
         eager_origin_count: number of origins (publishers) for which the link is eager.
         failures: number of consecutive grafts that the peer left unanswered.
         demoted: whether the peer is barred from becoming a parent.
@@ -55,6 +56,7 @@ class TreeLink:
     pushed_at: float = -inf
     repair_cursor: tuple[StreamKey, int] | None = None
     last_frame_at: float = -inf
+    checked_at: float = -inf
 
     @property
     def is_eager(self) -> bool:
@@ -73,6 +75,7 @@ class TreeLinks:
         protected: peers that are exempt from `max_eager_peers`.
         is_mesh: whether the overlay is a full mesh.
         zone_size: number of members in the local zone, including this node.
+        alert_until: until when to repair faster, because a neighbor has stopped responding.
     """
 
     def __init__(self, config: PlumtreeConfig) -> None:
@@ -86,6 +89,7 @@ class TreeLinks:
         self.protected: tuple[NodeId, ...] = ()
         self.is_mesh = True
         self.zone_size = 1
+        self.alert_until = -inf
 
     @property
     def same_zone(self) -> int:

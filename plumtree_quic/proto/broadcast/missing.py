@@ -293,6 +293,13 @@ class MissingRanges:
         gap.due_at = due_at
         self._push_timer(gap)
 
+    def recheck_waiting(self, now: float) -> None:
+        """Make the ranges that are waiting for a push due, so that their wait is recalculated."""
+        for gaps in self.by_stream.values():
+            for gap in gaps:
+                if gap.awaiting_push:
+                    self.schedule(gap, now)
+
     def next_deadline(self) -> float | None:
         """Return the earliest timer, or None if there is none."""
         heap = self._heap

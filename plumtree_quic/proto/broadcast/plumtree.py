@@ -62,6 +62,9 @@ REPAIR_WINDOW_S = 15.0
 # missed during an outage. It normally follows the first within SYNC_DELAY_S (anti_entropy.py).
 SYNC_GRACE_S = 1.5
 CACHE_SWEEP_INTERVAL_S = 1.0
+# How long a node repairs faster after a ping went unanswered. Pings are repeated until the probe
+# fails, and each one extends this. Not tuned.
+ALERT_S = 1.0
 
 
 class Plumtree:
@@ -137,7 +140,7 @@ class Plumtree:
         """Add a link and start its first sync. See also `AntiEntropy.link_up`."""
         effects: list[Effect] = self.link_down(peer, now) if peer in self.links.by_peer else []
         link = self.links.add(peer, zone, now)
-        self._update_urgent_links()
+        self._update_announcer()
         local_origin = self.streams.local.origin
         has_restarted = self.baseline.recovery.has_outage(peer)
         if (
@@ -161,7 +164,7 @@ class Plumtree:
             return []
         effects: list[Effect] = []
         self._announcer.remove_link(link.bit)
-        self._update_urgent_links()
+        self._update_announcer()
         self.sync.link_down(peer)
         self.puller.link_down(peer)
         local_origin = self.streams.local.origin
@@ -201,7 +204,7 @@ class Plumtree:
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
         self.links.zone_size = zone_members
-        self._update_urgent_links()
+        self._update_announcer()
 
     def set_relaying(self, relays: bool) -> list[Effect]:
         """Start or stop forwarding other origins' bundles. A node that does not relay is a leaf."""
@@ -212,11 +215,24 @@ class Plumtree:
     def set_peer_zone(self, peer: NodeId, zone: str) -> None:
         """Update the zone of `peer` after a membership update."""
         self.links.set_zone(peer, zone)
-        self._update_urgent_links()
+        self._update_announcer()
 
-    def _update_urgent_links(self) -> None:
-        self._announcer.urgent_links = 0 if self.links.is_mesh else self.links.same_zone
-        self._announcer.is_mesh = self.links.is_mesh
+    def _update_announcer(self) -> None:
+        is_mesh = self.links.is_mesh
+        self._announcer.set_overlay(0 if is_mesh else self.links.same_zone, is_mesh=is_mesh)
+
+    def on_unanswered_ping(self, now: float) -> list[Effect]:
+        """Repair faster for ALERT_S, because a neighbor has stopped responding.
+
+        Others may have failed with it, and failure detection takes seconds.
+        """
+        self.links.alert_until = now + ALERT_S
+        self._announcer.expedite(now)
+        self._announcer.hurry(now)
+        effects: list[Effect] = []
+        self._missing.recheck_waiting(now)
+        self._grafter.send_due(now, effects)
+        return effects
 
     # --- inputs ---------------------------------------------------------------------------------
 
@@ -248,10 +264,10 @@ class Plumtree:
         link.last_active_at = link.last_frame_at = now
         effects: list[Effect] = []
         match frame:
-            case IHave():
-                self._on_ihave(link, frame, now, effects)
             case Gossip() | Chunk():
                 self._on_gossip(link, frame, now, effects)
+            case IHave():
+                self._on_ihave(link, frame, now, effects)
             case Repair():
                 self._on_repair(link, frame, now, effects)
             case Graft():
@@ -466,10 +482,9 @@ class Plumtree:
         `link` is the bundle's source, or None if it is local. `holder_links` already have it.
         """
         origin, links = stream.origin, self.links
-        is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
-        announce_now = is_converging and origin.started
+        is_first = not origin.started
         should_relay = link is None or self.trees.is_relaying
-        if should_relay and not origin.started:
+        if should_relay and is_first:
             self.trees.choose_eager_links(origin, link, holder_links, effects, repair=repair)
         origin.active_at = origin.received_at = now
         origin.hops = hop_count
@@ -496,9 +511,14 @@ class Plumtree:
         lazy_links = links.all & ~(holder_links | push_links)
         if not lazy_links:
             return
-        # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
-        # push was skipped because of congestion.
-        is_urgent = is_converging or (link is None and not push_links)
+        announce_now = False
+        # An IHAVE is urgent if no other node has the bundle, or a push was skipped because of
+        # congestion. Outside a mesh, it also is if the tree may not reach the peer.
+        is_urgent = link is None and not push_links
+        if not links.is_mesh:
+            if origin.fast_ihaves_left and not is_first:
+                announce_now = self._should_announce_now(origin, now)
+            is_urgent = is_urgent or announce_now or is_first or repair or now < links.alert_until
         urgent_links = lazy_links if is_urgent else lazy_links & origin.eager_links
         is_batch_full = self._announcer.add(
             stream.pending_ihaves,
@@ -512,15 +532,25 @@ class Plumtree:
             is_pushed=push_links != 0,
             is_announced=is_announced,
         )
-        if (announce_now and self._try_use_immediate_ihave(origin, now)) or is_batch_full:
+        if announce_now or is_batch_full:
             self._send_ihaves(self._announcer.pop_urgent(), effects)
+        elif repair and now < links.alert_until:
+            # After a mass failure, a bundle may need several repairs in a row to reach everyone.
+            self._announcer.hurry(now)
 
-    def _try_use_immediate_ihave(self, origin: Origin, now: float) -> bool:
-        """Use up one of a converging tree's immediate IHAVEs, at most once per `ihave_interval`."""
+    def _should_announce_now(self, origin: Origin, now: float) -> bool:
+        """Count a bundle of a converging tree, and return whether its IHAVE should skip batching.
+
+        An immediate IHAVE lets neighbors find a faster parent, but costs a packet on every link. As
+        in distance-vector routing, a node therefore sends one only if its own path has improved.
+        """
         if now - origin.fast_ihave_at < self._config.ihave_interval:
             return False
         origin.fast_ihaves_left -= 1
         origin.fast_ihave_at = now
+        if origin.hops >= origin.announced_hops:
+            return False
+        origin.announced_hops = origin.hops
         return True
 
     def _on_duplicate(
@@ -574,6 +604,7 @@ class Plumtree:
                 if stream.seen.covers(first, last):
                     self.trees.optimize_path(stream, link, entry, now, effects)
                     continue
+                self._grafter.check_parent(stream.origin, now, effects)
                 unseen = stream.seen.missing(first, last)
                 max_seq = stream.seen.highest + MAX_AHEAD_IDS
                 if stream.seen and last > max_seq:
@@ -602,7 +633,7 @@ class Plumtree:
             self.baseline.deadline,
             self._sweep_at,
             self._lost.check_at,
-            self._announcer.next_deadline(),
+            self._announcer.deadline,
             self.sync.next_deadline(),
             self.puller.pull_at,
         )
@@ -615,7 +646,7 @@ class Plumtree:
     def advance(self, now: float) -> list[Effect]:
         """Run the timers that are due at `now`."""
         effects: list[Effect] = []
-        if self._announcer.next_deadline() <= now:
+        if self._announcer.deadline <= now:
             self._send_ihaves(self._announcer.pop_due(now), effects)
         if self.baseline.deadline <= now:
             self.baseline.finish(now, effects)

@@ -29,9 +29,9 @@ MAX_EPOCHS = 8
 MAX_STORED_EPOCHS = 1_024
 # Maximum sequence gaps per stream.
 MAX_GAPS = 1_024
-# While a tree is new, IHAVEs for this many bundles are sent immediately (at most one per
-# `ihave_interval`), so that each node can find its fastest link. Measured: a 1,000-node tree
-# converges after 6 to 10 bundles.
+# A new tree converges for this many bundles (counting at most one per `ihave_interval`). Meanwhile,
+# IHAVEs may be sent immediately, so that each node can find its fastest link. Measured: a
+# 1,000-node tree converges after 6 to 10 bundles.
 CONVERGENCE_BUNDLES = 16
 # The store has no table for timestamps, so each is saved as the baseline (see `Stream`) of a dummy
 # stream: a FloorMoved effect writes the range (1, timestamp) under a reserved stream key.
@@ -59,7 +59,8 @@ class Origin:
         active_at: time of the last bundle, for the idle timeout.
         pushed_at: when the parent last pushed a new bundle.
         promoted_at: when this node last grafted a new parent.
-        fast_ihaves_left: IHAVEs that may still skip batching. The last was sent at `fast_ihave_at`.
+        fast_ihaves_left: bundles until the tree has converged, last counted at `fast_ihave_at`.
+        announced_hops: the lowest hop count announced immediately while the tree converges.
         hops, received_at: hop count and arrival time of the latest bundle.
         pruned_at: when each peer was last pruned.
         targets: the recipients of the last push, cached along with their bitmask, `targets_mask`.
@@ -82,6 +83,7 @@ class Origin:
     promoted_at: float = -inf
     fast_ihaves_left: int = CONVERGENCE_BUNDLES
     fast_ihave_at: float = -inf
+    announced_hops: float = inf
     hops: int = 0
     received_at: float = -inf
     pruned_at: dict[NodeId, float] = attrs.field(factory=dict)

@@ -167,7 +167,7 @@ class Trees:
         origin.started = False
         origin.parent = origin.challenger = None
         origin.child_limit_links = 0
-        origin.fast_ihaves_left = CONVERGENCE_BUNDLES
+        origin.fast_ihaves_left, origin.announced_hops = CONVERGENCE_BUNDLES, inf
         origin.pruned_at.clear()
 
     def rebalance(self) -> None:

@@ -164,8 +164,9 @@ class FlowController:
         """Return when `due_queries` should next be called, or inf if idle."""
         deadline = inf if self._is_probing else self._next_probe_at
         for state in self._lanes.values():
-            if state.query is None:
-                deadline = min(deadline, max(self._next_query_at, state.window.next_query_at()))
+            window = state.window
+            if window.unconfirmed_bytes and state.query is None:
+                deadline = min(deadline, max(self._next_query_at, window.next_query_at()))
         return deadline
 
     def due_queries(self, now: float) -> list[FlowQuery]:

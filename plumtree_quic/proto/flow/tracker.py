@@ -85,7 +85,7 @@ class PublishTracker:
 
     def on_sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
         """Record a published bundle (batch of messages), given the effects of broadcasting it."""
-        if not any(type(effect) is Push for effect in effects) and self._peer_count():
+        if Push not in map(type, effects) and self._peer_count():
             self._at_risk_since = now
         lane = Lane.BULK if bundle.is_chunk else Lane.GOSSIP
         self.flow.on_sent(lane, bundle.first, bundle.last, len(bundle.raw), now)

@@ -43,7 +43,7 @@ class SentRange:
     sent_at: float
 
 
-@attrs.frozen(eq=False)
+@attrs.define(eq=False)
 class _SentBundle:
     first: int
     last: int

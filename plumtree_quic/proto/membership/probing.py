@@ -80,6 +80,7 @@ class Prober:
 
     Attributes:
         grace_until: after an event loop stall, probe failures are deferred until this time.
+        unanswered_at: when a probe in progress was last found to be overdue.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class Prober:
         self.links: dict[NodeId, ProbeState] = {}
         # Members whose expected link is missing, and when each becomes unresponsive.
         self._reconnect_deadlines: dict[MemberKey, float] = {}
-        self.grace_until = float("-inf")
+        self.grace_until = self.unanswered_at = float("-inf")
         self._redialed_all_at = float("-inf")
 
     # --- links ----------------------------------------------------------------------------------
@@ -207,6 +208,8 @@ class Prober:
         timeout_s = self._timeout_s * self._health.multiplier
         deadline = max(link.waiting_since + max(timeout_s, link.silent_after_s), self.grace_until)
         if now < deadline:
+            if now >= max(link.waiting_since + link.silent_after_s, self.grace_until):
+                self.unanswered_at = now
             link.check_at = min(now + timeout_s / PINGS_PER_TIMEOUT, deadline)
             if link.check_at == deadline and deadline - now < timeout_s / 10:
                 # An Ack could not arrive before the deadline.

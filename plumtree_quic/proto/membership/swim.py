@@ -247,6 +247,11 @@ class Swim:
         """When `advance` must be called next, or None."""
         return self._timer.wake_at
 
+    @property
+    def ping_unanswered_at(self) -> float:
+        """When `advance` last found that the reply to a ping was overdue."""
+        return self._prober.unanswered_at
+
     def advance(self, now: float) -> list[Effect]:
         """Run the timers that are due at `now`."""
         wake_at = self._timer.wake_at

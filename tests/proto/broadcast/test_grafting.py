@@ -57,7 +57,7 @@ def test_bundle_that_arrives_in_time_is_not_grafted():
 
 
 def test_silent_parent_shortens_the_wait():
-    me = up()
+    me = up(config=attrs.evolve(LAN, probe_timeout=0.05))
     grow(me)
     me.links.on_activity(P[0], 1.0, 0.01, 0.05)
     me.receive(P[1], ihave(2), 1.0)
@@ -65,9 +65,32 @@ def test_silent_parent_shortens_the_wait():
     assert grafts(me.advance(1.05)) == [(P[1], ((2, 2),), True)]
 
 
+def test_briefly_silent_parent_is_given_up_only_after_an_unanswered_ping():
+    me = up()
+    grow(me)
+    me.links.on_activity(P[0], 1.0, 0.01, 0.05)
+    me.receive(P[1], ihave(2), 1.0)
+    assert grafts(me.advance(1.1)) == []
+    assert grafts(me.on_unanswered_ping(1.1)) == [(P[1], ((2, 2),), True)]
+
+
+@pytest.mark.parametrize("responds", [False, True])
+def test_idle_parent_is_checked_once_and_given_up_unless_it_responds(responds):
+    me = up()
+    grow(me)
+    me.links.on_activity(P[0], 0.5, 0.01, 0.05)
+    assert sent(me.receive(P[1], ihave(2), 1.0), IHave) == [(P[0], IHave(()))]
+    assert me.receive(P[2], ihave(2), 1.01) == []
+    if responds:
+        me.links.on_activity(P[0], 1.02, 0.01, 0.05)
+    assert grafts(me.advance(1.049)) == []
+    assert bool(grafts(me.advance(1.05))) is not responds
+
+
 def test_active_parent_gets_the_full_timeout():
     me = up()
     grow(me)
+    me.on_unanswered_ping(1.0)
     me.links.on_activity(P[0], 1.0, 0.01, 0.05)
     me.receive(P[1], ihave(2), 1.0)
     for at in (1.04, 1.08, 1.12, 1.16, 1.199):

@@ -3,8 +3,9 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages.broadcast import Prune
+from plumtree_quic.messages.broadcast import Prune, Repair
 from plumtree_quic.proto.broadcast.lazy_push import late_interval_s, max_ihave_delay_s
+from plumtree_quic.proto.broadcast.plumtree import ALERT_S
 from tests.rigs.broadcast import bundle
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.tree import (
@@ -147,6 +148,45 @@ def test_link_failure_expedites_ihaves_on_all_other_links():
     me.receive(P[0], gossip(2), 2.0)
     me.link_down(P[0], 2.001)
     assert announced(me.advance(2.001 + LAN.ihave_interval)).keys() == set(P[1:8])
+
+
+def leaf_on_rings():
+    """Return a core on rings whose parent is P[0], with seven lazy links and nothing queued."""
+    me = up(8, mesh=False)
+    grow(me)
+    for peer in P[1:8]:
+        me.receive(peer, Prune((ORIGIN,)), 1.0)
+    grow(me, first=2, now=1.0)
+    return me
+
+
+def test_links_on_rings_take_turns():
+    me = leaf_on_rings()
+    me.receive(P[0], gossip(3), 2.0)
+    ihaves = flush_ihaves(me, 2.0)
+    assert ihaves.keys() == set(P[1:8])
+    times = {at for at, _ in ihaves.values()}
+    assert len(times) == 7
+    assert min(times) <= 2.0 + late_interval_s(LAN)
+
+
+def test_repaired_bundle_is_announced_urgently_on_rings():
+    me = leaf_on_rings()
+    me.receive(P[1], Repair(1, bundle(3)), 2.0)
+    assert announced(me.advance(2.0 + LAN.ihave_interval)).keys() == {P[0], *P[2:8]}
+
+
+def test_unanswered_ping_makes_all_ihaves_urgent_for_a_while():
+    me = leaf_on_rings()
+    me.receive(P[0], gossip(3), 2.0)
+    me.on_unanswered_ping(2.0)
+    assert len(announced(me.advance(2.0 + LAN.ihave_interval))) == 7
+    me.receive(P[0], gossip(4), 2.2)
+    assert len(announced(me.advance(2.2 + LAN.ihave_interval))) == 7
+    me.receive(P[1], Repair(1, bundle(5)), 2.4)
+    assert len(announced(me.advance(2.4 + LAN.ihave_interval / 4))) == 7
+    me.receive(P[0], gossip(6), 2.0 + ALERT_S)
+    assert announced(me.advance(2.0 + ALERT_S + LAN.ihave_interval)) == {}
 
 
 @pytest.mark.parametrize("how", ["announces", "sends"])

@@ -1,4 +1,4 @@
-"""The announcer: urgent and late IHAVEs, none of which may be lost."""
+"""The announcer: urgent, rotating and late IHAVEs, none of which may be lost."""
 
 from random import Random
 
@@ -7,7 +7,12 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue
-from plumtree_quic.proto.broadcast.lazy_push import Announcer, late_interval_s, max_ihave_delay_s
+from plumtree_quic.proto.broadcast.lazy_push import (
+    TURN_JITTER,
+    Announcer,
+    late_interval_s,
+    max_ihave_delay_s,
+)
 from tests.rigs.broadcast import key
 from tests.rigs.marks import rest_slow
 
@@ -29,9 +34,9 @@ def ranges_by_link(frames):
 
 def test_consecutive_bundles_merge_into_one_announcement():
     subject, pending = announcer(), []
-    subject.add(pending, STREAM, 1, 3, hop_count=1, links=0b11, extra_urgent_links=0b11, now=0.0)
-    subject.add(pending, STREAM, 4, 5, hop_count=1, links=0b01, extra_urgent_links=0b01, now=0.0)
-    subject.add(pending, STREAM, 6, 6, hop_count=2, links=0b11, extra_urgent_links=0b11, now=0.0)
+    subject.add(pending, STREAM, 1, 3, hop_count=1, links=0b11, urgent_links=0b11, now=0.0)
+    subject.add(pending, STREAM, 4, 5, hop_count=1, links=0b01, urgent_links=0b01, now=0.0)
+    subject.add(pending, STREAM, 6, 6, hop_count=2, links=0b11, urgent_links=0b11, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 5), (6, 6)], 0b10: [(1, 3), (6, 6)]}
     assert len(subject._queue) == 0
     assert pending == []
@@ -39,19 +44,49 @@ def test_consecutive_bundles_merge_into_one_announcement():
 
 def test_urgent_frame_includes_everything_pending_for_its_link():
     subject, pending = announcer(), []
-    subject.add(pending, STREAM, 1, 1, hop_count=1, links=0b11, extra_urgent_links=0, now=0.0)
-    subject.add(pending, STREAM, 2, 2, hop_count=1, links=0b11, extra_urgent_links=0b01, now=0.0)
+    subject.add(pending, STREAM, 1, 1, hop_count=1, links=0b11, urgent_links=0, now=0.0)
+    subject.add(pending, STREAM, 2, 2, hop_count=1, links=0b11, urgent_links=0b01, now=0.0)
     assert ranges_by_link(subject.pop_urgent()) == {0b01: [(1, 2)]}
     assert ranges_by_link(subject._queue.pop(0b10)) == {0b10: [(1, 2)]}
 
 
 def test_expedite_makes_all_pending_ihaves_urgent():
     subject = announcer(config=attrs.evolve(LAN, ihave_interval=1.0, graft_timeout=60))
-    subject.add([], STREAM, 1, 1, hop_count=1, links=0b11, extra_urgent_links=0, now=0.0)
+    subject.add([], STREAM, 1, 1, hop_count=1, links=0b11, urgent_links=0, now=0.0)
     subject.remove_link(0b01)
     subject.expedite(0.0)
-    assert subject.next_deadline() <= 1.0
+    assert subject.deadline <= 1.0
     assert ranges_by_link(subject.pop_due(1.0)) == {0b10: [(1, 1)]}
+
+
+def rotating_announcer(links, *, seed=0):
+    """Return an announcer with one bundle queued for this many rotating links."""
+    subject, mask = announcer(seed=seed), (1 << links) - 1
+    subject.set_overlay(mask, is_mesh=False)
+    subject.add([], STREAM, 1, 1, hop_count=1, links=mask, urgent_links=0, now=0.0)
+    return subject
+
+
+@pytest.mark.parametrize(("links", "per_turn"), [(12, 1), (16, 1), (18, 2), (256, 16)])
+def test_rotation_serves_few_links_per_turn_and_all_within_the_maximum_delay(links, per_turn):
+    subject, served = rotating_announcer(links), []
+    while subject.deadline <= max_ihave_delay_s(LAN):
+        frames = subject.pop_due(subject.deadline)
+        assert len(frames) == per_turn
+        served += frames
+    assert sorted(served) == [1 << link for link in range(links)]
+    assert subject.deadline == float("inf")
+
+
+def test_first_turn_goes_to_a_random_link():
+    firsts = [rotating_announcer(12, seed=seed).pop_due(late_interval_s(LAN)) for seed in range(20)]
+    assert len({link for frames in firsts for link in frames}) > 6
+
+
+def test_queued_ihaves_are_flushed_when_the_overlay_becomes_a_mesh():
+    subject = rotating_announcer(12)
+    subject.set_overlay(0, is_mesh=True)
+    assert len(subject.pop_due(LAN.ihave_interval)) == 12
 
 
 @pytest.mark.parametrize("seed", rest_slow(range(10), quick=3))
@@ -59,7 +94,7 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
     """Peers announce parts of a stream while it grows."""
     rng = Random(seed)
     subject, pending, now, newest = announcer(seed=seed), [], 0.0, 0
-    subject.is_mesh = True
+    subject.set_overlay(0, is_mesh=True)
     due: dict[tuple[int, int], float] = {}
     arrived: dict[int, float] = {}
 
@@ -71,8 +106,8 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
 
     for _ in range(1_000):
         now += rng.expovariate(200)
-        while subject.next_deadline() <= now:
-            check_sent(subject.pop_due(subject.next_deadline()))
+        while subject.deadline <= now:
+            check_sent(subject.pop_due(subject.deadline))
         assert all(at >= now for at in due.values())
         if rng.random() < 0.7:
             newest += 1
@@ -87,7 +122,7 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
                 newest,
                 hop_count=1,
                 links=0b11111,
-                extra_urgent_links=0,
+                urgent_links=0,
                 now=now,
                 is_announced=was_announced,
             )
@@ -101,8 +136,8 @@ def test_mesh_ihaves_meet_their_deadlines_despite_deferrals(seed):
                     due[link, seq] = arrived[seq] + max_ihave_delay_s(LAN)
                     if link == bit:
                         del due[link, seq]
-    while subject.next_deadline() < float("inf"):
-        check_sent(subject.pop_due(subject.next_deadline()))
+    while subject.deadline < float("inf"):
+        check_sent(subject.pop_due(subject.deadline))
     assert due == {}
     assert len(subject._queue) == 0
 
@@ -122,7 +157,8 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
     )
     subject = announcer(seed=seed, config=config)
     links = [1 << at for at in range(6)]
-    subject.urgent_links = 0b101
+    rotating = 0b1101
+    subject.set_overlay(rotating, is_mesh=False)
     streams = {(key(f"o{number}"), 1): [] for number in range(3)}
     newest = dict.fromkeys(streams, 0)
     # (link, stream, sequence number) -> deadline of its announcement
@@ -138,8 +174,8 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
 
     for _ in range(1_500):
         now += rng.expovariate(300)
-        while subject.next_deadline() <= now:
-            check_sent(subject.pop_due(subject.next_deadline()))
+        while subject.deadline <= now:
+            check_sent(subject.pop_due(subject.deadline))
         assert all(at >= now for at in due.values())
         stream = rng.choice(list(streams))
         match rng.choice(["add"] * 6 + ["cancel"] * 3 + ["link_down", "close"]):
@@ -148,15 +184,14 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
                 newest[stream] = last
                 mask = rng.randrange(1, 64)
                 urgent = mask & rng.choice([0, 0, 0, rng.randrange(64)])
-                expected_urgent = urgent | subject.urgent_links
                 for link in links:
                     for seq in range(first, last + 1):
                         if link & mask:
-                            delay_s = (
-                                LAN.ihave_interval
-                                if link & expected_urgent
-                                else late_interval_s(config)
-                            )
+                            delay_s = late_interval_s(config)
+                            if link & urgent:
+                                delay_s = LAN.ihave_interval
+                            elif link & rotating:
+                                delay_s *= rotating.bit_count() * TURN_JITTER[1]
                             due[link, stream, seq] = now + delay_s
                 hop = rng.randint(1, 2)
                 if subject.add(
@@ -166,7 +201,7 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
                     last,
                     hop_count=hop,
                     links=mask,
-                    extra_urgent_links=urgent,
+                    urgent_links=urgent,
                     now=now,
                 ):
                     check_sent(subject.pop_urgent())
@@ -183,7 +218,7 @@ def test_each_link_gets_each_ihave_in_time_unless_canceled(seed):
             case "close" if rng.random() < 0.1:
                 subject._queue.remove_stream(streams[stream])
                 due = {each: at for each, at in due.items() if each[1] != stream}
-    while subject.next_deadline() < float("inf"):
-        check_sent(subject.pop_due(subject.next_deadline()))
+    while subject.deadline < float("inf"):
+        check_sent(subject.pop_due(subject.deadline))
     assert due == {}
     assert len(subject._queue) == 0

@@ -261,14 +261,15 @@ def ring(links=6):
     return me
 
 
-def test_converging_tree_announces_immediately_then_in_batches():
+def test_converging_tree_announces_immediately_only_when_its_path_gets_shorter():
     me = ring()
+    hops = [5, 5, 4, 6, 4, 3, *[3] * CONVERGENCE_BUNDLES, 1]
     immediate = []
-    for seq in range(2, CONVERGENCE_BUNDLES + 5):
-        effects = me.receive(P[0], gossip(seq), float(seq))
-        immediate.append(bool(announced(effects)))
+    for seq, hop in enumerate(hops, 2):
+        if announced(me.receive(P[0], gossip(seq, hop=hop), float(seq))):
+            immediate.append(hop)
         me.advance(seq + 0.5)
-    assert immediate == [True] * CONVERGENCE_BUNDLES + [False] * 3
+    assert immediate == [5, 4, 3]
 
 
 def test_first_bundle_is_announced_in_a_batch():
