@@ -73,7 +73,7 @@ async def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, 
 
 async def test_new_node_receives_nothing_from_before_it_joined(pki):
     async with cluster(pki, "ac") as (a, _):
-        await a.broadcast(b"before")
+        await (await a.broadcast(b"before")).covered()
         async with node(pki, "b") as b, b.subscribe() as messages:
             await b.join([a.address])
             await until(lambda: inside.core(b).broadcasts.baseline.is_set)
