@@ -23,19 +23,20 @@ class Stepper:
     """Awaits `awaitable` in a context from `user_code.isolate`, and returns (result, exception).
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
-    exceeds BLOCKING_THRESHOLD_S.
+    exceeds BLOCKING_THRESHOLD_S. `task` is the awaiting task, if the caller has it at hand.
     """
 
     _awaitable: Awaitable[object]
     _context: Context
     _on_blocked: Callable[[float], None]
+    _task: asyncio.Future[Any] | None = None
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
         awaitable = self._awaitable
         coro = awaitable if type(awaitable) is CoroutineType else _await(awaitable)
         run, user_call = self._context.run, self._context[current_call]
         assert user_call is not None
-        user_call.task_id = id(asyncio.current_task())
+        user_call.task_id = id(self._task or asyncio.current_task())
         error: BaseException | None = None
         while True:
             started_at = time.monotonic()

@@ -287,7 +287,7 @@ class Lifecycle:
             self._health_issues,
         )
         joiner = Joiner(state, status, self.seeds, self.auto_join)
-        self.rpc.router.rng.seed(driver.rng.getrandbits(64))
+        self.rpc.start(asyncio.get_running_loop(), driver.rng.getrandbits(64))
         driver.start()
         shutdown = Shutdown(
             state,

@@ -852,9 +852,10 @@ class Node(NotPicklable):
         """Send a request to any live member that serves `handler`, and return its reply.
 
         Requests are load balanced: the node picks two members at random and calls the one with the
-        lower expected latency. It fails over to another member only if the handler never ran. If
-        all members are busy, it retries until `timeout`. Use `request_any_reply` to find out which
-        member replied.
+        lower expected latency. If the handler has replied within 2 ms before, up to 8 simultaneous
+        requests go to the same member, to share packets. A request fails over to another member
+        only if the handler never ran. If all members are busy, the call retries until `timeout`.
+        Use `request_any_reply` to find out which member replied.
 
         Args:
             among: restrict the choice to these members, such as ``node.members(identity=...)``.

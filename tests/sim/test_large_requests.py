@@ -48,6 +48,7 @@ class Service:
         reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
         size = host.config.max_message_size
         self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_while_joining)
+        self.rpc.start(host.loop, seed=0)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct_handler = self.receive_soon
 

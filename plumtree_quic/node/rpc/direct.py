@@ -1,6 +1,5 @@
 """Point-to-point messages and requests, received by the `Delegate` (application callbacks)."""
 
-import asyncio
 import logging
 from math import inf
 
@@ -64,7 +63,7 @@ class DirectMessages:
     async def request(self, target: NodeId, payload: bytes) -> bytes:
         """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
-        future: Response = asyncio.get_running_loop().create_future()
+        future: Response = self._transport.loop.create_future()
         self._pending[target, seq] = future, inf  # `Node.request` applies the timeout
         self._pending.delegate_requests.add((target, seq))
         try:

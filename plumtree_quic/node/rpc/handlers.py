@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -336,7 +336,7 @@ class Handlers:
         request.headers = wire.read_headers(call.headers) if call.headers else {}
         request.deadline, request._asker = now + call.timeout_s, caller_state
         request.__class__ = Request
-        deadline = asyncio.get_running_loop().time() + call.timeout_s
+        deadline = self._transport.loop.time() + call.timeout_s
         job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, deadline, now)
         self._timer.add(deadline)
         if announced_size:
@@ -382,7 +382,7 @@ class Handlers:
         if handler.threads is None:
             self._start_task(job, context, handler.function)
         else:
-            loop = asyncio.get_running_loop()
+            loop = self._transport.loop
             try:
                 job.future = thread = loop.run_in_executor(
                     handler.threads, call, context, handler.function, job.request
@@ -399,9 +399,7 @@ class Handlers:
     def _start_task(
         self, job: _Job, context: Context, function: Callable[[Request], Any]
     ) -> asyncio.Task[None]:
-        job.future = task = asyncio.get_running_loop().create_task(
-            self._run(job, context, function)
-        )
+        job.future = task = self._transport.loop.create_task(self._run(job, context, function))
         task.add_done_callback(self._on_canceled_before_start)
         return task
 
@@ -411,8 +409,8 @@ class Handlers:
         job.future.remove_done_callback(self._on_canceled_before_start)
         result, error = call(context, function, job.request)
         if error is None:
-            awaitable = cast("Awaitable[object]", result)
-            result, error = await Stepper(awaitable, context, job.handler.on_blocked)
+            awaitable: Any = result
+            result, error = await Stepper(awaitable, context, job.handler.on_blocked, job.future)
         self._on_outcome(job, result, error)
 
     def _on_canceled_before_start(self, task: asyncio.Future[Any]) -> None:
@@ -465,7 +463,7 @@ class Handlers:
             self._release_slot(job)
         else:
             # Hold the slot until the response is sent, to limit the number of unsent responses.
-            job.future = asyncio.get_running_loop().create_task(
+            job.future = self._transport.loop.create_task(
                 self._respond_later(job, response, is_large=is_large)
             )
             job.future.add_done_callback(lambda _: self._release_slot(job))
@@ -542,7 +540,7 @@ class Handlers:
         if job.future is None:
             job.handler.waiting.remove(job)
             return
-        loop = asyncio.get_running_loop()
+        loop = self._transport.loop
         job.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
         if cancel and isinstance(job.future, asyncio.Task):
             job.future.cancel()

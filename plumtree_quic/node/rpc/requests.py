@@ -4,6 +4,7 @@ A request or reply that is too large for one frame is transferred in pieces.
 """
 
 import asyncio
+from math import inf
 
 import attrs
 
@@ -86,21 +87,21 @@ class Requests:
 
     async def request(self, target: NodeId, request: OutgoingRequest) -> bytes:
         """Call one member and return its reply. See `Node.request` for errors."""
-        deadline = asyncio.get_running_loop().time() + request.timeout_s
-        return await self.call(target, request, deadline, deadline)
+        deadline = self._transport.loop.time() + request.timeout_s
+        return await self.call(target, request, deadline, inf)
 
     async def call(
-        self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
+        self, target: NodeId, request: OutgoingRequest, deadline: float, connect_timeout_s: float
     ) -> bytes:
-        """Like `request`, with separate event loop deadlines for the reply and for connecting.
+        """Like `request`, with a deadline in event loop time and a limit for connecting.
 
         Cancellation is propagated to the remote handler.
         """
-        transport, handler = self._transport, request.handler
+        transport, loop, handler = self._transport, self._transport.loop, request.handler
         self._authorization.check_may_serve(target, handler)
         link = transport.ready_link(target)
         if link is None:
-            await self._connect(target, handler, connect_deadline)
+            await self._connect(target, handler, min(deadline, loop.time() + connect_timeout_s))
             link = transport.link(target)
             if link is None:
                 raise LinkError(f"{_label(target, handler)} was not called: the link closed")
@@ -108,7 +109,6 @@ class Requests:
             raise NoHandler(f"{target} runs an older version, which does not support handlers")
         if self._goaway.is_draining(target):
             raise _rejection_error(RejectReason.LEAVING, _label(target, handler), 0)
-        loop = asyncio.get_running_loop()
         remaining_s = deadline - loop.time()
         if remaining_s <= 0:
             raise LinkError(f"{_label(target, handler)} was not called: the deadline has passed")

@@ -64,7 +64,7 @@ class Router:
         self, request: OutgoingRequest, among: _Among, *, own: bool
     ) -> tuple[NodeId, bytes]:
         """See `Node.request_any`. Return the member that replied, and its reply."""
-        loop = asyncio.get_running_loop()
+        loop = self._transport.loop
         now, handler = loop.time(), request.handler
         deadline, backoff_s, poll_until = now + request.timeout_s, INITIAL_BACKOFF_S, inf
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
@@ -107,7 +107,7 @@ class Router:
         self, request: OutgoingRequest, among: _Among, *, own: bool
     ) -> AsyncIterator[Reply]:
         """See `Node.request_all`."""
-        loop = asyncio.get_running_loop()
+        loop = self._transport.loop
         deadline, targets = loop.time() + request.timeout_s, among
         if targets is None:
             await self._wait_while_joining(lambda: False, deadline)  # until the join is complete
@@ -130,10 +130,7 @@ class Router:
     async def _call_capturing_errors(
         self, target: NodeId, request: OutgoingRequest, deadline: float
     ) -> Reply:
-        load, now = (
-            self._balancer.load_of(target, request.handler),
-            asyncio.get_running_loop().time(),
-        )
+        load, now = self._balancer.load_of(target, request.handler), self._transport.loop.time()
         try:
             return Reply(target, None, await self._call(load, request, now, deadline, inf))
         except (LinkError, MessageTooLarge, NotAllowed, RemoteError, TimedOut) as error:
@@ -148,11 +145,10 @@ class Router:
         connect_timeout_s: float,
     ) -> bytes:
         """Call `load.member`, and record the outcome for the load balancer."""
-        clock = asyncio.get_running_loop().time
-        connect_deadline = min(deadline, now + connect_timeout_s)
+        clock = self._transport.loop.time
         load.in_flight += 1
         try:
-            reply = await self._requests.call(load.member, request, deadline, connect_deadline)
+            reply = await self._requests.call(load.member, request, deadline, connect_timeout_s)
         except (LinkError, RemoteError, TimedOut):
             load.record_failure(now, clock())
             raise
@@ -190,7 +186,7 @@ class Router:
         self, handler: str, among: _Among, deadline: float, *, own: bool
     ) -> None:
         def has_servers() -> bool:
-            return bool(self._servers_of(handler, among, own, asyncio.get_running_loop().time()))
+            return bool(self._servers_of(handler, among, own, self._transport.loop.time()))
 
         if not has_servers():
             await self._wait_while_joining(has_servers, deadline)

@@ -1,5 +1,6 @@
 """The entry point for RPC: builds the RPC components, and dispatches incoming frames to them."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from plumtree_quic import wire
@@ -40,7 +41,7 @@ class RpcService:
         wait_while_joining: Callable[[Callable[[], bool]], Awaitable[None]],
     ) -> None:
         self._state = state
-        transport = RpcTransport(state, wait_while_joining, self.receive)
+        self._transport = transport = RpcTransport(state, wait_while_joining, self.receive)
         auth = Authorization(reloader, transport, report)
         self.pending = PendingReplies()
         self.goaway = goaway.GoAway(state)
@@ -58,6 +59,11 @@ class RpcService:
             **dict.fromkeys((DirectKind.GOAWAY, DirectKind.GOAWAY_ACK), self.goaway.receive),
             **dict.fromkeys((DirectKind.MESSAGE, DirectKind.REQUEST), self.direct.receive),
         }
+
+    def start(self, loop: asyncio.AbstractEventLoop, seed: int) -> None:
+        """Bind the service to the node's event loop, and seed its load balancer."""
+        self._transport.loop = loop
+        self.router.rng.seed(seed)
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a direct message from `peer`, which may be this node."""

@@ -59,6 +59,8 @@ class RpcTransport:
     wait_while_joining: Callable[[Callable[[], bool]], Awaitable[None]]
     _receive: Callable[[NodeId, Direct], None]
     _last_seq: int = 0
+    # Set at startup. Looking up the running loop costs a system call on Python 3.11.
+    loop: asyncio.AbstractEventLoop = attrs.field(init=False)
 
     @property
     def local_id(self) -> NodeId:
@@ -169,7 +171,7 @@ class RpcTransport:
         except PlumtreeError:
             return False
         if target == self._state.node_id:
-            asyncio.get_running_loop().call_soon(self._receive, target, message)
+            self.loop.call_soon(self._receive, target, message)
             return True
         return direct.send(target, message)
 
@@ -210,7 +212,7 @@ class RpcTransport:
         Returns None if the transfer is already in progress. Call `release` once the payload has
         been consumed or is no longer needed.
         """
-        receiver, loop = self._state.driver().piece_receiver, asyncio.get_running_loop()
+        receiver, loop = self._state.driver().piece_receiver, self.loop
         if receiver.has_transfer((peer, is_reply, seq)):
             return None
         transfer = IncomingTransfer(peer, is_reply, seq, size, loop.create_future())
@@ -220,5 +222,5 @@ class RpcTransport:
     def release(self, transfer: IncomingTransfer) -> None:
         """Release a transfer's memory reservation and discard any pieces received."""
         with contextlib.suppress(PlumtreeError):
-            now = asyncio.get_running_loop().time()
+            now = self.loop.time()
             self._state.driver().piece_receiver.release(transfer, now)

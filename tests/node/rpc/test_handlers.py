@@ -24,6 +24,7 @@ class FakeTransport:
     """Records sent frames. Clearing `writable` simulates a full link."""
 
     local_id = None
+    loop = property(lambda _: asyncio.get_running_loop())
 
     def __init__(self):
         self.frames, self.arriving, self.released = [], {}, []
