@@ -545,8 +545,8 @@ ALSO = (
     ),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",
-        "= self._local_max_data_consumed,",
-        "= self._local_max_data.used,",
+        "consumed = self._local_max_data_consumed",
+        "consumed = self._local_max_data.used",
     ),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",

@@ -98,7 +98,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
     def on_bytes_sent(self, size: int) -> None:
         """Count `size` bytes as in flight."""
         self.bytes_in_flight += size
-        self._peak_in_flight = max(self._peak_in_flight, self.bytes_in_flight)
+        if self.bytes_in_flight > self._peak_in_flight:
+            self._peak_in_flight = self.bytes_in_flight
 
     def on_packet_acked(self, *, now: float, packet: Any) -> None:
         """Grow the window: on every packet in slow start, and once per round afterward."""
@@ -129,9 +130,11 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             self.congestion_window += acked_bytes
             return
         # Finish slow start, then add one packet for each full window acknowledged.
-        slow_start_bytes = min(acked_bytes, max(0, self.ssthresh - self.congestion_window))
-        self.congestion_window += slow_start_bytes
-        self._congestion_stash += acked_bytes - slow_start_bytes
+        if self.congestion_window < self.ssthresh:
+            slow_start_bytes = min(acked_bytes, self.ssthresh - self.congestion_window)
+            self.congestion_window += slow_start_bytes
+            acked_bytes -= slow_start_bytes
+        self._congestion_stash += acked_bytes
         windows, self._congestion_stash = divmod(self._congestion_stash, self.congestion_window)
         self.congestion_window += windows * self._max_datagram_size
 
@@ -164,7 +167,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         rtt_s = rtt - self.ack_delay_s
         self._jitter_s += (abs(rtt_s - self._latest_rtt_s) - self._jitter_s) / 32
         self._latest_rtt_s = rtt_s
-        self._round_min_rtt_s = min(self._round_min_rtt_s, rtt_s)
+        if rtt_s < self._round_min_rtt_s:
+            self._round_min_rtt_s = rtt_s
         self._rtt_samples += 1
         current_min_s, previous_min_s = self._min_rtts_s
         if now - self._rtt_window_start > MIN_RTT_WINDOW_S:
@@ -173,7 +177,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         if rtt_s < current_min_s:
             self._min_rtts_s = (rtt_s, previous_min_s)
         self._is_long_path = min(self._min_rtts_s) >= LONG_PATH_RTT_S
-        if not self._is_long_path:
+        if not self._is_long_path and self.ssthresh is None:
             super().on_rtt_measurement(now=now, rtt=rtt)
 
     @property

@@ -89,7 +89,7 @@ class GuardedConnection(quic.QuicConnection):
         self.address_changes = 0
         self._known_addresses: list[Address] = []
         self._datagram_count = 0
-        self._count_at_last_raise = 0
+        self._check_limits_at = 0
         self._must_send_limits = False
         self.last_ack_at = 0.0
         self.tls: Any = None
@@ -283,20 +283,27 @@ class GuardedConnection(quic.QuicConnection):
         The sender still has the other half, so it does not block. Smaller steps would cost extra
         packets (RFC 9000, section 4.2).
         """
-        if self._datagram_count == self._count_at_last_raise:
+        consumed = self._local_max_data_consumed
+        received = consumed + self._local_max_data.used
+        if received < self._check_limits_at:
             return
-        self._count_at_last_raise = self._datagram_count
         window = self._settings.stream_window_bytes
+        # The fewest bytes that must arrive before any limit needs to be raised again.
+        margin = window // 2
         for stream in self._streams.values():
             delivered = stream.receiver._buffer_start
             limit = stream.max_stream_data_local
             if limit and delivered + window - limit >= window // 2:
                 stream.max_stream_data_local = delivered + window
                 self._must_send_limits = True
-        consumed, window = self._local_max_data_consumed, self._settings.connection_window_bytes
+            elif limit:
+                margin = min(margin, window // 2 - (delivered + window - limit))
+        window = self._settings.connection_window_bytes
         if consumed + window - self._local_max_data.value >= window // 2:
             self._local_max_data.value = consumed + window
             self._must_send_limits = True
+        margin = min(margin, window // 2 - (consumed + window - self._local_max_data.value))
+        self._check_limits_at = received + margin
 
     def _on_connection_limit_delivery(self, delivery: QuicDeliveryState, limit: Any) -> None:
         super()._on_connection_limit_delivery(delivery, limit)

@@ -7,6 +7,7 @@ itself, in batches (fast_read.py, fast_write.py), and leaves the rest to aioquic
 
 # ruff: noqa: D102 - the methods are documented on `Engine`.
 from collections import deque
+from collections.abc import Iterable
 from math import nextafter
 from operator import attrgetter
 from typing import Any
@@ -18,7 +19,6 @@ from aioquic.quic import events
 from aioquic.quic.crypto import CryptoError
 from aioquic.quic.packet import QuicFrameType, QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
-from aioquic.quic.rangeset import RangeSet
 
 from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.net.engine import (
@@ -61,6 +61,8 @@ _MIN_SHORT_PACKET_BYTES = _SHORT_HEADER_BYTES + 4 + 16
 _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 
 _STREAM_ID = attrgetter("stream_id")
+# Looking up an enum member is slow before Python 3.12.
+_CONNECTED = quic.QuicConnectionState.CONNECTED
 
 # The attributes that survive `release`.
 _RETAINED_ATTRIBUTES = (
@@ -102,6 +104,8 @@ class AioquicEngine(GuardedConnection):
         self._ack_requested = False
         self.ack_only_packets = 0
         self._idle_restarted_at = 0.0
+        # The idle timeout as of the last packet on the fast path, or 0 if it must be recomputed.
+        self._idle_timeout_s = 0.0
         self._size_probes: list[tuple[int, int]] = []
         super().__init__(**kwargs)
         self.coalescer = StreamCoalescer(self._events)
@@ -128,6 +132,7 @@ class AioquicEngine(GuardedConnection):
         if not self._can_fast_read(data, addr):
             if self._handshake_confirmed:
                 self._packet_tracker.end_range()
+            self._idle_timeout_s = 0.0
             super()._process_datagram(data, addr, now)
             return
         try:
@@ -177,7 +182,7 @@ class AioquicEngine(GuardedConnection):
         """Whether this is a 1-RTT packet on the single, validated path of an open connection."""
         if (
             not self._handshake_confirmed
-            or self._state is not quic.QuicConnectionState.CONNECTED
+            or self._state is not _CONNECTED
             or self._close_pending
             or len(self._network_paths) != 1
             or data[1:_SHORT_HEADER_BYTES] != self.host_cid
@@ -215,13 +220,13 @@ class AioquicEngine(GuardedConnection):
             is_ack_eliciting = is_ack_eliciting or rest_is_ack_eliciting
         if self._idle_restarted_at != now or self._ack_eliciting_sent_since_receipt:
             # Restart the idle timer only once per batch.
-            self._idle_restarted_at = now
-            self._close_at = now + self._idle_timeout()
+            self._idle_restarted_at, self._idle_timeout_s = now, self._idle_timeout()
+            self._close_at = now + self._idle_timeout_s
             self._ack_eliciting_sent_since_receipt = False
         if is_ack_eliciting and space.ack_at is None:
             space.ack_at = now + self._ack_delay
 
-    def process_ack(self, ranges: RangeSet, delay_s: float, now: float) -> None:
+    def process_ack(self, ranges: Iterable[range], delay_s: float, now: float) -> None:
         """Process the ranges of an ACK frame that has already been validated."""
         space = self.space
         unacked_before = len(space.sent_packets)
@@ -302,7 +307,7 @@ class AioquicEngine(GuardedConnection):
             not self._handshake_confirmed
             or self._close_pending
             or self._size_probes
-            or self._state is not quic.QuicConnectionState.CONNECTED
+            or self._state is not _CONNECTED
             or len(self._network_paths) != 1
         ):
             return False
@@ -366,13 +371,32 @@ class AioquicEngine(GuardedConnection):
     def on_ack_eliciting_sent(self, now: float) -> None:
         """Restart the idle timer on the first send after a receive (RFC 9000, section 10.1)."""
         if not self._ack_eliciting_sent_since_receipt:
-            self._close_at = now + self._idle_timeout()
+            self._close_at = now + (self._idle_timeout_s or self._idle_timeout())
             self._ack_eliciting_sent_since_receipt = True
 
     def acknowledge_now(self) -> None:
         self._ack_requested = True
 
     # --- keys, path and timers --------------------------------------------------------------------
+
+    def get_timer(self) -> float | None:
+        """See `Engine`. After the handshake, only one packet number space can have timers."""
+        if not (
+            self._handshake_confirmed
+            and self._state is _CONNECTED
+            and self._network_paths[0].is_validated
+        ):
+            return super().get_timer()
+        space, recovery = self.space, self._loss
+        self._loss_at = space.loss_time
+        if space.loss_time is None and space.ack_eliciting_in_flight:
+            pto_s = recovery.get_probe_timeout() * 2**recovery._pto_count
+            self._loss_at = recovery._time_of_last_sent_ack_eliciting_packet + pto_s
+        earliest: Any = self._close_at
+        for deadline in (space.ack_at, self._loss_at, self._pacing_at):
+            if deadline is not None and deadline < earliest:
+                earliest = deadline
+        return earliest  # type: ignore[no-any-return]
 
     def handle_timer(self, now: float) -> None:
         try:
@@ -448,7 +472,7 @@ class AioquicEngine(GuardedConnection):
 
     @property
     def large_losses(self) -> int:
-        return int(self._loss.large_losses)
+        return self._loss.large_losses  # type: ignore[no-any-return]
 
     def probe(self) -> None:
         """Never called, because `is_black_holed` is always false."""

@@ -8,8 +8,6 @@ aioquic's handlers continue from there.
 import struct
 from typing import Any
 
-from aioquic.quic.rangeset import RangeSet
-
 from plumtree_quic.net.engine import StreamDataReceived
 
 _ACK = 0x02
@@ -127,8 +125,8 @@ def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
     try:
         largest_acked, position = _varint(payload, start + 1)
         delay, position = _varint(payload, position)
-        range_count, position = _varint(payload, position)
-        first_range, position = _varint(payload, position)
+        range_count = payload[position]
+        first_range, position = _varint(payload, position + 1)
     except IndexError:
         return start
     recovery = connection._loss
@@ -139,7 +137,7 @@ def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
         or not recovery.peer_completed_address_validation
     ):
         return start
-    ranges = RangeSet((range(largest_acked - first_range, largest_acked + 1),))
+    ranges = (range(largest_acked - first_range, largest_acked + 1),)
     delay_s = (delay << connection._remote_ack_delay_exponent) / 1_000_000
     connection.process_ack(ranges, delay_s, now)
     return position

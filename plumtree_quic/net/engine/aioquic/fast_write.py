@@ -31,20 +31,20 @@ def write_packets(connection: Any, now: float) -> list[tuple[bytes, Any]]:
     `connection` is an established AioquicEngine with only stream data and an ACK to send.
     """
     space = connection.space
+    streams = [stream for stream in connection.lanes if not stream.sender.buffer_is_empty]
+    is_ack_due = space.ack_at is not None and space.ack_at <= now
+    if not streams and not is_ack_due:
+        return []
     flight = _Flight(connection, now)
     if space.ack_at is not None:
-        if space.ack_at <= now:
+        if is_ack_due:
             flight.start_unpaced_packet()
-        elif (
-            all(lane.sender.buffer_is_empty for lane in connection.lanes)
-            or not flight.start_packet()
-        ):
+        elif not flight.start_packet():
             return []
         # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1).
         flight.add_ack()
-    for stream in connection.lanes:
-        can_send = not (stream.sender.buffer_is_empty or stream.is_blocked)
-        if can_send and not flight.add_stream(stream):
+    for stream in streams:
+        if not stream.is_blocked and not flight.add_stream(stream):
             break
     return flight.finish()
 
@@ -58,7 +58,7 @@ class _Flight:
         self._pacer = recovery._pacer
         self._packet_bytes = connection._max_datagram_size
         self._overhead_bytes = 1 + len(connection._peer_cid.cid) + _PACKET_NUMBER_BYTES + _TAG_BYTES
-        self._window_left = recovery.congestion_window - recovery.bytes_in_flight
+        self._window_left = recovery._cc.congestion_window - recovery._cc.bytes_in_flight
         self._payloads: list[bytes] = []
         self._packets: list[SentPacket] = []
         # The state of the packet being built. See `SentPacket` for the format of `_stream_ranges`.
@@ -70,7 +70,7 @@ class _Flight:
 
     def start_packet(self) -> bool:
         """Start a packet, if pacing and the congestion window allow it."""
-        size = min(self._packet_bytes, self._window_left)
+        size = self._packet_bytes if self._packet_bytes < self._window_left else self._window_left
         if 2 * size < self._packet_bytes:
             # Wait until at least half a packet fits: small packets cost as much CPU as large ones.
             return False
@@ -94,8 +94,8 @@ class _Flight:
         self._free_bytes -= len(frame)
         self._largest_acked = space.largest_received_packet
         if (
-            len(space.ack_queue) > 1
-            and connection._packet_number % _PING_INTERVAL_PACKETS == 0
+            connection._packet_number % _PING_INTERVAL_PACKETS == 0
+            and len(space.ack_queue) > 1
             and self._free_bytes > 0
         ):
             self._frame_parts.append(_PING)
@@ -116,8 +116,8 @@ class _Flight:
         prefix = _STREAM + varint(stream.stream_id)
         view = memoryview(sender._buffer)
         can_continue = True
-        while len(pending) and can_continue:
-            pending_range = pending[0]
+        # Iterate over a copy, because sending removes the ranges.
+        for pending_range in pending[:]:
             offset, end = pending_range.start, min(pending_range.stop, max_offset)
             while offset < end:
                 if self._free_bytes < MIN_FREE_BYTES:
@@ -138,12 +138,13 @@ class _Flight:
                 offset = stop
             if offset > pending_range.start:
                 pending.subtract(pending_range.start, offset)
-                sender.highest_offset = max(sender.highest_offset, offset)
+                if offset > sender.highest_offset:
+                    sender.highest_offset = offset
             if offset < pending_range.stop:
                 break
-        connection._remote_max_data_used += sender.highest_offset - old_highest_offset
-        if not len(pending):
+        else:
             sender.buffer_is_empty = True
+        connection._remote_max_data_used += sender.highest_offset - old_highest_offset
         return can_continue
 
     def _fill_packets(
@@ -225,9 +226,11 @@ class _Flight:
         connection._packet_number += len(datagrams)
         if connection._loss.on_fast_path_sent(self._packets, connection.space):
             connection.on_ack_eliciting_sent(self._now)
-        address = path.addr
-        path.bytes_sent += sum(map(len, datagrams))
-        return [(datagram, address) for datagram in datagrams]
+        addressed = []
+        for datagram in datagrams:
+            path.bytes_sent += len(datagram)
+            addressed.append((datagram, path.addr))
+        return addressed
 
 
 def ack_frame(received: RangeSet, delay: int) -> bytes:
@@ -235,17 +238,17 @@ def ack_frame(received: RangeSet, delay: int) -> bytes:
 
     aioquic keeps at most 64 ranges, which fit in the smallest packet.
     """
-    newest = received[-1]
+    *older, newest = received
     parts = [
         _ACK,
         varint(newest.stop - 1),
         varint(delay),
-        varint(len(received) - 1),
+        varint(len(older)),
         varint(newest.stop - 1 - newest.start),
     ]
     previous_start = newest.start
-    for index in range(len(received) - 2, -1, -1):
-        ack_range = received[index]
+    while older:
+        ack_range = older.pop()
         gap = previous_start - ack_range.stop - 1
         parts += (varint(gap), varint(ack_range.stop - ack_range.start - 1))
         previous_start = ack_range.start

@@ -68,9 +68,10 @@ class PacketKeys(CryptoPair):
         """
         if self.recv.hp is None:
             raise KeyUnavailableError("Decryption key is not available")
-        if len(packet) < encrypted_offset + 4 + _SAMPLE_BYTES:
+        start = encrypted_offset + 4
+        if len(packet) < start + _SAMPLE_BYTES:
             raise CryptoError("The packet is too short")
-        [mask] = self.masks([packet], encrypted_offset)
+        mask = self.recv.hp._mask(packet[start : start + _SAMPLE_BYTES])
         return self.open_packet(packet, encrypted_offset, expected_packet_number, mask)
 
     def masks(self, packets: list[bytes], encrypted_offset: int) -> list[bytes]:
@@ -79,7 +80,7 @@ class PacketKeys(CryptoPair):
         assert hp is not None
         start = encrypted_offset + 4
         end = start + _SAMPLE_BYTES
-        if hp._is_chacha20 or len(packets) == 1:
+        if hp._is_chacha20:
             return [hp._mask(packet[start:end]) for packet in packets]
         # Encrypt all samples in one call, one AES block each.
         masks = hp._mask(b"".join([packet[start:end] for packet in packets]))
@@ -111,7 +112,8 @@ class PacketKeys(CryptoPair):
         ciphertext = packet[end:]
         if first_byte >> _KEY_PHASE_SHIFT & 1 == read_keys.key_phase:
             payload = read_keys.aead.decrypt(ciphertext, header, number)
-            self._lowest_received_number = min(self._lowest_received_number, number)
+            if number < self._lowest_received_number:
+                self._lowest_received_number = number
         elif number < self._lowest_received_number:
             if self._previous is None or self._previous.aead is None:
                 raise CryptoError("The keys for this packet have been discarded")
@@ -134,7 +136,7 @@ class PacketKeys(CryptoPair):
         assert keys.aead is not None
         assert keys.hp is not None
         first_byte = _SHORT_FORM | spin_bit << 5 | keys.key_phase << 2 | _PACKET_NUMBER_BYTES - 1
-        prefix = bytes((first_byte,)) + peer_cid
+        prefix = _SINGLE_BYTES[first_byte] + peer_cid
         encrypt = keys.aead.encrypt
         headers, ciphertexts = [], []
         for number, payload in enumerate(payloads, first_number):
@@ -147,7 +149,7 @@ class PacketKeys(CryptoPair):
         masks = keys.hp._mask(b"".join([data[_SAMPLE] for data in ciphertexts]))
         datagrams, offset = [], 0
         for number, ciphertext in enumerate(ciphertexts, first_number):
-            masked_number = int.from_bytes(masks[offset + 1 : offset + 3], "big") ^ number & 0xFFFF
+            masked_number = (masks[offset + 1] << 8 | masks[offset + 2]) ^ number & 0xFFFF
             masked_first_byte = _SINGLE_BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS]
             number_bytes = masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big")
             datagrams.append(b"".join((masked_first_byte, peer_cid, number_bytes, ciphertext)))
@@ -180,7 +182,8 @@ class PacketKeys(CryptoPair):
 
         `next_number` is the next packet number to send. `pto_s` returns the current probe timeout.
         """
-        self._discard_old_keys(now, pto_s)
+        if self._previous is not None:
+            self._discard_old_keys(now, pto_s)
         if self._updated_at is None or self.key_phase != self._recorded_phase:
             # The peer updated the keys, or this is the first call. Restart our packet count and
             # timer, since both sides use the same limits.
@@ -209,8 +212,6 @@ class PacketKeys(CryptoPair):
 
     def _discard_old_keys(self, now: float, pto_s: Callable[[], float]) -> None:
         """Discard the previous read keys three probe timeouts after switching to new ones."""
-        if self._previous is None:
-            return
         if self._previous_expires_at is None:
             self._previous_expires_at = now + KEY_RETENTION_PTOS * pto_s()
         elif now >= self._previous_expires_at:

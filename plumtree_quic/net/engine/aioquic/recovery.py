@@ -28,6 +28,7 @@ REORDER_EIGHTHS, MAX_REORDER_EIGHTHS = 1, 8
 LOSSES_BEFORE_SHRINKING = 32
 # How many recently lost packets are remembered, to detect spurious losses.
 MAX_RECENT_LOSSES = 32
+_ACKED = QuicDeliveryState.ACKED
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -90,6 +91,7 @@ class Recovery(QuicPacketRecovery):
         self.large_losses = 0
         self._last_large_acked = -1
         self.size_probes: set[int] = set()
+        self._is_paced = True
         self._is_reordering = False
         self._reorder_eighths = REORDER_EIGHTHS
         self._consecutive_losses = 0
@@ -97,80 +99,100 @@ class Recovery(QuicPacketRecovery):
         self._recent_losses: dict[int, tuple[int, float]] = {}
 
     def on_ack_received(
-        self, *, ack_rangeset: Any, ack_delay: float, now: float, space: Any
+        self, *, ack_rangeset: Iterable[range], ack_delay: float, now: float, space: Any
     ) -> None:
-        """Process an ACK frame, and detect spurious losses."""
-        if self._recent_losses and space.is_application_data:
-            self._detect_spurious_losses(ack_rangeset, now)
-        if self._controller is not None:
-            self._controller.ack_delay_s = min(ack_delay, self.max_ack_delay)
-        newest_acked = space.sent_packets.get(ack_rangeset.stop - 1)
-        if newest_acked is not None and newest_acked.sent_bytes > HANDSHAKE_PACKET_BYTES:
-            self._last_large_acked = newest_acked.packet_number
-            self.large_losses = 0
-        if len(space.sent_packets) > 2:
-            self._remove_acked(ack_rangeset, now, space)
-        super().on_ack_received(
-            ack_rangeset=ack_rangeset, ack_delay=ack_delay, now=now, space=space
-        )
-        min_rtt_s = self._rtt_min
-        if self._controller is not None:
-            # The peer's ACK delay is not part of the path's RTT.
-            min_rtt_s = min(min_rtt_s, max(self._controller.min_rtt_s, K_GRANULARITY))
-        if min_rtt_s < MIN_PACING_RTT_S:
-            # Disable pacing: timers are too coarse for such a low RTT (RFC 9002, section 7.7).
-            # Pacing would wake the event loop every few packets and use 50% more CPU.
-            self._pacer.packet_time = None
+        """Process an ACK frame (RFC 9002, appendix A.7), and detect spurious losses.
 
-    def _remove_acked(self, ack_rangeset: Any, now: float, space: Any) -> None:
-        """Remove acknowledged packets in bulk from the front of the sent packet table.
-
-        The base class runs each packet's callbacks separately; here adjacent stream ranges are
-        acknowledged together. The last packet is left so that the base class can sample the RTT.
+        Replaces the base method, which copies the sent packet table for every ACK and handles each
+        packet separately.
         """
-        sent_packets = space.sent_packets
-        oldest_number = next(iter(sent_packets))
-        for ack_range in ack_rangeset:
-            if ack_range.stop > oldest_number:
-                break
-        else:
-            return
-        if ack_range.start > oldest_number:
-            return
-        acked = []
-        for number, packet in sent_packets.items():
-            if number >= ack_range.stop or type(packet) is not SentPacket:
-                break
-            acked.append(packet)
-        while acked and not acked.pop().is_ack_eliciting:
-            pass
+        ranges = list(ack_rangeset)
+        largest_acked = ranges[-1].stop - 1
+        if self._recent_losses and space.is_application_data:
+            self._detect_spurious_losses(ranges, now)
+        if largest_acked > space.largest_acked_packet:
+            space.largest_acked_packet = largest_acked
+        acked = _pop_acked(space.sent_packets, ranges)
         if not acked:
             return
+        if ack_delay > self.max_ack_delay:
+            ack_delay = self.max_ack_delay
+        if self._controller is not None:
+            self._controller.ack_delay_s = ack_delay
+        ack_eliciting_count = self._on_packets_acked(acked, now)
+        space.ack_eliciting_in_flight -= ack_eliciting_count
+        newest = acked[-1]
+        if newest.packet_number == largest_acked:
+            if newest.sent_bytes > HANDSHAKE_PACKET_BYTES:
+                self._last_large_acked = largest_acked
+                self.large_losses = 0
+            if ack_eliciting_count:
+                self._on_rtt_sample(now - newest.sent_time, ack_delay, now)
+        self._detect_loss(now=now, space=space)
+        if self.peer_completed_address_validation:
+            self._pto_count = 0
+        if not self._is_paced:
+            # The base class enables pacing after a loss.
+            self._pacer.packet_time = None
+
+    def _on_packets_acked(self, acked: list[Any], now: float) -> int:
+        """Run the packets' callbacks, merging adjacent stream ranges. Count the ack-eliciting."""
         in_flight = []
+        ack_eliciting_count = 0
         sender, start, end = None, 0, 0
         for packet in acked:
-            del sent_packets[packet.packet_number]
+            ack_eliciting_count += packet.is_ack_eliciting
+            if type(packet) is not SentPacket:
+                if packet.in_flight:
+                    in_flight.append(packet)
+                for handler, args in packet.delivery_handlers:
+                    handler(_ACKED, *args)
+                continue
             if packet.is_ack_eliciting:
                 in_flight.append(packet)
             if packet.on_ack is not None:
-                packet.on_ack[0](QuicDeliveryState.ACKED, *packet.on_ack[1:])
+                packet.on_ack[0](_ACKED, *packet.on_ack[1:])
             ranges = packet.stream_ranges
             for index in range(0, len(ranges), 3):
                 if ranges[index] is sender and ranges[index + 1] == end:
                     end = ranges[index + 2]
                     continue
                 if sender is not None:
-                    sender.on_data_delivery(QuicDeliveryState.ACKED, start, end, False)
+                    sender.on_data_delivery(_ACKED, start, end, False)
                 sender, start, end = ranges[index : index + 3]
         if sender is not None:
-            sender.on_data_delivery(QuicDeliveryState.ACKED, start, end, False)
-        space.ack_eliciting_in_flight -= len(in_flight)
+            sender.on_data_delivery(_ACKED, start, end, False)
         if self._controller is not None:
             self._controller.on_packets_acked(now=now, packets=in_flight)
         else:
-            controller: Any = self._cc
             for packet in in_flight:
-                controller.on_packet_acked(now=now, packet=packet)
+                self._cc.on_packet_acked(now=now, packet=packet)
+        return ack_eliciting_count
+
+    def _on_rtt_sample(self, sample_s: float, ack_delay_s: float, now: float) -> None:
+        """Update the RTT estimates with the base class's formulas, and then the pacing rate."""
+        latest_s = sample_s if sample_s > K_GRANULARITY else K_GRANULARITY
+        if latest_s < self._rtt_min:
+            self._rtt_min = latest_s
+        if latest_s > self._rtt_min + ack_delay_s:
+            latest_s -= ack_delay_s
+        self._rtt_latest = latest_s
+        if self._rtt_initialized:
+            self._rtt_variance = 3 / 4 * self._rtt_variance + 1 / 4 * abs(self._rtt_min - latest_s)
+            self._rtt_smoothed = 7 / 8 * self._rtt_smoothed + 1 / 8 * latest_s
+        else:
+            self._rtt_initialized, self._rtt_first_sample_time = True, now
+            self._rtt_variance, self._rtt_smoothed = sample_s / 2, sample_s
+        self._cc.on_rtt_measurement(now=now, rtt=sample_s)
+        # Timers are too coarse to pace a path with a low RTT (RFC 9002, section 7.7): they would
+        # wake the event loop every few packets and use 50% more CPU. The controller's minimum RTT
+        # excludes the peer's ACK delay.
+        self._is_paced = self._rtt_min >= MIN_PACING_RTT_S and (
+            self._controller is None
+            or max(self._controller.min_rtt_s, K_GRANULARITY) >= MIN_PACING_RTT_S
+        )
+        if self._is_paced:
+            self._pacer.update_rate(self._cc.congestion_window, self._rtt_smoothed)
 
     def on_fast_path_sent(self, packets: list[SentPacket], space: Any) -> bool:
         """Record packets sent by the fast path. Return whether any of them is ack-eliciting."""
@@ -196,7 +218,7 @@ class Recovery(QuicPacketRecovery):
         super().on_first_flight_rejected(now=now)
         self.lost = lost_before
 
-    def _detect_spurious_losses(self, ack_rangeset: Any, now: float) -> None:
+    def _detect_spurious_losses(self, ranges: list[range], now: float) -> None:
         for number, (window_at_loss, expires_at) in tuple(self._recent_losses.items()):
             if expires_at < now:
                 del self._recent_losses[number]
@@ -204,7 +226,7 @@ class Recovery(QuicPacketRecovery):
                 if self._consecutive_losses >= LOSSES_BEFORE_SHRINKING:
                     self._consecutive_losses = 0
                     self._reorder_eighths = max(REORDER_EIGHTHS, self._reorder_eighths - 1)
-            elif number in ack_rangeset:
+            elif any(number in ack_range for ack_range in ranges):
                 del self._recent_losses[number]
                 self._consecutive_losses = 0
                 if not self._is_reordering:
@@ -214,15 +236,17 @@ class Recovery(QuicPacketRecovery):
                     self._reorder_eighths += 1
 
     def _detect_loss(self, *, now: float, space: Any) -> None:
+        space.loss_time = None
+        if not space.sent_packets:
+            return
         # Packets are sent in packet number order, so the lost ones come first.
-        rtt_s = max(self._rtt_latest, self._rtt_smoothed)
+        rtt_s = self._rtt_latest if self._rtt_latest > self._rtt_smoothed else self._rtt_smoothed
         if not self._rtt_initialized:
             rtt_s = self._rtt_initial
         loss_delay_s = (1 + self._reorder_eighths / 8) * rtt_s
         largest_acked = space.largest_acked_packet
         packet_threshold = -1 if self._is_reordering else largest_acked - K_PACKET_THRESHOLD
         lost = []
-        space.loss_time = None
         for number, packet in space.sent_packets.items():
             if number > largest_acked:
                 break
@@ -258,3 +282,19 @@ class Recovery(QuicPacketRecovery):
             if is_large and packet.packet_number > self._last_large_acked:
                 self.large_losses += 1
         super()._on_packets_lost(packets=packets, **kwargs)
+
+
+def _pop_acked(sent_packets: dict[int, Any], ranges: list[range]) -> list[Any]:
+    """Remove and return the packets in `ranges`. Both are in ascending order."""
+    acked = []
+    index, largest_acked = 0, ranges[-1].stop - 1
+    for number, packet in sent_packets.items():
+        if number > largest_acked:
+            break
+        while number >= ranges[index].stop:
+            index += 1
+        if number >= ranges[index].start:
+            acked.append(packet)
+    for packet in acked:
+        del sent_packets[packet.packet_number]
+    return acked
