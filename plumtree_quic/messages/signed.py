@@ -250,10 +250,10 @@ class Bundle:
         return (first, first + self.chunk_count - 1)
 
     @property
-    def signed_parts(self) -> tuple[bytes, bytes]:
-        """The signed bytes, as (header, body)."""
+    def signed_parts(self) -> tuple[bytes, memoryview]:
+        """The signed bytes, as (header, body). The body is a view, because it can be 64 KiB."""
         raw = self.raw
-        return raw[2 : 2 + raw[0] * 256 + raw[1]], raw[self.body_offset :]
+        return raw[2 : 2 + raw[0] * 256 + raw[1]], memoryview(raw)[self.body_offset :]
 
     def has_same_content(self, other: "Bundle") -> bool:
         """Whether header and body are equal. Ignores signatures, which can be randomized."""

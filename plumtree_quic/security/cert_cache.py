@@ -55,6 +55,7 @@ RETENTION_GRACE_S = 60.0
 # A store may keep a bundle 5% longer than its retention period, and verifies it on every replay.
 RETENTION_FACTOR = 1.1
 _CLOCK_SKEW_S = CLOCK_SKEW_MS // 1000
+_MAX_AGE_MS = LIFETIME_MS + CLOCK_SKEW_MS
 # The `used_at` value of this node's own certificate, which keeps it from being evicted. Once the
 # certificate has been replaced, `expire` resets `used_at` to the current time.
 _IN_USE = float("inf")
@@ -73,6 +74,9 @@ class SignatureVerdict(Enum):
     REVOKED = "signing certificate revoked"
     UNSIGNED = "not signed"
     NOT_ALLOWED = "not allowed by the policy"
+
+    # Enum's own `__hash__` is written in Python, and every verdict is counted in a dict look-up.
+    __hash__ = object.__hash__
 
     @property
     def is_strike(self) -> bool:
@@ -406,14 +410,13 @@ class CertificateCache:
 
     def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:
         """Check that a bundle was signed by its origin, within the retention window."""
-        oldest_ms = self._wall_ms() - self._retention_ms
-        return self._count(self._check(bundle, SignatureKind.BUNDLE, bundle.origin, oldest_ms, now))
+        kind = SignatureKind.BUNDLE
+        return self._count(self._check(bundle, kind, bundle.origin, self._retention_ms, now))
 
     def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
         """Check that a state update was signed by its declared signer, within LIFETIME_MS."""
-        oldest_ms = self._wall_ms() - LIFETIME_MS - CLOCK_SKEW_MS
         kind = update_kind(update.state)
-        return self._count(self._check(update, kind, update.signer, oldest_ms, now))
+        return self._count(self._check(update, kind, update.signer, _MAX_AGE_MS, now))
 
     def check_record(self, record: Record, now: float) -> SignatureVerdict:
         """Check that a record was signed by its member, with the certificate that it embeds."""
@@ -424,28 +427,28 @@ class CertificateCache:
             return SignatureVerdict.UNSIGNED
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
             return SignatureVerdict.UNTRUSTED
-        wall_ms = self._wall_ms()
-        if record.valid_until < wall_ms:
+        if record.valid_until < self._wall_ms():
             return SignatureVerdict.TOO_OLD
         if not self.add_chain(record.chain, now):
             return SignatureVerdict.UNTRUSTED
-        oldest_ms = wall_ms - LIFETIME_MS - CLOCK_SKEW_MS
-        return self._check(record, SignatureKind.RECORD, member_key(record.node_id), oldest_ms, now)
+        signer = member_key(record.node_id)
+        return self._check(record, SignatureKind.RECORD, signer, _MAX_AGE_MS, now)
 
     def _check(
         self,
         signed: Bundle | StateUpdate | Record,
         kind: SignatureKind,
         claimed_signer: MemberKey,
-        oldest_ms: int,
+        max_age_ms: int,
         now: float,
     ) -> SignatureVerdict:
         # Run the cheap checks first, so that most rejections need no signature verification.
         if signed.algorithm is SignatureAlgorithm.NONE:
             return SignatureVerdict.UNSIGNED
-        if signed.signed_at < oldest_ms:
+        age_ms = self._wall_ms() - signed.signed_at
+        if age_ms > max_age_ms:
             return SignatureVerdict.TOO_OLD
-        if signed.signed_at > self._wall_ms() + CLOCK_SKEW_MS:
+        if age_ms < -CLOCK_SKEW_MS:
             return SignatureVerdict.TOO_NEW
         entry = self._keys.get(signed.key_id)
         if entry is None:

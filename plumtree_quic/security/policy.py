@@ -151,7 +151,10 @@ class Policy:
 
     def may_publish(self, node_id: NodeId, topics: Sequence[str]) -> bool:
         """Whether `node_id` may publish to all of `topics`."""
-        return all(self._is_allowed(node_id, "publish", topic) for topic in topics)
+        for topic in topics:  # noqa: SIM110 (a generator costs more than the cached look-up)
+            if not self._is_allowed(node_id, "publish", topic):
+                return False
+        return True
 
     def may_call(self, node_id: NodeId, handler: str) -> bool:
         """Whether `node_id` may call `handler`. The name "" means the application's delegate."""

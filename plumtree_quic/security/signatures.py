@@ -7,6 +7,7 @@ wire encoding (docs/wire.md). cert_cache.py decides whether the signer's certifi
 import hashlib
 from collections.abc import Callable
 from enum import Enum
+from typing import Any
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -17,12 +18,17 @@ from plumtree_quic.security.credentials import Credentials
 
 KEY_ID_BYTES = 16
 
-_ECDSA = {
-    SignatureAlgorithm.ECDSA_P256_SHA256: ec.ECDSA(hashes.SHA256()),
-    SignatureAlgorithm.ECDSA_P384_SHA384: ec.ECDSA(hashes.SHA384()),
-    SignatureAlgorithm.ECDSA_P521_SHA512: ec.ECDSA(hashes.SHA512()),
+# The arguments that follow the data in a key's `sign` and `verify` methods.
+_PARAMETERS: dict[SignatureAlgorithm, tuple[object, ...]] = {
+    SignatureAlgorithm.ECDSA_P256_SHA256: (ec.ECDSA(hashes.SHA256()),),
+    SignatureAlgorithm.ECDSA_P384_SHA384: (ec.ECDSA(hashes.SHA384()),),
+    SignatureAlgorithm.ECDSA_P521_SHA512: (ec.ECDSA(hashes.SHA512()),),
+    SignatureAlgorithm.ED25519: (),
+    SignatureAlgorithm.RSA_PSS_SHA256: (
+        padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32),
+        hashes.SHA256(),
+    ),
 }
-_PSS = padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32)
 
 
 class SignatureKind(Enum):
@@ -34,6 +40,9 @@ class SignatureKind(Enum):
     """A member announces that it is alive or leaving."""
     SUSPICION = b"plumtree-quic/1 accusation"
     """A member reports that it suspects another."""
+
+    # Enum's own `__hash__` is written in Python, and every signature looks up its kind.
+    __hash__ = object.__hash__
 
 
 def update_kind(state: MemberState) -> SignatureKind:
@@ -88,16 +97,12 @@ class Signer:
     def signing_function(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return a function that signs a header and a body, for the `wire.build_*` functions."""
         prefix = self._context_by_kind[kind]
-        key = self._key
+        sign: Callable[..., bytes] = self._key.sign
+        parameters = _PARAMETERS[self.algorithm]
 
         def sign_parts(header: bytes, body: bytes) -> bytes:
             data = b"".join((prefix, len(header).to_bytes(4, "big"), header, body))
-            match key:
-                case ed25519.Ed25519PrivateKey():
-                    return key.sign(data)
-                case rsa.RSAPrivateKey():
-                    return key.sign(data, _PSS, hashes.SHA256())
-            return key.sign(data, _ECDSA[self.algorithm])
+            return sign(data, *parameters)
 
         return sign_parts
 
@@ -109,11 +114,11 @@ def signing_context(kind: SignatureKind, trust_domain: str, cluster: str) -> byt
 
 
 def verify(
-    public_key: object,
+    public_key: Any,
     algorithm: SignatureAlgorithm,
     prefix: bytes,
     header: bytes,
-    body: bytes,
+    body: bytes | memoryview,
     signature: bytes,
 ) -> bool:
     """Whether `signature` is valid for a message's header and body. Never raises.
@@ -125,13 +130,7 @@ def verify(
         return False
     data = b"".join((prefix, len(header).to_bytes(4, "big"), header, body))
     try:
-        match public_key:
-            case ed25519.Ed25519PublicKey():
-                public_key.verify(signature, data)
-            case rsa.RSAPublicKey():
-                public_key.verify(signature, data, _PSS, hashes.SHA256())
-            case ec.EllipticCurvePublicKey():
-                public_key.verify(signature, data, _ECDSA[algorithm])
+        public_key.verify(signature, data, *_PARAMETERS[algorithm])
     except (InvalidSignature, UnsupportedAlgorithm, ValueError):
         return False
     return True

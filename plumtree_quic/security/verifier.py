@@ -43,7 +43,8 @@ MAX_VERIFIED_UPDATES = 4_096
 CERTIFICATES_SERVED_PER_S = 64.0
 CERTIFICATES_SERVED_BURST = 256.0
 
-
+_BUNDLE_FRAMES = (Gossip, Chunk, Repair)
+_UPDATE_FRAMES = (StateUpdates, Ping, Ack, Records)
 _Signed = TypeVar("_Signed", Bundle, StateUpdate, Record)
 
 
@@ -244,17 +245,16 @@ class MessageVerifier:
                 self.counters.gate_refused += 1
                 return result
             frame = filtered
-        match frame:
-            case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-                self._admit_bundle(peer, frame, bundle, now, result)
-            case StateUpdates() | Ping() | Ack() | Records():
-                self._admit_updates(peer, frame, now, result)
-            case CertificatesRequest(key_ids):
-                self._serve_certificates(peer, key_ids, now, result)
-            case Certificates(cert_chains):
-                self._on_certificates(peer, cert_chains, now, result)
-            case _:
-                result.frames.append(frame)
+        if isinstance(frame, _BUNDLE_FRAMES):
+            self._admit_bundle(peer, frame, frame.bundle, now, result)
+        elif isinstance(frame, _UPDATE_FRAMES):
+            self._admit_updates(peer, frame, now, result)
+        elif isinstance(frame, CertificatesRequest):
+            self._serve_certificates(peer, frame.key_ids, now, result)
+        elif isinstance(frame, Certificates):
+            self._on_certificates(peer, frame.chains, now, result)
+        else:
+            result.frames.append(frame)
         if result.rejections:
             self.counters.gate_refused += len(result.rejections)
             self.counters.gate_strikes += result.strikes
@@ -298,7 +298,7 @@ class MessageVerifier:
     ) -> SignatureVerdict:
         """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the signer."""
         verdict, policy = check(item, now), self._policy
-        if verdict is SignatureVerdict.GOOD and item.instance and policy is not None:
+        if item.instance and verdict is SignatureVerdict.GOOD and policy is not None:
             # A record carries its NodeId, so this also works with signing disabled.
             signer = (
                 item.node_id if isinstance(item, Record) else self._checker.identity_of(item.key_id)

@@ -150,6 +150,6 @@ class SimCertificateCache:
         return SignatureVerdict.GOOD if is_valid else SignatureVerdict.BAD_SIGNATURE
 
 
-def _mac(secret: bytes, kind: SignatureKind, header: bytes, body: bytes) -> bytes:
+def _mac(secret: bytes, kind: SignatureKind, header: bytes, body: bytes | memoryview) -> bytes:
     data = b"".join((kind.value, len(header).to_bytes(4, "big"), header, body))
     return hashlib.blake2b(data, digest_size=64, key=secret).digest()

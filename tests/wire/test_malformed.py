@@ -111,6 +111,29 @@ def test_fixtures_are_valid():
     assert decode(0x04, (signed_blob(UPDATE_FIELDS),)).updates[0].signer == KEY_B
 
 
+@pytest.mark.parametrize("index", [1, 8, 10], ids=["epoch", "compression", "algorithm"])
+@pytest.mark.parametrize("wrong_type", [bool, float])
+def test_cached_bundle_field_does_not_admit_an_equal_value_of_another_type(index, wrong_type):
+    fields = with_field(BUNDLE_FIELDS, 1, 1)
+    wire.parse_bundle(bundle(fields))
+    assert wrong_type(fields[index]) == fields[index]
+    with pytest.raises(WireError):
+        wire.parse_bundle(bundle(with_field(fields, index, wrong_type(fields[index]))))
+
+
+def test_body_that_is_too_short_or_too_long_fails_to_open():
+    def opened(body):
+        fields = with_field(with_field(BUNDLE_FIELDS, 3, 3), 9, len(body))
+        return wire.open_bundle(wire.parse_bundle(bundle(fields, body)))
+
+    # The lengths are varints of one, two and four bytes.
+    body = b"\x00\x01a" + b"\x00\x40\x02bb" + b"\x00\x80\x00\x00\x03ccc"
+    assert opened(body) == [("t", b"a"), ("t", b"bb"), ("t", b"ccc")]
+    for wrong in (*(body[:end] for end in range(1, len(body))), body + b"\x00"):
+        with pytest.raises(WireError):
+            opened(wrong)
+
+
 # --- random and truncated frames ------------------------------------------------------------------
 
 
