@@ -530,7 +530,7 @@ class Node(NotPicklable):
             StoreError: the store is currently not writable. Nothing was sent.
             TimedOut: `timeout` expired. The error says whether the message will still be sent.
         """
-        payloads = (check_bytes("payload", payload),)
+        payloads = (payload if type(payload) is bytes else check_bytes("payload", payload),)
         return await self._lifecycle.broadcaster.broadcast(payloads, topic, timeout, trace, headers)
 
     async def broadcast_many(

@@ -55,7 +55,7 @@ USER_IMPLEMENTED = ("Delegate", "MessageStore")
 # Members that look public, but are undocumented and only called by the package itself.
 INTERNAL = re.compile(
     r"\w*Subscription\.(attach|begin|deliver|fail|forget|has_capacity|has_room|is_fed|is_open"
-    r"|is_store_backed|is_waiting|lose|loss_risk|matches|miss|note_progress|on_capacity|on_chunk"
+    r"|is_waiting|lose|loss_risk|matches|miss|note_progress|on_capacity|on_chunk"
     r"|on_gap|on_message_dropped|on_room|patterns|put|put_all|release_ready|remove_origin|settle"
     r"|signal_gap|start_at|take|unread|wants)"
     r"|\w+Store\.knows_reader|QuicConfig\.(ca_fault|ca_problem|look|poll|reload_with|take)"

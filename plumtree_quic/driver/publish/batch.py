@@ -4,6 +4,7 @@ Each message is validated before it is added. A message that peers could not dec
 for its own caller, so it cannot corrupt a bundle that holds other callers' messages.
 """
 
+import math
 from collections.abc import Callable, Sequence
 
 from plumtree_quic import wire
@@ -41,6 +42,9 @@ class Batch:
 
     `clock` returns monotonic seconds. `flush` is called when a message does not fit, and must send
     the batch and call `clear`.
+
+    Attributes:
+        is_full: whether the batch has reached its message or byte limit.
     """
 
     def __init__(
@@ -51,18 +55,16 @@ class Batch:
         self._linger_s = config.linger
         self._max_bytes = config.bundle_bytes_max
         self._max_messages = config.bundle_messages_max
-        self._messages: list[tuple[str, bytes]] = []
+        self.messages: list[tuple[str, bytes]] = []
         self._traces: list[tuple[int, bytes]] = []
         self._headers: list[wire.HeaderRange] = []
         self._topics: set[str] = set()
         self.size = 0
-        self.flush_at = float("inf")
+        self.is_full = False
+        self.flush_at = math.inf
 
-    def __len__(self) -> int:
-        return len(self._messages)
-
-    def add(self, topic: str, payload: bytes, trace_context: bytes, headers: bytes = b"") -> bool:
-        """Validate and add a message, and return whether the batch is now full.
+    def add(self, topic: str, payload: bytes, trace_context: bytes, headers: bytes = b"") -> None:
+        """Validate and add a message.
 
         `trace_context` comes from `wire.pack_trace`, and `headers` comes from `wire.pack_headers`.
 
@@ -70,7 +72,7 @@ class Batch:
             ConfigError, MessageTooLarge: as for `check_message`. The message was not added.
         """
         # Hot path: skip the call to `check_message` if the message is obviously valid.
-        topics, messages = self._topics, self._messages
+        topics, messages = self._topics, self.messages
         is_topic_in_batch = type(topic) is str and topic in topics
         if (
             not is_topic_in_batch
@@ -79,17 +81,16 @@ class Batch:
             or len(payload) > _MAX_PAYLOAD_BYTES
         ):
             check_message(topic, payload, trace_context, _MAX_PAYLOAD_BYTES)
-        size = len(payload) + len(trace_context) + _OVERHEAD_BYTES
-        shares_headers = bool(headers) and self._matches_last_headers(headers)
+        size = self.size + len(payload) + len(trace_context) + _OVERHEAD_BYTES
+        shares_headers = headers and self._matches_last_headers(headers)
         if headers and not shares_headers:
             size += len(headers) + wire.RANGE_PREFIX_BYTES
         if not messages:
             self.flush_at = self._clock() + self._linger_s
-        elif self.size + size > self._max_bytes or not (
-            is_topic_in_batch or len(topics) < wire.MAX_TOPICS
-        ):
+        elif size > self._max_bytes or not (is_topic_in_batch or len(topics) < wire.MAX_TOPICS):
             self._flush()
-            return self.add(topic, payload, trace_context, headers)
+            self.add(topic, payload, trace_context, headers)
+            return
         if trace_context:
             self._traces.append((len(messages), trace_context))
         if headers:
@@ -98,24 +99,19 @@ class Batch:
         messages.append((topic, payload))
         if not is_topic_in_batch:
             topics.add(topic)
-        self.size += size
-        return self.is_full
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the batch has reached its message or byte limit."""
-        return len(self._messages) >= self._max_messages or self.size >= self._max_bytes
+        self.size = size
+        self.is_full = size >= self._max_bytes or len(messages) >= self._max_messages
 
     def _matches_last_headers(self, headers: bytes) -> bool:
         """Whether the last message has these headers, so that the next message can share them."""
-        return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
+        return bool(self._headers) and self._headers[-1][1:] == (len(self.messages) - 1, headers)
 
     def add_same_topic(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
         """Add payloads with the last message's topic and headers, and return how many fit.
 
         Stops at the first invalid payload. Pass that payload to `add` to get the error.
         """
-        messages, size = self._messages, self.size
+        messages, size = self.messages, self.size
         count_before, topic = len(messages), messages[-1][0]
         overhead = len(trace_context) + _OVERHEAD_BYTES
         for payload in payloads[: self._max_messages - count_before]:
@@ -126,6 +122,7 @@ class Batch:
             messages.append((topic, payload))
             size += len(payload) + overhead
         self.size = size
+        self.is_full = size >= self._max_bytes or len(messages) >= self._max_messages
         if self._headers and self._headers[-1][1] == count_before - 1:
             self._headers[-1] = (self._headers[-1][0], len(messages) - 1, self._headers[-1][2])
         return len(messages) - count_before
@@ -134,10 +131,9 @@ class Batch:
         self,
     ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRange]]:
         """Return the messages, their trace contexts by index, and the ranges that share headers."""
-        return self._messages, self._traces, self._headers
+        return self.messages, self._traces, self._headers
 
     def clear(self) -> None:
         """Empty the batch after it was sent."""
-        self._messages, self._traces, self._headers, self._topics = [], [], [], set()
-        self.size = 0
-        self.flush_at = float("inf")
+        self.messages, self._traces, self._headers, self._topics = [], [], [], set()
+        self.size, self.is_full, self.flush_at = 0, False, math.inf

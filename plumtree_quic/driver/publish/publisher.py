@@ -25,6 +25,7 @@ from plumtree_quic.messages.signed import Bundle, Compression, chunk_span
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
 from plumtree_quic.proto.flow.controller import FlowController
+from plumtree_quic.proto.flow.window import SendWindow
 
 # A message too large for one bundle is split into chunks of at most this size. Smaller chunks would
 # delay small messages less but cost more, because each chunk is signed.
@@ -34,6 +35,7 @@ CHUNK_BYTES = 32_768
 # max) bounds. The bounds were not measured, but work with 16 busy processes.
 TREE_FORMING_WAIT_S = (0.05, BLOCKED_S)
 TREE_FORMING_ROUND_TRIPS = 4
+_GOSSIP = Lane.GOSSIP  # looking up an enum member is slow before Python 3.12
 
 # A position among this process's messages: (number of epoch changes, sequence number).
 _Position = tuple[int, int]
@@ -77,6 +79,8 @@ class Publisher:
     flow: FlowController
     stall: PublishStall = attrs.field(factory=PublishStall)
     _batch: Batch = attrs.field(init=False)
+    # The send window for small messages, which is checked for each of them.
+    _window: SendWindow = attrs.field(init=False)
     _next_seq: int = 1
     # Whether the first bundle was sent, and until when the next one waits for the tree to form.
     _has_sent_first_bundle: bool = False
@@ -98,6 +102,7 @@ class Publisher:
 
     def __attrs_post_init__(self) -> None:
         self._batch = Batch(self._config, self._driver.loop.time, self.flush)
+        self._window = self.flow.window()
 
     def skip_tree_forming(self) -> None:
         """Do not wait for the tree to form after the first bundle. Only for zero-latency links."""
@@ -105,7 +110,7 @@ class Publisher:
 
     def restart(self, flow: FlowController) -> None:
         """Restart sequence numbers at 1 for a new epoch. Call `flush` before the epoch changes."""
-        self.flow, self._next_seq = flow, 1
+        self.flow, self._window, self._next_seq = flow, flow.window(), 1
         self._epoch_changes += 1
         if (large := self._large) is not None:
             # Chunks sent in the old epoch are useless, so resend them all.
@@ -122,16 +127,16 @@ class Publisher:
         backpressure = self._backpressure
         return (
             not backpressure.is_store_backlogged
-            and self.flow.is_writable(queued_bytes=self._batch.size)
+            and self._window.is_writable(self._batch.size)
             and not (self._forming_until and self._is_tree_forming())
-            and backpressure.is_writable(Lane.GOSSIP)
+            and backpressure.is_writable(_GOSSIP)
         )
 
     @property
     def _is_throttled(self) -> bool:
         """Whether the store or the members have fallen too far behind."""
         is_store_backlogged = self._backpressure.is_store_backlogged
-        return is_store_backlogged or not self.flow.is_writable(queued_bytes=self._batch.size)
+        return is_store_backlogged or not self._window.is_writable(self._batch.size)
 
     def _is_tree_forming(self) -> bool:
         if self._driver.loop.time() < self._forming_until:
@@ -169,14 +174,15 @@ class Publisher:
             ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
         """
         batch, accepted_count = self._batch, 1
-        is_full = batch.add(topic, payloads[0], trace, headers)
+        batch.add(topic, payloads[0], trace, headers)
+        is_full = batch.is_full
         # The first bundle forms the tree and holds a single message.
         is_first_bundle = not self._has_sent_first_bundle and bool(self._driver.endpoint.links())
         if len(payloads) > 1 and not is_full and not is_first_bundle:
             accepted_count += batch.add_same_topic(payloads[1:], trace)
             is_full = accepted_count < len(payloads) or batch.is_full
         self._driver.counters.messages_accepted += accepted_count
-        queued_count = len(batch)
+        queued_count = len(batch.messages)
         seq = self._next_seq + queued_count - 1
         if is_full or is_first_bundle:
             self.flush()
@@ -188,9 +194,9 @@ class Publisher:
 
     def flush(self) -> None:
         """Send the current batch now."""
-        if not self._batch:
-            return
         messages, traces, headers = self._batch.contents()
+        if not messages:
+            return
         for size, count in Counter([len(payload) for _, payload in messages]).items():
             self._driver.measures.message_size.observe(size, count)
         bundle = self._signer.build_bundle(self._next_seq, messages, traces, headers)
@@ -360,7 +366,7 @@ class Publisher:
     @property
     def last_seq(self) -> int:
         """The sequence number of the newest message, or 0 if there is none."""
-        return self._next_seq - 1 + len(self._batch)
+        return self._next_seq - 1 + len(self._batch.messages)
 
     @property
     def is_sending_large(self) -> bool:

@@ -64,7 +64,7 @@ class Broadcaster:
         """
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
-        timeout_s = check_timeout(timeout)
+        timeout_s = None if timeout is None else check_timeout(timeout)
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
         send = self._send if self._spans is None else self._send_traced

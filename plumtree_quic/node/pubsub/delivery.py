@@ -113,41 +113,39 @@ class Delivery:
         bundle = stored.bundle
         if stored.at:
             self.live_offset = stored.next_at
-        is_own = stored.origin == self._local_id
+        is_own, is_chunk, now = stored.origin == self._local_id, bundle.is_chunk, time.monotonic()
         # The reassembler counts large messages, but it never sees history. A large message from
         # before this node joined is therefore counted here, on its first chunk.
-        if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
+        if not is_own and (not is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
         for catch_up in self.subscriptions.catch_ups:
             catch_up.offer(stored)
         if stored.history:
             # Only store-backed subscriptions receive history.
             return
-        if bundle.is_chunk:
+        if is_chunk:
             if self.topic_listeners and bundle.chunk_index == 0:
                 self._count_topics(bundle, is_own)
             delivered_before = self._reassembler.delivered
             self._reassembler.add_chunk(stored)
-            self._record_latency(stored, self._reassembler.delivered - delivered_before)
+            self._record_latency(stored, self._reassembler.delivered - delivered_before, now)
             return
         if not is_own:
-            self._record_latency(stored, bundle.count)
+            self._record_latency(stored, bundle.count, now)
         self._reassembler.check_overlap(bundle)
         subscriptions = self.subscriptions.match_live(bundle.topics, is_own)
         notify_delegate = self._callbacks.has_on_deliver and not is_own
         # Decode even without a live subscription if there may be oversized messages to count.
-        may_be_oversized = bundle.body_bytes > self._config.max_message_size
-        if not (subscriptions or notify_delegate or may_be_oversized):
+        if not (subscriptions or notify_delegate or self._may_be_oversized(bundle)):
             if self.topic_listeners:
                 self._count_topics(bundle, is_own)
             return
-        messages = self._decode(stored)
+        messages = self._decode(stored, now)
         if self.topic_listeners:
             self._count_topics(bundle, is_own, messages)
-        if not is_own:
-            self._oversized += bundle.count - len(messages)
-            self.delivered -= bundle.count - len(messages)
-        now = time.monotonic()
+        if not is_own and (oversized := bundle.count - len(messages)):
+            self._oversized += oversized
+            self.delivered -= oversized
         for subscription in subscriptions:
             subscription.deliver(stored, messages, now)
         if notify_delegate:
@@ -170,11 +168,10 @@ class Delivery:
         for listener in self.topic_listeners:
             listener(counts, is_own)
 
-    def _record_latency(self, stored: StoredBundle, count: int) -> None:
+    def _record_latency(self, stored: StoredBundle, count: int, now: float) -> None:
         if not count:
             return
         latency_s = time.time() - stored.bundle.signed_at / 1000
-        now = time.monotonic()
         self.clock_skew.on_message(stored.origin, latency_s, now)
         # Ignore messages sent before this node started, allowing 1 ms for timestamp rounding.
         if latency_s <= now - self._started_at + 0.001:
@@ -182,18 +179,21 @@ class Delivery:
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
             measures.message_hops.observe(stored.hop, count)
 
-    def _decode(self, stored: StoredBundle) -> list[Message]:
+    def _may_be_oversized(self, bundle: Bundle) -> bool:
+        return bundle.body_bytes > self._config.max_message_size
+
+    def _decode(self, stored: StoredBundle, now: float) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
-        messages = decode_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
-        max_bytes = self._config.max_message_size
-        if stored.bundle.body_bytes > max_bytes:
+        messages = decode_messages(stored.bundle, stored.origin, stored.hop, now)
+        if self._may_be_oversized(stored.bundle):
+            max_bytes = self._config.max_message_size
             messages = [message for message in messages if len(message.payload) <= max_bytes]
         return messages
 
     def decode_stored(self, stored: StoredBundle) -> list[Message]:
         """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
-            return self._decode(stored)
+            return self._decode(stored, time.monotonic())
         except WireError as error:
             self._driver.penalties.on_malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
@@ -342,9 +342,7 @@ class Delivery:
 
         The check is delayed because the message may have arrived without being delivered yet.
         """
-        if self._release_timer is None and any(
-            subscription.is_waiting for subscription in self.subscriptions.ordered()
-        ):
+        if self._release_timer is None and self.subscriptions.is_any_holding_back():
             loop = asyncio.get_running_loop()
             self._release_timer = loop.call_later(RELEASE_INTERVAL_S, self.release_ordered)
 

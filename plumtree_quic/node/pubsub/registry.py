@@ -169,14 +169,12 @@ class SubscriptionRegistry:
         entries = self._by_topic.find(topics[0])
         if len(topics) > 1:
             entries = tuple(dict.fromkeys(chain.from_iterable(map(self._by_topic.find, topics))))
-        subscriptions = [entry.subscription_ref() for entry in (*entries, *self._ordered)]
-        return [
-            subscription
-            for subscription in subscriptions
-            if subscription is not None
-            and (subscription.own or not is_own)
-            and not subscription.is_store_backed
-        ]
+        subscriptions = []
+        for entry in (*entries, *self._ordered):
+            subscription = entry.subscription_ref() if entry.catch_up is None else None
+            if subscription is not None and (subscription.own or not is_own):
+                subscriptions.append(subscription)
+        return subscriptions
 
     def signal_gap(self) -> None:
         """Tell every subscription with an `on_gap` callback that messages may have been missed."""
@@ -188,6 +186,10 @@ class SubscriptionRegistry:
         """Return the subscriptions with order="fifo"."""
         subscriptions = [entry.subscription_ref() for entry in list(self._ordered)]
         return [item for item in subscriptions if isinstance(item, OrderedSubscription)]
+
+    def is_any_holding_back(self) -> bool:
+        """Return whether an ordered subscription is waiting for a missing message."""
+        return bool(self._ordered) and any(each.is_waiting for each in self.ordered())
 
     def lagging(self, cutoff: float) -> tuple[tuple[str, float], ...]:
         """Return each lagging subscription's topics and its risk of losing messages (0 to 1).

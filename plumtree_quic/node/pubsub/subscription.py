@@ -9,6 +9,8 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import cached_property
+from itertools import islice, takewhile
+from operator import truth
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -185,11 +187,11 @@ class _Reader(NotPicklable, Generic[_T]):
     async def _read_batch(self, max_size: int) -> list[_T]:
         first = await anext(self)
         # Nothing below may await: a cancellation would lose the messages already taken.
-        queue, rest = self._queue, []
-        for _ in range(min(len(queue), max_size - 1)):
-            if queue[0] is None:
-                break
-            rest.append(queue.popleft())
+        queue = self._queue
+        # Stop before a gap marker, the only entry that is false.
+        rest = list(takewhile(truth, islice(queue, min(len(queue), max_size - 1))))
+        for _ in rest:
+            queue.popleft()
         self._bytes -= _total_size(rest)
         if self.on_capacity is not None and self._is_half_empty():
             self.on_capacity()
@@ -211,11 +213,6 @@ class _Reader(NotPicklable, Generic[_T]):
         return not pending or (
             pending + count <= self._buffer and self._bytes + size <= self._buffer_bytes
         )
-
-    @property
-    def is_store_backed(self) -> bool:
-        """Whether this subscription reads from the store (through a `CatchUp`)."""
-        return self.on_capacity is not None
 
     @property
     def is_open(self) -> bool:

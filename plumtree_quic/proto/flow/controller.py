@@ -136,9 +136,9 @@ class FlowController:
             window.start(self._max_rtt_s())
         window.on_sent(first, last, size, now)
 
-    def is_writable(self, lane: Lane = Lane.GOSSIP, queued_bytes: int = 0) -> bool:
-        """Return whether the window is open, counting `queued_bytes` not yet pushed."""
-        return self._lanes[lane].window.is_writable(queued_bytes)
+    def is_writable(self, lane: Lane = Lane.GOSSIP) -> bool:
+        """Return whether the window of `lane` is open."""
+        return self._lanes[lane].window.is_writable()
 
     def window(self, lane: Lane = Lane.GOSSIP) -> SendWindow:
         """Return the send window of `lane`."""
