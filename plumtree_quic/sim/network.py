@@ -71,7 +71,7 @@ class VirtualClock:
     def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         """Call `action(*args)` at `when`, or now if that is in the past."""
         self._event_seq += 1
-        if when < self.now:  # noqa: PLR1730 - hot path; max() takes three times as long
+        if when < self.now:  # hot path; max() takes three times as long
             when = self.now
         event = (when, self._event_seq, action, args)
         slot = int(when * SLOTS_PER_S)
