@@ -28,6 +28,10 @@ _FLAGS = X509StoreFlags.PARTIAL_CHAIN | X509StoreFlags.POLICY_CHECK
 # Limits the work per chain: an unauthenticated peer chooses the names in its chain, and thus the
 # number of candidate paths.
 MAX_ATTEMPTS = 16
+# A node validates its own chain every second, and a neighbor's both in the handshake and in the
+# member record that follows. The cache need only cover the handshakes in progress.
+MAX_CACHED_PATHS = 32
+_SECOND = datetime.timedelta(seconds=1)
 
 
 class NoPath(Exception):
@@ -55,7 +59,8 @@ def find_paths(
     found = False
     for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), MAX_ATTEMPTS):
         try:
-            path = _validate(leaf, certs, trusted, when)
+            since = _last_validity_change((leaf, *certs, *trusted), when)
+            path = list(_validate(leaf, tuple(certs), tuple(trusted), since))
         except X509StoreContextError as error:
             reason = reason or str(error)
         except (Error, ValueError, OverflowError) as error:
@@ -90,12 +95,31 @@ def _combinations_by_subject(
     return list(itertools.product(*by_name.values()))
 
 
+def _last_validity_change(
+    certificates: Sequence[x509.Certificate], when: datetime.datetime
+) -> datetime.datetime:
+    """Return the last time, up to `when`, at which one of `certificates` became valid or expired.
+
+    Validation has the same result at both times, which makes the earlier one a cache key.
+    """
+    changes = []
+    for cert in certificates:
+        not_after = cert.not_valid_after_utc
+        changes += [cert.not_valid_before_utc, not_after]
+        # OpenSSL versions disagree on whether a certificate is still valid in its last second.
+        if when - not_after >= _SECOND:
+            changes.append(not_after + _SECOND)
+    return max((change for change in changes if change <= when), default=when)
+
+
+@functools.lru_cache(maxsize=MAX_CACHED_PATHS)
 def _validate(
     leaf: x509.Certificate,
-    chain: Sequence[x509.Certificate],
-    anchors: Sequence[x509.Certificate],
+    chain: tuple[x509.Certificate, ...],
+    anchors: tuple[x509.Certificate, ...],
     when: datetime.datetime,
-) -> list[x509.Certificate]:
+) -> tuple[x509.Certificate, ...]:
+    """Return the validated path. Failures raise, so they are never cached."""
     store = X509Store()
     for cert in anchors:
         store.add_cert(_anchor_to_openssl(cert))
@@ -106,10 +130,10 @@ def _validate(
     )
     # Return the caller's objects, which have already cached their parsed fields.
     by_der = {cert.public_bytes(Encoding.DER): cert for cert in (*anchors, *chain, leaf)}
-    return [
+    return tuple(
         by_der.get(dump_certificate(FILETYPE_ASN1, cert)) or cert.to_cryptography()
         for cert in context.get_verified_chain()
-    ]
+    )
 
 
 @functools.lru_cache(maxsize=64)

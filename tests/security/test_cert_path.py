@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
+from plumtree_quic.security import cert_path
 from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.identity import CheckFailed, check_chain
 from plumtree_quic.security.signatures import key_id_of
@@ -263,6 +264,30 @@ def test_dates_are_checked_against_the_given_time():
             assert not accepted, days
         else:
             assert accepted, days
+
+
+def test_cached_path_is_used_only_while_its_ca_is_valid():
+    start, end = utc(days=-9), utc(days=9)
+    pki = Pki("test", not_before=start, not_after=end)
+    leaf = pki.node("a", not_before=utc(days=-30), not_after=utc(days=30))
+    second = datetime.timedelta(seconds=1)
+    before = cert_path._validate.cache_info()
+    for when in (start, utc(), end - second):
+        check_chain(leaf.cert, [], [pki.ca.cert], when)
+    assert cert_path._validate.cache_info().misses == before.misses + 1
+    for when in (start - second, end + second):
+        with pytest.raises(CheckFailed):
+            check_chain(leaf.cert, [], [pki.ca.cert], when)
+
+
+def test_cached_path_is_not_used_for_another_signature_or_another_ca():
+    pki = Pki("test")
+    leaf = pki.node("a")
+    check_chain(leaf.cert, [], [pki.ca.cert], utc())
+    damaged = x509.load_der_x509_certificate(leaf.der[:-1] + bytes([leaf.der[-1] ^ 1]))
+    for cert, anchor in ((damaged, pki.ca.cert), (leaf.cert, Pki("test").ca.cert)):
+        with pytest.raises(CheckFailed):
+            check_chain(cert, [], [anchor], utc())
 
 
 def test_path_ends_at_the_first_trusted_ca():
