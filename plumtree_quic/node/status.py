@@ -96,7 +96,7 @@ class NodeStatus:
 
     def report_losses(self) -> list[Loss]:
         """Emit and return the message losses and delays since the last call."""
-        losses = self._losses.poll(self.stats(), time.monotonic())
+        losses = self._losses.poll(self._message_stats(), time.monotonic())
         for loss in losses:
             self._events.emit_loss(loss)
         return losses
@@ -360,10 +360,8 @@ class NodeStatus:
         eager_count = sum(peer.eager for peer in peers)
         swim_counters = attrs.asdict(driver.core.swim.counters)
         return {
-            **driver.counters.as_dict(),
+            **self._message_stats(),
             "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),  # for large RPC payloads
-            **driver.core.broadcasts.stats(),
-            **self._delivery.stats(),
             **self._events.stats(),
             "links": len(peers),
             "links_eager": eager_count,
@@ -379,10 +377,19 @@ class NodeStatus:
             "local_health": driver.core.swim.health.score,  # Lifeguard's score; 0 is healthy
             "parked_expired": 0,  # this key and the next are always 0, for compatibility
             "rows_unserved": 0,
-            # Bundles dropped because they arrived before their publisher's membership record.
-            "parked_refused": driver.core.bundles_unknown_origin,
             **{f"swim_{name}": count for name, count in swim_counters.items()},
             **{f"net_{name}": count for name, count in driver.endpoint.stats().items()},
+        }
+
+    def _message_stats(self) -> dict[str, int]:
+        """Return the part of `stats` that can indicate a loss. It is polled every second."""
+        driver = self._driver
+        return {
+            **driver.counters.as_dict(),
+            **driver.core.broadcasts.stats(),
+            **self._delivery.stats(),
+            # Bundles dropped because they arrived before their publisher's membership record.
+            "parked_refused": driver.core.bundles_unknown_origin,
             **driver.admission.stats(),
             **driver.persistence.stats(),
         }

@@ -31,6 +31,15 @@ def test_no_reason_is_both_a_loss_and_a_delay():
     assert not set(LOSSES) & set(DELAYS)
 
 
+async def test_every_reason_in_stats_is_polled(pki, monkeypatch):
+    polled = {}
+    monkeypatch.setattr(LossWatch, "poll", lambda _self, stats, _now: polled.update(stats) or [])
+    async with node(pki) as a:
+        await until(lambda: polled)
+        unpolled = (LOSSES.keys() | DELAYS.keys()) & a.stats().keys() - polled.keys()
+    assert unpolled == {"parked_expired", "rows_unserved"}  # always 0
+
+
 async def test_loss_reaches_the_delegate_the_event_stream_and_the_log(pki, caplog):
     caplog.set_level(logging.INFO, "plumtree_quic")
     reported = []
