@@ -279,7 +279,7 @@ class _Worker(Delegate):
     async def _report_when_converged(self, request: dict[str, Any]) -> None:
         min_peers, min_links = request["members"], request["links"]
         while self.node.peer_count() < min_peers or len(self.node.peers()) < min_links:
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
         self.emit("converged")
 
     async def _publish(self, request: dict[str, Any]) -> None:
