@@ -161,6 +161,9 @@ class Piggyback:
             # A member's own update supersedes earlier SUSPECT votes against it.
             for earlier_signer in self._signers.pop(target, ()):
                 del self._entries[target, earlier_signer]
+            if update.state is MemberState.ALIVE and update.incarnation == 0:
+                # A join takes effect only with the member's record, which needs the streams anyway.
+                return
         else:
             self._entries.pop((target, signer), None)
         self._entries[target, signer] = _PiggybackEntry(update)

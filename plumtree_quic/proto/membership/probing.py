@@ -22,11 +22,12 @@ from plumtree_quic.proto.membership.dissemination import Disseminator
 from plumtree_quic.proto.membership.suspicion import SuspicionBackoff
 from plumtree_quic.rates import TokenBucket
 
-# An idle link is probed after a random delay in this range, measured in probe intervals.
-IDLE_INTERVALS = (1.0, 2.0)
-# The two ends of a link take turns: the end that last received a probe waits the shorter delay, and
-# the end that sent it the longer one. This avoids waking up for a link the peer just probed.
-IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
+# How long a link must be idle before it is probed, in probe intervals. The two ends take turns: the
+# end that last received a probe waits the shorter time, and the end that sent it the longer one.
+IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = 1.0, 1.5
+# Idle links are probed in rounds this many probe intervals apart, because one wakeup for several
+# probes costs much less CPU than one for each. Each node's rounds have a random phase.
+ROUND_INTERVALS = 0.5
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
 MAX_NONCES = 8
@@ -93,6 +94,8 @@ class Prober:
         self._timer = context.timer
         self._interval_s = context.config.probe_interval
         self._timeout_s = context.config.probe_timeout
+        self._round_s = ROUND_INTERVALS * self._interval_s
+        self._round_phase_s = context.rng.uniform(0.0, self._round_s)
         self._backoff = backoff
         self._disseminator = disseminator
         self.links: dict[NodeId, ProbeState] = {}
@@ -105,8 +108,9 @@ class Prober:
 
     def link_up(self, peer: NodeId, key: MemberKey, now: float) -> None:
         """Start monitoring a new link."""
-        idle_s = self._random_idle_s()
-        self.links[peer] = ProbeState(peer, key, now, self._timer.set(now + idle_s), idle_s)
+        idle_s = self._idle_s()
+        self.links[peer] = ProbeState(peer, key, now, now + idle_s, idle_s)
+        self._timer.set(self._next_round(now + idle_s))
         self._reconnect_deadlines.pop(key, None)
 
     def on_activity(self, peer: NodeId, now: float, silent_after_s: float) -> None:
@@ -132,9 +136,10 @@ class Prober:
             # After a failed probe, this node may consider the peer dead. Probe again sooner, so
             # that the peer finds out and can refute.
             intervals = IDLE_INTERVALS_SHORT if link.has_failed else IDLE_INTERVALS_LONG
-            link.idle_s = self._random_idle_s(intervals)
+            link.idle_s = self._idle_s(intervals)
             link.has_failed = False
-            link.check_at = self._timer.set(now + link.idle_s)
+            link.check_at = now + link.idle_s
+            self._timer.set(self._next_round(link.check_at))
             # The wakeup for this probe's next ping is no longer needed; let the timer drop it.
             self._timer.recheck_at = now
 
@@ -290,7 +295,7 @@ class Prober:
             self._counters.pings_dropped += 1
             return False
         if link.waiting_since is None:
-            link.idle_s = self._random_idle_s(IDLE_INTERVALS_SHORT)
+            link.idle_s = self._idle_s()
         return True
 
     def ack(self, link: ProbeState, nonce: bytes) -> SendDatagram:
@@ -302,8 +307,11 @@ class Prober:
         if nonce in link.nonces:
             self.mark_active(link, now)
 
-    def _random_idle_s(self, intervals: tuple[float, float] = IDLE_INTERVALS) -> float:
-        return self._interval_s * self._rng.uniform(*intervals) * self._health.multiplier
+    def _idle_s(self, intervals: float = IDLE_INTERVALS_SHORT) -> float:
+        return self._interval_s * intervals * self._health.multiplier
+
+    def _next_round(self, earliest: float) -> float:
+        return earliest + (self._round_phase_s - earliest) % self._round_s
 
     # --- local stalls -----------------------------------------------------------------------------
 
@@ -335,8 +343,13 @@ class Prober:
     def deadlines(self) -> list[float]:
         """Return the times at which there is work to do."""
         deadlines = list(self._reconnect_deadlines.values())
+        idle_at = []
         for link in self.links.values():
-            probe_at = link.active_at + link.idle_s
-            is_postponed = link.waiting_since is None and link.check_at < probe_at
-            deadlines.append(probe_at if is_postponed else link.check_at)
+            if link.waiting_since is None:
+                probe_at = link.active_at + link.idle_s
+                idle_at.append(probe_at if link.check_at < probe_at else link.check_at)
+            else:
+                deadlines.append(link.check_at)
+        if idle_at:
+            deadlines.append(self._next_round(min(idle_at)))
         return deadlines

@@ -140,7 +140,7 @@ UNRELATED = member_key(node_id("unknown"))
 def test_update_is_piggybacked_three_times_log_n():
     assert (retransmit_limit(1), retransmit_limit(7), retransmit_limit(1_000)) == (3, 9, 30)
     queue = Piggyback()
-    queue.add(state_update("a", ALIVE))
+    queue.add(state_update("a", ALIVE, incarnation=1))
     sends = 0
     while queue.select(7, UNRELATED):
         sends += 1
@@ -151,7 +151,7 @@ def test_update_is_piggybacked_three_times_log_n():
 def test_least_sent_then_newest_updates_are_piggybacked_first():
     queue = Piggyback()
     for i in range(60):
-        queue.add(state_update(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE, incarnation=1))
     first = queue.select(10, UNRELATED)
     second = queue.select(10, UNRELATED)
     assert first[0].target == member_key(node_id("n59"))
@@ -162,7 +162,7 @@ def test_updates_about_the_receiver_are_piggybacked_first():
     queue = Piggyback()
     queue.add(state_update("suspect", SUSPECT, signer="b"))
     for i in range(60):
-        queue.add(state_update(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE, incarnation=1))
     suspect = member_key(node_id("suspect"))
     for _ in range(3):
         assert queue.select(10, suspect)[0].target == suspect
@@ -185,10 +185,17 @@ def test_refutation_removes_piggybacked_suspicions():
     assert [f.state for f in queue.select(10, UNRELATED)] == [ALIVE]
 
 
+def test_join_is_not_piggybacked_but_removes_suspicions_of_the_previous_epoch():
+    queue = Piggyback()
+    queue.add(state_update("a", SUSPECT, signer="b"))
+    queue.add(state_update("a", ALIVE, epoch=2))
+    assert len(queue) == 0
+
+
 def test_piggyback_queue_holds_at_most_256_updates():
     queue = Piggyback()
     for i in range(MAX_PIGGYBACK_ENTRIES + 10):
-        queue.add(state_update(f"n{i}", ALIVE))
+        queue.add(state_update(f"n{i}", ALIVE, incarnation=1))
     assert len(queue) == MAX_PIGGYBACK_ENTRIES
 
 

@@ -63,6 +63,27 @@ def test_silent_link_is_probed_within_three_probe_intervals(interval):
         assert rig.config.probe_interval <= at <= 3 * rig.config.probe_interval
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_idle_links_are_probed_together_and_within_one_and_a_half_intervals(seed):
+    peers = "abcdefghij"
+    rig = Rig(*peers, seed=seed)
+    rig.run(5.0, alive=peers)
+    rig.out.clear()
+    last_active_at = {}
+    for number, peer in enumerate(peers):
+        rig.run(0.05, alive=peers[number:])
+        last_active_at[node_id(peer)] = rig.now
+    probed_at = {}
+    for _ in range(30):
+        rig.run(0.05, alive=[peer for peer in peers if node_id(peer) in probed_at])
+        rig.swim.refresh_timer(rig.now)
+        for at, each in rig.out:
+            if isinstance(each, SendDatagram):
+                probed_at.setdefault(each.peer, at)
+    assert all(1.0 <= probed_at[peer] - at <= 1.5 for peer, at in last_active_at.items())
+    assert len(set(probed_at.values())) <= 2
+
+
 @shows_effect_of("probe_timeout", "suspicion_timeout")
 @pytest.mark.parametrize(("timeout", "suspicion"), [(0.2, 2.0), (0.9, 30.0)])
 def test_probe_timeout_and_suspicion_timeout_set_the_detection_times(timeout, suspicion):
@@ -282,7 +303,7 @@ def test_local_health_stretches_the_probe_interval():
     for seed in range(20):
         rig = Rig("a", seed=seed)
         degrade(rig)
-        rig.swim._prober.links[node_id("a")].idle_s = rig.swim._prober._random_idle_s()
+        rig.swim._prober.links[node_id("a")].idle_s = rig.swim._prober._idle_s()
         first = next(at for at in range(40) if sent(rig.run(1.0), Ping))
         assert 8 <= first <= 18
 

@@ -290,7 +290,10 @@ def test_refuted_monitor_backs_off_exponentially():
             rig.run(0.1, alive=("b",))
         delays.append(rig.now - started)
         rig.updates("b", state_update("a", ALIVE, incarnation=incarnation))
-    assert all(b >= 1.5 * a for a, b in itertools.pairwise(delays))
+    # The first delay is the time to detect the silence, not a backoff.
+    backoffs = delays[1:]
+    assert all(round(each, 6) >= 2**number for number, each in enumerate(backoffs, 1))
+    assert all(b >= 1.5 * a for a, b in itertools.pairwise(backoffs))
 
 
 def test_refuted_monitor_reconnects_instead_of_suspecting_again():
