@@ -26,7 +26,7 @@ MAX_CALL_SECONDS = 3_600
 PIECE_BYTES = 32_768
 """The size of each piece of a large call or reply. The last piece may be shorter."""
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,63}\Z")
+_is_name = lru_cache(maxsize=1_024)(re.compile(r"[A-Za-z0-9._-]{1,63}\Z").match)
 _MAX_TIMEOUT_MS = 1000 * MAX_CALL_SECONDS
 _KINDS = tuple(DirectKind)  # indexed by value
 _CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
@@ -35,7 +35,7 @@ _CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
 def check_handler_name(name: object) -> str:
     """Validate and return a handler name. Raises ConfigError."""
     text = name if type(name) is str else check_string("handler", name)
-    if _name_field(text) is None:
+    if not _is_name(text):
         raise ConfigError(
             f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_NAME_BYTES} characters "
             "from A-Z, a-z, 0-9, '.', '_' and '-'"
@@ -43,19 +43,16 @@ def check_handler_name(name: object) -> str:
     return text
 
 
-@lru_cache(maxsize=1_024)
-def _name_field(name: str) -> bytes | None:
-    """Return a handler name with its length prefix, or None if the name is invalid."""
-    return bytes((len(name),)) + name.encode() if _NAME.match(name) else None
-
-
 def pack_call(call: CallPayload) -> bytes:
     """Return the payload of a CALL."""
-    timeout_ms = round(1000 * call.timeout_s) or 1
-    timeout_ms = min(timeout_ms, _MAX_TIMEOUT_MS)
-    name, headers = _name_field(call.name), call.headers
-    assert name is not None
-    return varint(timeout_ms) + name + varint(len(headers)) + headers + call.payload
+    header = _call_header(round(1000 * call.timeout_s), call.name, len(call.headers))
+    return header + call.headers + call.payload
+
+
+@lru_cache(maxsize=1_024)
+def _call_header(timeout_ms: int, name: str, headers_bytes: int) -> bytes:
+    timeout_ms = min(max(timeout_ms, 1), _MAX_TIMEOUT_MS)
+    return varint(timeout_ms) + bytes((len(name),)) + name.encode() + varint(headers_bytes)
 
 
 def read_call(data: bytes) -> CallPayload:
@@ -70,7 +67,7 @@ def read_call(data: bytes) -> CallPayload:
     payload_start = headers_start + headers_bytes
     if (
         not 1 <= timeout_ms <= _MAX_TIMEOUT_MS
-        or _name_field(name) is None
+        or not _is_name(name)
         or headers_bytes > MAX_HEADERS_BYTES
         or payload_start > len(data)
     ):

@@ -3,6 +3,7 @@
 Each `read_` function returns the validated value or raises `WireError`.
 """
 
+import struct
 from typing import Any
 
 import msgpack
@@ -35,6 +36,10 @@ MAX_MILLISECONDS = (1 << 48) - 1
 # The smallest number whose varint takes two bytes.
 MIN_VARINT_2_BYTE = 0x40
 _ONE_BYTE_VARINTS = tuple(bytes((value,)) for value in range(MIN_VARINT_2_BYTE))
+_LONG_VARINTS = {
+    4: (struct.Struct(">I").unpack_from, (1 << 30) - 1),
+    8: (struct.Struct(">Q").unpack_from, (1 << 62) - 1),
+}
 
 
 def varint(value: int) -> bytes:
@@ -62,7 +67,8 @@ def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
         raise WireError("truncated varint")
     if size == 2:
         return (first_byte & 0x3F) << 8 | data[offset + 1], end
-    return int.from_bytes(data[offset:end], "big") & ((1 << (8 * size - 2)) - 1), end
+    unpack_from, mask = _LONG_VARINTS[size]
+    return unpack_from(data, offset)[0] & mask, end
 
 
 def pack(value: object) -> bytes:

@@ -405,6 +405,8 @@ class Handlers:
 
     async def _run(self, job: _Job, context: Context, function: Callable[[Request], Any]) -> None:
         """Call an async handler and respond. A done callback would respond one iteration later."""
+        if not isinstance(job.future, asyncio.Task):
+            await asyncio.sleep(0)  # An eager task factory runs this before `_start_task` returns.
         assert job.future is not None
         job.future.remove_done_callback(self._on_canceled_before_start)
         result, error = call(context, function, job.request)

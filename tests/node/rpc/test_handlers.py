@@ -184,6 +184,21 @@ def test_each_call_has_its_own_task_and_is_answered_within_it(handlers, transpor
     run(main())
 
 
+def test_handlers_run_under_an_eager_task_factory(handlers, transport):
+    async def price(request):
+        return request.payload
+
+    async def main():
+        # Python 3.11 has only the default factory.
+        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+        handlers.add("price", price, 1)
+        send_calls(handlers, *[b"a"] * MAX_WAITING)
+        await asyncio.sleep(1)
+        assert [each.payload for each in transport.frames] == [b"a"] * MAX_WAITING
+
+    run(main())
+
+
 @pytest.mark.parametrize("by_caller", [True, False])
 def test_call_cancelled_before_it_starts_frees_its_slot(handlers, transport, by_caller):
     async def main():
