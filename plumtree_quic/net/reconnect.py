@@ -85,13 +85,19 @@ class Reconnector:
         connected: Container[NodeId],
         now: float,
     ) -> None:
-        """Call `dial` for each peer that is due and not in `connected`."""
+        """Call `dial` for one peer that is due and not in `connected`. Others remain due.
+
+        A dial takes milliseconds of CPU. If a node that is short of CPU started them all in one
+        turn, they would time out before it read any reply, and it would redial forever.
+        """
         earliest = None
+        has_dialed = False
         for peer, desired in self._desired.items():
             if desired.pending_dial is not None or peer in connected:
                 # The next dial is scheduled when the pending dial fails or the link goes down.
                 continue
-            if desired.dial_at <= now:
+            if desired.dial_at <= now and not has_dialed:
+                has_dialed = True
                 address = desired.addresses[desired.failures % len(desired.addresses)]
                 desired.pending_dial = dial(address, peer, now)
             elif earliest is None or desired.dial_at < earliest:
