@@ -94,7 +94,10 @@ def read_bytes(path: Path, size: int, timeout_s: float = PIPE_TIMEOUT_S) -> byte
     """
     if not (path.is_fifo() or path.is_char_device()):
         with path.open("rb") as file:
-            return file.read(size)
+            # `read` allocates the requested size, so ask for more only if the file has grown.
+            expected = min(size, os.fstat(file.fileno()).st_size + 1)
+            start = file.read(expected)
+            return start if len(start) < expected else start + file.read(size - expected)
     deadline, content = time.monotonic() + timeout_s, bytearray()
     # Without O_NONBLOCK, opening a FIFO blocks until there is a writer.
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb", 0) as stream:

@@ -17,12 +17,27 @@ from plumtree_quic.config.textfiles import (
     MAX_TOML_DOTS,
     decode,
     parse_toml,
+    read_bytes,
     read_text,
 )
 from plumtree_quic.errors import ConfigError
 from tests.rigs.marks import rest_slow
 
 TEXT = '[node]\ncluster = "Zürich"\nlisten = ":7946"\n'
+
+
+@pytest.mark.parametrize("reported_size", [0, 3, 6])
+def test_file_is_read_up_to_the_limit_whatever_size_it_reports(
+    reported_size, tmp_path, monkeypatch
+):
+    path = tmp_path / "file"
+    path.write_bytes(b"abcdef"[:reported_size])
+    status = path.stat()
+    path.write_bytes(b"abcdef")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", lambda _descriptor: status)
+        contents = [read_bytes(path, size) for size in (2, 5, 6, 100)]
+    assert contents == [b"ab", b"abcde", b"abcdef", b"abcdef"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
