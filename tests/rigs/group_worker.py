@@ -13,6 +13,14 @@ import time
 from plumtree_quic import system
 from tests.rigs.chaos_worker import Worker, emit, main, open_stdin
 
+JOIN_POLL_S = 0.1
+
+
+def has_joined(worker):
+    """Return whether a node knows the nodes that started before it, and has its links."""
+    node, earlier = worker.node, worker.options["earlier_nodes"]
+    return not earlier or (node.peer_count() >= earlier and not node.unsettled())
+
 
 class Group:
     def __init__(self, options):
@@ -25,8 +33,11 @@ class Group:
         try:
             for worker in workers:
                 await worker.open()
-            # As `plumtree-quic node` does.
-            gc.freeze()
+                # The nodes share one event loop, so simultaneous joins would starve each other.
+                while not has_joined(worker):
+                    await asyncio.sleep(JOIN_POLL_S)
+                # As `plumtree-quic node` does after its start.
+                gc.freeze()
             emit("ready", names={each.node.id: name for name, each in self.workers.items()})
             while line := await commands.readline():
                 request = json.loads(line)

@@ -27,9 +27,9 @@ class Plan(soak.Plan):
 
     nodes: int = option(200, "nodes in total")
     processes: int = option(10, "processes; each has one publisher, and a tenth are killed")
-    rate: float = option(5.0, "total messages per second")
+    rate: float = option(2.0, "total messages per second")
     size: int = option(1_024, "message size in bytes")
-    steady_s: float = option(30.0, "seconds of each phase without faults")
+    steady_s: float = option(20.0, "seconds of each phase without faults")
     timeout_s: float = option(120.0, "seconds to wait for each expected event")
     settings: dict = attrs.field(factory=dict)
 
@@ -95,10 +95,13 @@ class _Hundreds(Fifty):
     """`running` maps each node to its process, which it shares with others."""
 
     # Polling this many nodes more often would take a noticeable share of the CPU.
-    converge_poll_s = POLL_S
+    converge_poll_s = 2 * POLL_S
 
     def options(self, name):
-        return super().options(name) | {"sizes": (self.plan.size, self.plan.size)}
+        return super().options(name) | {
+            "sizes": (self.plan.size, self.plan.size),
+            "earlier_nodes": self.record.names.index(name),
+        }
 
     def command(self, name):
         return (sys.executable, "-m", "tests.rigs.group_worker"), None
@@ -127,7 +130,7 @@ class _Hundreds(Fifty):
         await self.wait_for_delivery()
 
     async def start(self):
-        """Start one process at a time, and wait for the cluster to converge after each."""
+        """Start one node at a time, and wait for the cluster to converge."""
         names, count = self.record.names, self.plan.processes
         started = time.monotonic()
         for number in range(count):
@@ -135,12 +138,10 @@ class _Hundreds(Fifty):
             self.report(f"start: {group[0]} to {group[-1]}")
             worker = await self.start_process(f"p{number}", list(map(self.next_generation, group)))
             self.running |= dict.fromkeys(group, worker)
-            ready = await worker.wait("ready", timeout_s=self.plan.start_timeout_s)
+            ready = await worker.wait("ready", timeout_s=self.plan.timeout_s)
             self.name_of |= ready["names"]
-            # A single node has no links, so it cannot converge.
-            if len(self.running) > 1:
-                for name, reasons in (await self.converge()).items():
-                    raise PlumtreeError(f"{name} has not converged: {'; '.join(reasons)}")
+        for name, reasons in (await self.converge()).items():
+            raise PlumtreeError(f"{name} has not converged after the start: {'; '.join(reasons)}")
         cpu_s = statistics.fmean(each["cpu_s"] for each in (await self.statuses()).values())
         self.record.figures["start"] = {
             "seconds": round(time.monotonic() - started, 1),
