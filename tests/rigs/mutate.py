@@ -211,7 +211,16 @@ _DRIVER = "plumtree_quic/driver/driver.py"
 _ADMISSION = "plumtree_quic/driver/auth/admission.py"
 
 # (file, text, replacement). The text must occur exactly once in the file.
+_FILTER, _CERT_PATH = "plumtree_quic/net/accept/filter.py", "plumtree_quic/security/cert_path.py"
 ALSO = (
+    (_FILTER, "MIN_SHORT_PACKET_BYTES <= len(data) <= max_bytes", "True"),
+    (_FILTER, " and data[0] & 0xC0 == 0x40", ""),
+    (_CERT_PATH, "[cert.not_valid_before_utc, not_after]", "[not_after]"),
+    (
+        _CERT_PATH,
+        "_last_validity_change((leaf, *certs, *trusted), when)",
+        "leaf.not_valid_before_utc",
+    ),
     (_FIFO, "while self._entries > self._max_items:", "while False:"),
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
