@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from aioquic.quic.connection import QuicConnection
 from aioquic.quic.packet import encode_quic_retry
 
 from plumtree_quic.errors import LocalProtocolError
@@ -272,6 +273,22 @@ def test_lost_window_update_is_retransmitted(windows):
     pair.run(5.0)
     assert cut == 0
     assert len(received(pair, "acceptor")[2]) == 30_000
+
+
+@pytest.mark.aioquic
+def test_timer_matches_aioquic_under_loss():
+    rng, pair = random.Random(1), good_pair()
+    pair._on_wire = lambda _, datagram: [datagram] if rng.random() > 0.2 else []
+    for step in range(300):
+        if step % 40 == 0:
+            pair.dialer.send_stream_data(2, bytes(10_000))
+        pair.step()
+        for side in (pair.dialer, pair.acceptor):
+            assert (side.get_timer(), side._loss_at) == (
+                QuicConnection.get_timer(side),
+                side._loss_at,
+            )
+    assert pair.dialer.path().lost
 
 
 @pytest.mark.aioquic

@@ -21,6 +21,18 @@ def test_reordering_costs_little_throughput(jitter_s):
     assert flow.loss.lost < 0.01 * flow.sent
 
 
+def test_ack_processing_matches_aioquic():
+    def state_after_acks(**options):
+        line = Bottleneck()
+        flow = Flow(line, NAME, window_bytes=WINDOW, **options)
+        line.run(2)
+        loss = flow.loss
+        rtts = (loss._rtt_min, loss._rtt_latest, loss._rtt_smoothed, loss._rtt_variance)
+        return flow.delivered, list(flow.space.sent_packets), loss.bytes_in_flight, rtts
+
+    assert state_after_acks() == state_after_acks(recovery=QuicPacketRecovery)
+
+
 def test_stock_aioquic_mistakes_reordering_for_loss():
     """This is why recovery.py exists. If this test fails, that module can shrink."""
     line = Bottleneck(jitter_s=0.005)
