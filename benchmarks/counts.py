@@ -3,9 +3,10 @@
     python -m benchmarks.counts            count, and report changes against the baseline
     python -m benchmarks.counts --write    store the counts as the new baseline
 
-One node publishes or sends requests, and three subscribe or reply. All run in one process, with
-virtual time, an in-memory network and seeded randomness. Each count is per node, for one message or
-one request with its reply:
+One node publishes or sends requests, and three subscribe or reply. In one case, all nodes of a
+cluster too large for a full mesh publish. All run in one process, with virtual time, an in-memory
+network and seeded randomness. Each count is per node, for one message or one request with its
+reply:
 
     datagrams          datagrams sent
     turns              event loop wakeups
@@ -43,28 +44,56 @@ WRITE = "python -m benchmarks.counts --write"
 
 @attrs.frozen
 class Requests(Case):
-    """Round-robin requests instead of broadcasts, with `at_once` in flight."""
+    """Requests instead of broadcasts, round-robin or with `request_any`."""
 
     at_once: int = 1
+    to_any: bool = False
+    awaits: bool = False
 
     def __str__(self) -> str:
-        return f"requests, {self.at_once} at once"
+        name = "request_any" if self.to_any else "requests"
+        return f"{name}, {self.at_once} at once{', handler awaits' if self.awaits else ''}"
 
 
-# By packet engine.
-CASES = {
-    "aioquic": (
-        Case(100, 200, 100.0),
-        Case(1_024, 200, 100.0),
-        Case(100, 10_000),
-        Case(1_024, 2_000),
-        Requests(100, 300),
-        Requests(100, 3_000, at_once=60),
+@attrs.frozen
+class AllPublish(Case):
+    """Broadcasts from all nodes in turn, once their trees have settled."""
+
+    nodes: int = 18
+
+    def __str__(self) -> str:
+        return f"{self.nodes} nodes, all publishing"
+
+
+# Each entry is a packet engine and the cases that run on one cluster.
+CLUSTERS = (
+    ("aioquic", (AllPublish(100, 90, 100.0),)),
+    (
+        "aioquic",
+        (
+            Case(100, 200, 100.0),
+            Case(1_024, 200, 100.0),
+            Case(100, 10_000),
+            Case(1_024, 2_000),
+            Requests(100, 300),
+            Requests(100, 3_000, at_once=60),
+        ),
     ),
-    "qh3": (Case(100, 200, 100.0), Case(1_024, 2_000)),
-}
+    (
+        "qh3",
+        (
+            Case(100, 200, 100.0),
+            Case(1_024, 2_000),
+            Requests(100, 300, to_any=True),
+            Requests(100, 2_000, at_once=100, to_any=True),
+            Requests(100, 2_000, at_once=100, to_any=True, awaits=True),
+        ),
+    ),
+)
 READERS = 3
 WARM_UP_MESSAGES = 100
+# Enough to settle a publisher's tree (CONVERGENCE_BUNDLES in proto/broadcast/streams.py).
+SETTLING_MESSAGES = 16
 SETTLE_S = 2.0
 DRAIN_S = 0.1
 # The same between all nodes, so that the publisher's tree is always a star.
@@ -79,9 +108,11 @@ TOLERANCES = {
     "calls": (0.03, 0.1),
     "kept": (0.2, 0.02),
 }
+# The busiest node's counts depend on the shape of the trees, which any change can reshuffle.
+BUSIEST_TOLERANCE_FACTOR = 4
 
 Counts = dict[str, dict[str, float]]
-"""Counts by role (publisher, reader, each), then by metric."""
+"""Counts by role (publisher and reader, or busiest and mean; each), then by metric."""
 
 
 class Clock(selectors.DefaultSelector):
@@ -110,6 +141,8 @@ class Tally:
     """Counts one node's operations in the event loop callbacks that run in its context."""
 
     current: contextvars.ContextVar["Tally"] = contextvars.ContextVar("tally")
+    # Profiling is slow, so it is off while nodes join and trees settle.
+    is_counting = False
 
     def __init__(self, clock: Clock) -> None:
         self.datagrams = self.turns = 0
@@ -123,7 +156,7 @@ class Tally:
 
         def _run(handle: asyncio.Handle) -> None:
             tally = handle._context.get(cls.current)
-            if tally is None:
+            if tally is None or not cls.is_counting:
                 return run(handle)
             if tally._turn != tally._clock.turn:
                 tally._turn = tally._clock.turn
@@ -171,7 +204,7 @@ class Socket:
     def send(self, datagrams: list) -> None:
         self._tally.datagrams += len(datagrams)
         # Do not count the in-memory network's own calls.
-        counting = Tally.current.get(None)
+        counting = Tally.current.get(None) if Tally.is_counting else None
         if counting is not None:
             counting.calls.disable()
         for data, to in datagrams:
@@ -215,6 +248,8 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
     from plumtree_quic.security.certs import DevCa
 
     authority, nodes, arrived = DevCa.create(keys), [], 0
+    all_publish = isinstance(cases[0], AllPublish)
+    node_count = cases[0].nodes if all_publish else 1 + READERS
 
     async def run_node(number: int) -> None:
         nonlocal arrived
@@ -224,62 +259,85 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
         quic = QuicConfig(f"{keys}/{name}.crt", f"{keys}/{name}.key", f"{keys}/ca.crt")
         nodes.append(node := Node(quic, protocol(engine), listen="127.0.0.1:0"))
         node.handler("echo", echo)
+        node.handler("wait", wait)
         await node.start()
         if number:
             await node.join([nodes[0].address])
+        if number or all_publish:
             async for _ in node.subscribe():
                 arrived += 1
 
     async def echo(request: Request) -> bytes:
         return request.payload
 
-    async def send_requests(numbers: Iterator[int], payload: bytes) -> None:
+    async def wait(request: Request) -> bytes:
+        await asyncio.sleep(0)
+        return request.payload
+
+    async def send_requests(case: Requests, numbers: Iterator[int]) -> None:
         nonlocal arrived
+        Tally.current.set(tallies[0])
+        payload, handler = bytes(case.size), "wait" if case.awaits else "echo"
         for each in numbers:
-            reader = nodes[1 + each % READERS]
-            await nodes[0].request(reader.id, payload, handler="echo")
+            if case.to_any:
+                await nodes[0].request_any(payload, handler=handler)
+            else:
+                await nodes[0].request(nodes[1 + each % READERS].id, payload, handler=handler)
             arrived += READERS
 
-    async def publish(case: Case, number: int) -> None:
-        Tally.current.set(tallies[0])
-        if isinstance(case, Requests):
-            numbers = iter(range(number))
-            await asyncio.gather(
-                *(send_requests(numbers, bytes(case.size)) for _ in range(case.at_once))
-            )
-            return
+    async def publish(case: Case, publisher: int, numbers: range) -> None:
+        Tally.current.set(tallies[publisher])
         started_at, payload = clock.now, bytes(case.size)
-        for each in range(number):
+        for each in numbers:
             if case.rate is not None:
                 await asyncio.sleep(started_at + each / case.rate - clock.now)
-            await nodes[0].broadcast(payload)
+            await nodes[publisher].broadcast(payload)
+
+    async def send(case: Case, total: int) -> None:
+        if isinstance(case, Requests):
+            numbers = iter(range(total))
+            senders = [send_requests(case, numbers) for _ in range(case.at_once)]
+        else:
+            step = node_count if all_publish else 1
+            senders = [publish(case, each, range(each, total, step)) for each in range(step)]
+        await asyncio.gather(*senders)
 
     def snapshot() -> tuple[list[dict[str, int]], int]:
         totals = [each.totals() for each in tallies]
         gc.collect()
         return totals, sys.getallocatedblocks()
 
-    tallies = [Tally(clock) for _ in range(1 + READERS)]
-    tasks = [asyncio.create_task(run_node(number)) for number in range(1 + READERS)]
+    tallies = [Tally(clock) for _ in range(node_count)]
+    tasks = [asyncio.create_task(run_node(number)) for number in range(node_count)]
     await asyncio.sleep(SETTLE_S)
+    while any(node.unsettled() for node in nodes):
+        await asyncio.sleep(SETTLE_S)
+    if all_publish:
+        # The faster this is, the more bundles share an IHAVE.
+        await send(attrs.evolve(cases[0], rate=300.0), node_count * SETTLING_MESSAGES)
+    Tally.is_counting = True
     found = {}
     for case in cases:
-        await asyncio.create_task(publish(case, WARM_UP_MESSAGES))
+        await send(case, node_count if all_publish else WARM_UP_MESSAGES)
         await asyncio.sleep(SETTLE_S)
         before, blocks_before = snapshot()
-        arrived = 0
-        await asyncio.create_task(publish(case, case.count))
+        arrived, expected = 0, (node_count - 1) * case.count
+        await send(case, case.count)
         await asyncio.sleep(DRAIN_S)
         after, blocks = snapshot()
-        if arrived != READERS * case.count:
-            raise RuntimeError(f"{case}: {arrived} deliveries, not {READERS * case.count}")
+        if arrived != expected:
+            raise RuntimeError(f"{case}: {arrived} deliveries, not {expected}")
         pairs = zip(before, after, strict=True)
         spent = [{metric: new[metric] - old[metric] for metric in new} for old, new in pairs]
-        found[f"{engine}, {case}"] = {
-            "publisher": _mean(spent[:1], case.count),
-            "reader": _mean(spent[1:], case.count),
-            "each": {"kept": (blocks - blocks_before) / case.count / len(nodes)},
-        }
+        if all_publish:
+            most = {metric: max(each[metric] for each in spent) for metric in spent[0]}
+            roles = {"busiest": [most], "mean": spent}
+        else:
+            roles = {"publisher": spent[:1], "reader": spent[1:]}
+        counts = {role: _mean(each, case.count) for role, each in roles.items()}
+        counts["each"] = {"kept": (blocks - blocks_before) / case.count / node_count}
+        found[f"{engine}, {case}"] = counts
+    Tally.is_counting = False
     for each in tasks:
         each.cancel()
     for node in nodes:
@@ -298,8 +356,8 @@ def count_all() -> dict[str, Counts]:
     os.environ["PYTHONHASHSEED"] = "0"
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(2, context, max_tasks_per_child=1) as pool:
-        by_engine = pool.map(count, CASES, CASES.values())
-        return {name: counts for found in by_engine for name, counts in found.items()}
+        by_cluster = pool.map(count, *zip(*CLUSTERS, strict=True))
+        return {name: counts for found in by_cluster for name, counts in found.items()}
 
 
 def compare(stored: dict[str, Counts], found: dict[str, Counts]) -> tuple[list[str], list[str]]:
@@ -312,6 +370,8 @@ def compare(stored: dict[str, Counts], found: dict[str, Counts]) -> tuple[list[s
                 change = f"{case}, {node}: {metric} from {before:.4g} to {now:.4g} per message"
                 relative, absolute = TOLERANCES[metric]
                 tolerance = relative * before + absolute
+                if node == "busiest":
+                    tolerance *= BUSIEST_TOLERANCE_FACTOR
                 if now > before + tolerance:
                     rose.append(change)
                 # Report only improvements that are clearly not noise.
@@ -329,13 +389,14 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help=f"write {BASELINE.name}")
     options = parser.parse_args()
     found = count_all()
-    print(f"{'per message and node':43}" + "".join(f"{metric:>10}" for metric in TOLERANCES))
+    print(f"{'per message and node':20}" + "".join(f"{metric:>10}" for metric in TOLERANCES))
     for case, nodes in found.items():
+        print(case)
         for node, counts in nodes.items():
             cells = (
                 f"{counts[metric]:10.4g}" if metric in counts else " " * 10 for metric in TOLERANCES
             )
-            print(f"{f'{case}, {node}':43}" + "".join(cells))
+            print(f"  {node:18}{''.join(cells)}".rstrip())
     if options.write:
         rounded = {
             case: {
