@@ -2,36 +2,50 @@
 
     python -m benchmarks.sizing                             the whole table
     python -m benchmarks.sizing --nodes 50 --rates 500      one row, for your own cluster
+    python -m benchmarks.sizing --nodes 10 50 --rates 500 --repeats 3 --baseline ../old
+    python -m benchmarks.sizing --nodes 200 --rates 100 --simulate --publishers 50 --messages 100
 
 Nodes use the `lan` preset, and read other settings from PLUMTREE_ environment variables.
 
 All nodes of a row run in one process in virtual time, so a small machine can measure a cluster that
-needs many cores. Ethernet-sized packets go through real sockets on 127.0.0.1.
+needs many cores. Ethernet-sized packets go through real sockets on 127.0.0.1. The rows take short
+turns, so that they all see the same changes in the machine's speed.
 
 CPU and traffic are those of the busiest node. Memory is that of a process with a single node whose
 message cache has reached its steady size. The run fills part of the cache, and the rest is
-extrapolated.
+extrapolated. Values in parentheses come from the formulas in benchmarks/formulas.py.
+
+The simulator reports only links and traffic, and its traffic excludes QUIC's headers and acks.
 """
 
 import argparse
 import asyncio
+import contextlib
 import contextvars
 import datetime
 import gc
+import itertools
+import json
 import multiprocessing
 import os
 import pickle
+import statistics
+import sys
 import tempfile
 import time
 from collections import Counter, deque
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import attrs
 
+from benchmarks.compare import report
+from benchmarks.compare.run import ROOT
 from benchmarks.counts import LATENCY_S, Clock
+from benchmarks.formulas import estimate
 
 if TYPE_CHECKING:
     from plumtree_quic import Node
@@ -47,6 +61,8 @@ SETTLE_S, POLL_INTERVAL_S = 10.0, 0.5
 MAX_POLLS = 20
 # A run ends after RUN_MESSAGES or RUN_S, but has at least two messages per publisher.
 RUN_MESSAGES, RUN_S, IDLE_S = 500, 10.0, 60.0
+# The number of turns into which a run is split.
+TURNS = 20
 COLUMNS = ("nodes", "messages a second", "CPU", "memory", "links", "received", "sent")
 
 _NODE: contextvars.ContextVar[int] = contextvars.ContextVar("node")
@@ -56,33 +72,68 @@ _NODE: contextvars.ContextVar[int] = contextvars.ContextVar("node")
 class Load:
     """The workload of one row.
 
-    `rate` is in messages per second over all publishers. `config` is a pickled PlumtreeConfig,
-    because a process must install its clock before it imports that class.
+    `rate` is in messages per second over all publishers, and `warm_up` in messages per publisher.
+    The nodes run the code in `checkout`. `config` is a pickled PlumtreeConfig, because parsing
+    settings would add its imports to the measured memory.
     """
 
     nodes: int
     rate: float
     size: int
     publishers: int
-    config: bytes
+    warm_up: int
+    messages: int
+    checkout: Path
+    config: bytes = attrs.field(repr=False)
+
+    @property
+    def label(self) -> str:
+        return f"{self.nodes:,}{'' if self.checkout == ROOT else report.BASE}"
+
+    @property
+    def count(self) -> int:
+        """The number of measured messages per publisher."""
+        return max(2, round(min(self.messages, self.rate * RUN_S) / self.publishers))
+
+    @property
+    def run_s(self) -> float:
+        return self.count * self.publishers / self.rate if self.rate else IDLE_S
 
 
 @attrs.frozen
 class Usage:
-    """Resource usage of a node. `received` and `sent` are UDP payload bytes per second."""
+    """Resource usage of a node. Traffic is UDP payload. A simulated row has no CPU or memory."""
 
-    cores: float
-    memory_bytes: float
+    cores: float | None
+    memory_mb: float | None
     links: int
-    received: float
-    sent: float
+    received_kb_s: float
+    sent_kb_s: float
 
-    def cells(self) -> list[str]:
+    def cells(self, formulas: tuple[float, ...] | None) -> list[str]:
         """Return the table cells that follow the size and the rate."""
-        traffic = (f"{each / 1e3:,.{each < 1e4:d}f} KB/s" for each in (self.received, self.sent))
-        memory = f"{self.memory_bytes / 1e6:.0f} MB"
-        cores = f"{self.cores:.2f}" if self.cores >= 0.01 else "< 0.01"
-        return [cores, memory, str(self.links), *traffic]
+
+        def kb_s(value: float) -> str:
+            return f"{value:,.{value < 10:d}f} KB/s"
+
+        columns = (
+            (self.cores, lambda value: f"{value:.2f}" if value >= 0.01 else "< 0.01"),
+            (self.memory_mb, "{:.0f} MB".format),
+            (self.received_kb_s, kb_s),
+            (self.sent_kb_s, kb_s),
+        )
+        cells = [
+            "simulated"
+            if value is None
+            else show(value) + (f" ({show(formulas[at]).rstrip(' KMB/s')})" if formulas else "")
+            for at, (value, show) in enumerate(columns)
+        ]
+        return [*cells[:2], f"{self.links:.0f}", *cells[2:]]
+
+
+def median(runs: list[Usage]) -> Usage:
+    columns = zip(*map(attrs.astuple, runs), strict=True)
+    return Usage(*(None if None in each else statistics.median(each) for each in columns))
 
 
 def _work_s() -> float:
@@ -97,14 +148,14 @@ class Meter:
     """Measures each node's CPU time in the callbacks that run in its context.
 
     The same work takes more CPU time on a busy machine, so all times are scaled to an idle machine
-    using a reference workload. `busy_until` is when each node would finish its work on a dedicated
-    core.
+    using a reference workload, which takes `best_s` there. `busy_until` is when each node would
+    finish its work on a dedicated core.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, best_s: float) -> None:
         spent_s, busy_until = Counter[int](), Counter[int]()
         self.spent_s, self.busy_until = spent_s, busy_until
-        self._best_s = min(_work_s() for _ in range(3_000))
+        self._best_s = best_s
         self._speed = 1.0
         run, spent = asyncio.Handle._run, time.thread_time
 
@@ -146,12 +197,12 @@ def resident_bytes() -> int:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
-def measure(load: Load) -> Usage:
+def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
     """Measure one row. This patches globals, so it needs a dedicated process."""
     clock = Clock()
     # Must precede the imports of plumtree_quic, which capture the clocks.
     clock.install()
-    meter = Meter(clock)
+    meter = Meter(clock, best_s)
     from plumtree_quic.net import engine
     from plumtree_quic.net.udp import UdpSocket
     from plumtree_quic.node import instance
@@ -182,7 +233,7 @@ def measure(load: Load) -> Usage:
     engine.datetime = VirtualDatetime
     loop = asyncio.SelectorEventLoop(clock)
     with tempfile.TemporaryDirectory() as keys:
-        return loop.run_until_complete(Cluster(load, clock, meter, keys).measure())
+        return loop.run_until_complete(Cluster(load, clock, meter, keys).measure(end_turn))
 
 
 class Cluster:
@@ -197,7 +248,7 @@ class Cluster:
         self._nodes: list[Node] = []
         self._arrived = 0
 
-    async def measure(self) -> Usage:
+    async def measure(self, end_turn: Callable[[], None]) -> Usage:
         """Start the nodes, apply the load, and return the usage of the busiest node."""
         # A throwaway node loads the code that all nodes share.
         first = self._make_node(self._load.nodes)
@@ -212,18 +263,16 @@ class Cluster:
         while any(node.peer_count() < load.nodes - 1 or node.unsettled() for node in self._nodes):
             await asyncio.sleep(0.1)
         if load.rate:
-            await self._publish(WARM_MESSAGES, WARM_RATE)
+            await self._publish(load.warm_up, WARM_RATE)
         await asyncio.sleep(SETTLE_S)
         # As `plumtree-quic node` does.
         gc.freeze()
+        for turn in range(TURNS):
+            asyncio.get_running_loop().call_later(turn * load.run_s / TURNS, end_turn)
         before = self._read()
-        if load.rate:
-            messages = min(RUN_MESSAGES, load.rate * RUN_S)
-            run_s = await self._publish(max(2, round(messages / load.publishers)), load.rate)
-        else:
-            await asyncio.sleep(run_s := IDLE_S)
+        await (self._publish(load.count, load.rate) if load.rate else asyncio.sleep(load.run_s))
         most = [
-            max(new - old for old, new in zip(*pair, strict=True)) / run_s
+            max(new - old for old, new in zip(*pair, strict=True)) / load.run_s
             for pair in zip(before, self._read(), strict=True)
         ]
         nodes_bytes = resident_bytes() - baseline_bytes
@@ -234,7 +283,7 @@ class Cluster:
         for node in self._nodes:
             await node.shutdown()
         cores, received, sent = most
-        return Usage(cores, memory_bytes, links, received, sent)
+        return Usage(cores, memory_bytes / 1e6, links, received / 1e3, sent / 1e3)
 
     def _make_node(self, number: int) -> "Node":
         from plumtree_quic import Node, QuicConfig
@@ -254,8 +303,8 @@ class Cluster:
         async for _ in messages:
             self._arrived += 1
 
-    async def _publish(self, count: int, rate: float) -> float:
-        """Send `count` messages from each publisher. Return the duration in seconds."""
+    async def _publish(self, count: int, rate: float) -> None:
+        """Send `count` messages from each publisher, and wait for their delivery."""
         load, clock = self._load, self._clock
         self._arrived, started_at = 0, clock.now
 
@@ -275,7 +324,6 @@ class Cluster:
                 break
         if self._arrived != expected:
             raise RuntimeError(f"{load}: {self._arrived} deliveries, not {expected}")
-        return count * load.publishers / rate
 
     def _read(self) -> tuple[list[float], list[int], list[int]]:
         """Return each node's CPU seconds, bytes received and bytes sent so far."""
@@ -300,6 +348,90 @@ class Cluster:
         return max(0.0, min(cached * each_bytes, MAX_CACHE_BYTES) - stats["cache_bytes"])
 
 
+def simulate(load: Load) -> Usage:
+    """Run one row in the simulator, with about the same latency as a measured row."""
+    from plumtree_quic.sim.cluster import Cluster as SimCluster
+    from plumtree_quic.sim.faults import NetworkConditions
+    from plumtree_quic.sim.network import FRAME_OVERHEAD_BYTES, LinkEnd
+
+    gc.disable()
+    conditions = NetworkConditions(latency_s=(LATENCY_S, LATENCY_S))
+    cluster = SimCluster(config=pickle.loads(load.config), conditions=conditions)
+    hosts = cluster.start_converged(load.nodes)
+    received, sent, journal = Counter[str](), Counter[str](), cluster.network.on_frame
+
+    def on_frame(now: float, source: LinkEnd, target: LinkEnd, lane: object, body: bytes) -> None:
+        sent[source.owner.id] += len(body) + FRAME_OVERHEAD_BYTES
+        received[target.owner.id] += len(body) + FRAME_OVERHEAD_BYTES
+        journal(now, source, target, lane, body)
+
+    def publish(count: int, rate: float) -> None:
+        for host in hosts[: load.publishers] * count:
+            host.publish(os.urandom(load.size))
+            cluster.run(1 / rate)
+        cluster.run(POLL_INTERVAL_S)
+        if not cluster.all_delivered():
+            raise RuntimeError(f"{load}: messages were not delivered")
+
+    if load.rate:
+        publish(load.warm_up, WARM_RATE)
+    cluster.network.on_frame = on_frame
+    if load.rate:
+        publish(load.count, load.rate)
+    else:
+        cluster.run(load.run_s)
+    traffic = (max(each.values()) / load.run_s / 1e3 for each in (received, sent))
+    return Usage(None, None, max(len(host.links) for host in hosts), *traffic)
+
+
+def _run_row(load: Load, is_simulated: bool, best_s: float, parent: Connection) -> None:
+    def end_turn() -> None:
+        try:
+            parent.send(None)
+            parent.recv()
+        except (EOFError, OSError):
+            sys.exit(1)
+
+    sys.path.insert(0, str(load.checkout))
+    usage = simulate(load) if is_simulated else measure(load, best_s, end_turn)
+    if Path(imported := sys.modules["plumtree_quic"].__file__).parents[1] != load.checkout:
+        sys.exit(f"error: imported {imported}, not {load.checkout}")
+    parent.send(usage)
+
+
+def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load, Usage]:
+    """Start a process for each row. Once all have warmed up, let them run one at a time."""
+    context, pipes = multiprocessing.get_context("spawn"), {}
+    for load in loads:
+        pipes[load], theirs = context.Pipe()
+        arguments = (load, is_simulated, best_s, theirs)
+        context.Process(target=_run_row, args=arguments, daemon=True).start()
+        theirs.close()
+    with contextlib.suppress(EOFError):
+        found = {load: pipe.recv() for load, pipe in pipes.items()}
+        while waiting := [load for load in loads if found[load] is None]:
+            for load in waiting:
+                pipes[load].send(None)
+                found[load] = pipes[load].recv()
+            loads = loads[::-1]
+        return found
+    raise SystemExit("error: a row failed; see its output above")
+
+
+def print_ratios(runs: dict[Load, list[Usage]], baseline: Path | None) -> None:
+    """Print each row's CPU relative to the smallest cluster, and to the baseline."""
+    smallest = min(runs, key=lambda load: load.nodes)
+    for load, usages in runs.items():
+        for other in (
+            attrs.evolve(smallest, rate=load.rate, checkout=load.checkout),
+            attrs.evolve(load, checkout=baseline),
+        ):
+            if other in runs and other != load:
+                cores = ([each.cores for each in row] for row in (usages, runs[other]))
+                ratio = report.format_ratio(*report.quartiles(*cores))
+                print(f"CPU at {load.rate:,.9g}/s, {load.label} / {other.label} nodes: {ratio}")
+
+
 def _in_range(least: float, most: float, kind: type = int) -> Callable[[str], float]:
     def number(text: str) -> float:
         if not least <= (value := kind(text)) <= most:
@@ -319,7 +451,7 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--nodes", type=_in_range(2, 500), nargs="+", default=NODES, help="default: %(default)s")
+    add("--nodes", type=_in_range(2, 10_000), nargs="+", default=NODES, help="default: %(default)s")
     add(
         "--rates",
         type=_in_range(0, 100_000, float),
@@ -334,20 +466,56 @@ def main() -> None:
         help="message size in bytes (default: %(default)s)",
     )
     add("--publishers", type=_in_range(1, 500), help="number of publishing nodes (default: all)")
+    add(
+        "--warm-up",
+        type=report.positive,
+        default=WARM_MESSAGES,
+        help="messages per publisher before the run; 17 settle its tree (default: %(default)s)",
+    )
+    add(
+        "--messages",
+        type=report.positive,
+        default=RUN_MESSAGES,
+        help="per run (default: %(default)s)",
+    )
+    add("--repeats", type=report.positive, default=1, help="report the median of this many runs")
+    add("--baseline", metavar="DIR", type=report.checkout, help="also run this checkout")
+    add("--simulate", action="store_true", help="use the simulator, for large clusters")
+    add("--json", metavar="FILE", type=Path, help="write every run")
     options = parser.parse_args()
     try:
-        config = pickle.dumps(PlumtreeConfig.from_env(SETTINGS | os.environ))
+        config = PlumtreeConfig.from_env(SETTINGS | os.environ)
     except ConfigError as error:
         parser.error(str(error))
-    print(f"| {' | '.join(COLUMNS)} |\n|{' --- |' * len(COLUMNS)}", flush=True)
-    context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(1, context, max_tasks_per_child=1) as pool:
-        for nodes in options.nodes:
-            for rate in options.rates:
-                publishers = min(options.publishers or nodes, nodes)
-                load = Load(nodes, rate, options.size, publishers, config)
-                cells = pool.submit(measure, load).result().cells()
-                print(f"| {nodes} | {rate:,.9g} | {' | '.join(cells)} |", flush=True)
+    turbo = config.engine != "aioquic" and find_spec("qh3") is not None
+    runs: dict[Load, list[Usage]] = {}
+    checkouts = [ROOT, options.baseline] if options.baseline else [ROOT]
+    for checkout, nodes, rate in itertools.product(checkouts, options.nodes, options.rates):
+        publishers = min(options.publishers or nodes, nodes)
+        workload = (nodes, rate, options.size, publishers, options.warm_up, options.messages)
+        runs[Load(*workload, checkout, pickle.dumps(config))] = []
+    best_s = min(_work_s() for _ in range(3_000))
+    for _ in range(options.repeats):
+        for load, usage in run_rows(list(runs), options.simulate, best_s).items():
+            runs[load].append(usage)
+    print(f"| {' | '.join(COLUMNS)} |\n|{' --- |' * len(COLUMNS)}")
+    for load, usages in runs.items():
+        is_current = load.checkout == ROOT
+        formulas = (
+            estimate(load.nodes, load.rate, load.size, load.publishers, turbo)
+            if is_current
+            else None
+        )
+        print(f"| {load.label} | {load.rate:,.9g} | {' | '.join(median(usages).cells(formulas))} |")
+    if not options.simulate and (options.repeats > 1 or options.baseline):
+        print_ratios(runs, options.baseline)
+    if options.json:
+        rows = [
+            attrs.asdict(load, filter=lambda field, _: field.repr)
+            | {"turbo": turbo, "runs": [attrs.asdict(each) for each in usages]}
+            for load, usages in runs.items()
+        ]
+        options.json.write_text(json.dumps(rows, indent=1, default=str) + "\n")
 
 
 if __name__ == "__main__":
