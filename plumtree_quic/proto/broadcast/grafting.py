@@ -352,7 +352,7 @@ class Grafter:
 
         Children are not eligible. Links to the old parent's zone are preferred, because if that
         zone is remote, other members of the local zone may depend on this node for the origin's
-        bundles.
+        bundles. Among those, the origin's standby comes first, which keeps the tree shallow.
         """
         batch = GraftBatch(self._counters)
         active_origins = [o for o in orphans if o.epochs and now - o.active_at <= ORIGIN_IDLE_S]
@@ -367,11 +367,12 @@ class Grafter:
             ),
         )
         for origin in active_origins[:MAX_REPARENTED_ORIGINS]:
-            for link in ranked_links:
+            standby = origin.standby
+            prefers_standby = standby and standby.zone == old_parent.zone and not standby.failures
+            for link in [standby, *ranked_links] if standby and prefers_standby else ranked_links:
                 if not (origin.eager_links | origin.child_limit_links) & link.bit:
                     origin.promoted_at = now
                     origin.fast_ihaves_left = max(origin.fast_ihaves_left, RECONVERGENCE_BUNDLES)
-                    origin.announced_hops = inf
                     self._trees.set_parent(origin, link, effects)
                     batch.add(link.peer, (origin.key, max(origin.epochs)), None, push=True)
                     break

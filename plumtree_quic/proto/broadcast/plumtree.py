@@ -543,12 +543,13 @@ class Plumtree:
 
         An immediate IHAVE lets neighbors find a faster parent, but costs a packet on every link. As
         in distance-vector routing, a node therefore sends one only if its own path has improved.
+        A busy relay sends none, which spreads the forwarding load.
         """
         if now - origin.fast_ihave_at < self._config.ihave_interval:
             return False
         origin.fast_ihaves_left -= 1
         origin.fast_ihave_at = now
-        if origin.hops >= origin.announced_hops:
+        if origin.hops >= origin.announced_hops or not self.trees.has_spare_capacity():
             return False
         origin.announced_hops = origin.hops
         return True

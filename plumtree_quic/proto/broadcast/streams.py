@@ -55,6 +55,8 @@ class Origin:
         child_limit_links: bitmask of peers that refused a graft because they have too many
             children. `child_limit_at` is the time of the latest refusal.
         started: whether the initial eager links have been chosen.
+        standby: the link that announced the lowest hop count, `standby_hops`, in case the parent
+            is lost.
         challenger: a non-parent link that was first to deliver each of the last `streak` bundles.
         active_at: time of the last bundle, for the idle timeout.
         pushed_at: when the parent last pushed a new bundle.
@@ -76,6 +78,8 @@ class Origin:
     child_limit_at: float = -inf
     started: bool = False
     parent: TreeLink | None = None
+    standby: TreeLink | None = None
+    standby_hops: float = inf
     challenger: TreeLink | None = None
     streak: int = 0
     active_at: float = inf

@@ -106,6 +106,15 @@ class Trees:
             or (link.cross_zone and not self._has_bridge(origin, link.zone))
         )
 
+    def has_spare_capacity(self) -> bool:
+        """Return whether this node should try to attract more children.
+
+        The average node has one child per origin. The margin of one per link allows it to be the
+        hub of any single tree.
+        """
+        links = self._links.by_peer.values()
+        return sum(link.eager_origin_count for link in links) < len(self._origins) + len(links)
+
     def choose_eager_links(
         self,
         origin: Origin,
@@ -257,7 +266,7 @@ class Trees:
         """Make `link` the parent if its path has fewer hops (section 3.8 of the Plumtree paper).
 
         Hop counts cannot be verified, so the IHAVE must also arrive within one RTT of the parent's
-        push.
+        push. Otherwise the link can still become the standby.
         """
         origin = stream.origin
         parent = origin.parent
@@ -265,6 +274,8 @@ class Trees:
             return
         if link.cross_zone and not parent.cross_zone:
             return
+        if entry.hop < origin.standby_hops or link is origin.standby:
+            origin.standby, origin.standby_hops = link, entry.hop
         if parent.cross_zone and self._is_better_same_zone_parent(
             stream, link, entry.hop, entry.last
         ):
@@ -334,6 +345,8 @@ class Trees:
             return
         if origin.parent is not link:
             self._counters.parents_changed += 1
+        if origin.standby is link:
+            origin.standby, origin.standby_hops = None, inf
         origin.parent = link
         origin.challenger = None
         origin.streak = 0
@@ -351,6 +364,8 @@ class Trees:
         for origin in self._origins.values():
             if origin.challenger is link:
                 origin.challenger = None
+            if origin.standby is link:
+                origin.standby, origin.standby_hops = None, inf
             if origin.parent is link:
                 origin.parent = None
                 orphans.append(origin)

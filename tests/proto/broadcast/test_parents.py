@@ -349,7 +349,27 @@ def test_broken_tree_converges_again():
     me.link_down(P[0], 50.0)
     parent = me.trees.parent(ORIGIN)
     assert parent is not None
-    assert announced(me.receive(parent, gossip(40), 51.0))
+    me.receive(parent, gossip(40), 51.0)
+    faster = next(peer for peer in P[1:6] if peer != parent)
+    me.receive(faster, ihave(41), 52.0)
+    me.receive(parent, gossip(41), 52.02)
+    assert me.trees.parent(ORIGIN) == faster
+
+
+def test_lost_parent_is_replaced_by_the_announcer_closest_to_the_origin():
+    me = ring()
+    for peer, hop in zip(P[1:6], (4, 3, 5, 2, 3), strict=True):
+        me.receive(peer, Prune((ORIGIN,)), 1.0)
+        me.receive(peer, ihave(1, hop=hop), 1.0)
+    me.link_down(P[0], 2.0)
+    assert me.trees.parent(ORIGIN) == P[4]
+
+
+def test_busy_relay_attracts_no_more_children():
+    me = ring()
+    for number in range(5):
+        grow(me, origin=f"o{number}")
+    assert announced(me.receive(P[0], gossip(2), 1.0)) == {}
 
 
 # --- demoted peers --------------------------------------------------------------------------------
