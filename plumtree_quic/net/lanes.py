@@ -32,6 +32,9 @@ MAX_BACKLOG_BYTES = 4 << 20
 # memory of a half-open connection at 192 KiB. A well-behaved peer sends at most one initial
 # congestion window of data before its Hello is acknowledged.
 MAX_PRE_HELLO_BYTES = 131_072
+# Unacknowledged data is counted after at most this many bytes. qh3 updates its estimate only when
+# asked outside loss recovery, so a rare check could find a stale value and close a healthy link.
+RECHECK_BYTES = 16_384
 # Looking up an enum member is slow before Python 3.12.
 _CONTROL = Lane.CONTROL
 
@@ -86,7 +89,7 @@ class SendingLanes:
         self._max_in_flight = MAX_CONTROL_BACKLOG_BYTES + sum(
             stream.window for stream in self._lanes
         )
-        # How many more bytes can be written before a limit on unacknowledged data may be exceeded.
+        # How many more bytes can be written before unacknowledged data is counted again.
         self._headroom = 0
         self.is_blocked = False
         self.queued = 0
@@ -125,7 +128,7 @@ class SendingLanes:
         unacked_control_bytes = control.sent - self.engine.acknowledged_bytes(control.stream_id)
         control_headroom = MAX_CONTROL_BACKLOG_BYTES - unacked_control_bytes
         total_headroom = self._max_in_flight - self.engine.unacknowledged_bytes()
-        self._headroom = min(control_headroom, total_headroom)
+        self._headroom = min(control_headroom, total_headroom, RECHECK_BYTES)
         if control_headroom < 0:
             self.over_limit = "control backlog"
         elif total_headroom < 0:

@@ -15,6 +15,7 @@ from tests.rigs import inside
 from tests.rigs.engines import ON_BOTH
 from tests.rigs.frames import frame_types
 from tests.rigs.nodes import cluster, collect
+from tests.rigs.waiting import until
 
 GRAFT, IHAVE, GOSSIP = 0x10, 0x20, 0x30
 DATAGRAM = 0x70
@@ -64,6 +65,10 @@ async def test_frame_kinds_use_separate_streams_and_probes_use_datagrams(
             await asyncio.sleep(0.005)
         for subscription in subscriptions:
             await collect(subscription, 60)
+        # An Ack is sent as a datagram only if it has a membership update to carry.
+        for node in nodes:
+            await node.describe(role="test")
+        await until(lambda: {0x71, 0x72} <= {data[0] for data in datagrams})
 
     kinds = {key: {kind & 0xF0 for kind in frame_types(data)} for key, data in streams.items()}
     seen = set().union(*kinds.values())
@@ -73,7 +78,5 @@ async def test_frame_kinds_use_separate_streams_and_probes_use_datagrams(
         assert len(found) <= 1, (key[1], found)
         assert found <= {streams[key][0] << 4}
         assert streams[key][0] in set(Lane)
-    assert datagrams
     # 0x7f pads path MTU probes. Everything else is Ping or Ack.
     assert {data[0] for data in datagrams} <= {0x71, 0x72, 0x7F}
-    assert {0x71, 0x72} <= {data[0] for data in datagrams}

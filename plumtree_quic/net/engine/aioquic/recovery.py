@@ -6,6 +6,7 @@ late ACK for a packet declared lost reveals reordering. From then on only the ti
 (RFC 9002, sections 6.1.1 and 6.1.2), and each further spurious loss raises that threshold.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -103,8 +104,7 @@ class Recovery(QuicPacketRecovery):
     ) -> None:
         """Process an ACK frame (RFC 9002, appendix A.7), and detect spurious losses.
 
-        Replaces the base method, which copies the sent packet table for every ACK and handles each
-        packet separately.
+        Replaces the base method, which handles each packet separately.
         """
         ranges = list(ack_rangeset)
         largest_acked = ranges[-1].stop - 1
@@ -286,15 +286,9 @@ class Recovery(QuicPacketRecovery):
 
 def _pop_acked(sent_packets: dict[int, Any], ranges: list[range]) -> list[Any]:
     """Remove and return the packets in `ranges`. Both are in ascending order."""
-    acked = []
-    index, largest_acked = 0, ranges[-1].stop - 1
-    for number, packet in sent_packets.items():
-        if number > largest_acked:
-            break
-        while number >= ranges[index].stop:
-            index += 1
-        if number >= ranges[index].start:
-            acked.append(packet)
-    for packet in acked:
-        del sent_packets[packet.packet_number]
+    # A search, because a peer could make a scan skip thousands of packets for every ACK frame.
+    numbers, acked = list(sent_packets), []
+    for span in ranges:
+        for number in numbers[bisect_left(numbers, span.start) : bisect_left(numbers, span.stop)]:
+            acked.append(sent_packets.pop(number))
     return acked

@@ -52,7 +52,8 @@ class SendQueue:
         if lane is None:
             lane = self._open(stream_id)
         elif (
-            lane.written - lane.acknowledged + size > MAX_STREAM_BUFFER_BYTES
+            # Refresh the estimate before the limit, because it cannot advance during recovery.
+            lane.written - lane.acknowledged + size > MAX_STREAM_BUFFER_BYTES // 2
             and lane.written - self.acknowledged(stream_id) + size > MAX_STREAM_BUFFER_BYTES
         ):
             raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
