@@ -157,7 +157,7 @@ def _due(driver: Driver) -> str:
         "ACK": any(due(each._spaces[Epoch.ONE_RTT].ack_at) for each in engines),
         "QUIC probe or pacing": engines,
         "endpoint, no link due": due(driver.endpoint.next_deadline()),
-        "IHAVE": due(tree._announcer.next_deadline()),
+        "IHAVE": due(tree._announcer.deadline),
         "repair, anti-entropy": due(tree.next_deadline()),
         "membership": due(core.swim.wake_at),
         "flow control": due(core.tracker.flow.next_deadline()),

@@ -35,7 +35,7 @@ _CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
 def check_handler_name(name: object) -> str:
     """Validate and return a handler name. Raises ConfigError."""
     text = name if type(name) is str else check_string("handler", name)
-    if not _is_name(text):
+    if len(text) > MAX_HANDLER_NAME_BYTES or not _is_name(text):
         raise ConfigError(
             f"handler {quote(text)}: the name must have 1 to {MAX_HANDLER_NAME_BYTES} characters "
             "from A-Z, a-z, 0-9, '.', '_' and '-'"

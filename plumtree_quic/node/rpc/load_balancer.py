@@ -25,9 +25,9 @@ RTT_CACHE_S = 1.0
 FAILURE_PENALTY_S = 1.0
 # A burst is up to this many requests within this time.
 MAX_BURST, BURST_WINDOW_S = 8, 0.001
-# A handler is quick if it has ever replied within QUICK_S and its average is below BUSY_S. The
-# average alone cannot tell a slow handler from a busy machine.
-QUICK_S, BUSY_S = 0.002, 0.05
+# A handler is quick if it replied within QUICK_S in the last HALF_LIFE_S, and its average is below
+# BUSY_S. The average alone cannot tell a slow handler from a busy machine.
+QUICK_S, BUSY_S = 0.002, 0.025
 
 
 @attrs.define(eq=False)
@@ -45,7 +45,7 @@ class MemberLoad:
     in_flight: int = 0
     latency_s: float = 0.0
     updated_at: float = 0.0
-    was_quick: bool = False
+    quick_until: float = 0.0
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
 
@@ -55,7 +55,7 @@ class MemberLoad:
         self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
         self.updated_at = now
         if latency_s < QUICK_S:
-            self.was_quick = True
+            self.quick_until = now + HALF_LIFE_S
 
     def record_failure(self, started_at: float, now: float) -> None:
         """Record a failed request as a slow one."""
@@ -97,7 +97,7 @@ class Balancer:
             return load
         load = self._better_of_two(members, handler, now)
         self._loads[load.member, handler] = load
-        self._burst = load if load.was_quick and load.latency_s < BUSY_S else None
+        self._burst = load if now < load.quick_until and load.latency_s < BUSY_S else None
         self._burst_remaining, self._burst_ends_at = MAX_BURST - 1, now + BURST_WINDOW_S
         return load
 

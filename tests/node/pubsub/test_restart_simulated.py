@@ -58,7 +58,8 @@ def test_killed_node_catches_up_when_rejoining_through_a_non_neighbor(downtime_s
             successor.subscriber(None, lambda message: payloads.append(message.payload))
             async with successor:
                 await asyncio.sleep(5)
-        assert payloads == [b"first", b"last"]
+        # The two can be repaired through different neighbors, and so arrive in either order.
+        assert sorted(payloads) == [b"first", b"last"]
 
     run_in_virtual_time(kill_and_restart())
 

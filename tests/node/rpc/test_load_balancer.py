@@ -75,12 +75,17 @@ def test_burst_for_a_quick_handler_goes_to_one_member_at_a_time():
     assert [len(list(run)) for _, run in groupby(members)] == [MAX_BURST, MAX_BURST]
 
 
-@pytest.mark.parametrize("latencies_s", [[2 * QUICK_S], [QUICK_S / 2, 10 * BUSY_S]])
+@pytest.mark.parametrize("latencies_s", [[2 * QUICK_S], [QUICK_S / 2, *[0.03] * 20]])
 def test_burst_for_a_slow_handler_is_spread_evenly(latencies_s):
     balancer = make_balancer()
     for member, latency_s in product((NEAR, OTHER), latencies_s):
         complete(balancer, member, latency_s, 1.0)
     assert Counter(start_requests(balancer, 4, 1.0)) == {NEAR: 2, OTHER: 2}
+
+
+def test_old_quick_reply_does_not_enable_bursts():
+    members = start_requests(quick_balancer(), MAX_BURST, 1.0 + 2 * HALF_LIFE_S)
+    assert len(set(members)) > 1
 
 
 def test_spaced_or_sequential_requests_are_not_a_burst():

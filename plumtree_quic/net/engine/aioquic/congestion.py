@@ -126,7 +126,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             self.bytes_in_flight -= packet.sent_bytes
             if packet.sent_time > recovery_start:
                 acked_bytes += packet.sent_bytes
-        if self.ssthresh is None:
+        if self.ssthresh is None or not acked_bytes:  # The window must not grow during recovery.
             self.congestion_window += acked_bytes
             return
         # Finish slow start, then add one packet for each full window acknowledged.
