@@ -530,8 +530,11 @@ class Node(NotPicklable):
             StoreError: the store is currently not writable. Nothing was sent.
             TimedOut: `timeout` expired. The error says whether the message will still be sent.
         """
-        payloads = (payload if type(payload) is bytes else check_bytes("payload", payload),)
-        return await self._lifecycle.broadcaster.broadcast(payloads, topic, timeout, trace, headers)
+        payload = payload if type(payload) is bytes else check_bytes("payload", payload)
+        broadcaster = self._lifecycle.broadcaster
+        if headers is timeout is trace is None and (receipt := broadcaster.append(payload, topic)):
+            return receipt
+        return await broadcaster.broadcast((payload,), topic, timeout, trace, headers)
 
     async def broadcast_many(
         self,

@@ -102,6 +102,18 @@ class Batch:
         self.size = size
         self.is_full = size >= self._max_bytes or len(messages) >= self._max_messages
 
+    def append(self, topic: str, payload: bytes) -> int:
+        """Add a message on a topic already in the batch, unless that would fill the batch.
+
+        Returns its index, which is at least 1, or 0 if it was not added.
+        """
+        size, index = self.size + len(payload) + _OVERHEAD_BYTES, len(self.messages)
+        if size >= self._max_bytes or index + 1 >= self._max_messages or topic not in self._topics:
+            return 0
+        self.messages.append((topic, payload))
+        self.size = size
+        return index
+
     def _matches_last_headers(self, headers: bytes) -> bool:
         """Whether the last message has these headers, so that the next message can share them."""
         return bool(self._headers) and self._headers[-1][1:] == (len(self.messages) - 1, headers)

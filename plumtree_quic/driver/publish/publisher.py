@@ -192,6 +192,17 @@ class Publisher:
             self._driver.schedule_turn()
         return seq, accepted_count, is_full
 
+    def append(self, topic: str, payload: bytes) -> int:
+        """Queue a message if `Batch.append` takes it. Return its sequence number, or 0.
+
+        As in `accept`, a bundle's first message passed `is_writable` on behalf of the rest. The
+        message must not overtake one that is waiting in `wait_writable`.
+        """
+        if not self._writable_waiters.futures and (index := self._batch.append(topic, payload)):
+            self._driver.counters.messages_accepted += 1
+            return self._next_seq + index
+        return 0
+
     def flush(self) -> None:
         """Send the current batch now."""
         messages, traces, headers = self._batch.contents()

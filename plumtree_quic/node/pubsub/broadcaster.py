@@ -49,6 +49,30 @@ class Broadcaster:
     _allowed_topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
 
+    def append(self, payload: bytes, topic: str) -> Receipt | None:
+        """Add a message to a partly filled bundle, or return None if it needs `broadcast`.
+
+        This is the fast path for publishing in a loop. It never waits.
+        """
+        state = self._state
+        if (
+            type(topic) is not str
+            or topic not in self._allowed_topics
+            or len(payload) > self._max_message_bytes
+            or state.store is not None
+            or self._spans is not None
+            or self.join_buffer is not None
+            or self.after_send is not None
+            or self.reject_reason
+        ):
+            return None
+        driver = state.driver_for_broadcast()
+        if driver.admission.policy is self._policy and (
+            seq := driver.publisher.append(topic, payload)
+        ):
+            return make_receipt(state, driver.signer.epoch, seq, seq)
+        return None
+
     def broadcast(
         self,
         payloads: Sequence[bytes],
