@@ -323,19 +323,27 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     body.seek(offset)
     topics, read = bundle.topics, body.read
     messages: list[tuple[str, bytes]] = []
+    parsed_prefix = None
     try:
         for _ in range(bundle.count):
-            topic_index, size = read(2)
-            if topic_index >= MIN_VARINT_2_BYTE or size >= _MIN_VARINT_4_BYTE_PREFIX:
-                topic_index, offset = pull_varint(data, body.tell() - 2)
-                size, offset = pull_varint(data, offset)
-                if size > MAX_PAYLOAD_BYTES:
-                    raise WireError("a message in the bundle is too large")
-                body.seek(offset)
-            elif size >= MIN_VARINT_2_BYTE:
-                size = (size - MIN_VARINT_2_BYTE) * 256 + read(1)[0]
-            messages.append((topics[topic_index], read(size)))
-    except (IndexError, ValueError):
+            # The topic index and the size's first byte, which often repeat between messages.
+            prefix = read(2)
+            if prefix != parsed_prefix:
+                parsed_prefix, topic_index, base_size = prefix, prefix[0], prefix[1]
+                has_low_byte = base_size >= MIN_VARINT_2_BYTE
+                if topic_index >= MIN_VARINT_2_BYTE or base_size >= _MIN_VARINT_4_BYTE_PREFIX:
+                    topic_index, offset = pull_varint(data, body.tell() - 2)
+                    base_size, offset = pull_varint(data, offset)
+                    if base_size > MAX_PAYLOAD_BYTES:
+                        raise WireError("a message in the bundle is too large")
+                    body.seek(offset)
+                    parsed_prefix, has_low_byte = None, False
+                elif has_low_byte:
+                    base_size = (base_size - MIN_VARINT_2_BYTE) * 256
+                topic = topics[topic_index]
+            size = base_size + read(1)[0] if has_low_byte else base_size
+            messages.append((topic, read(size)))
+    except IndexError:
         raise WireError("a message in the bundle is truncated or has an invalid topic index")
     # Only the last payload can be short: after an earlier one, reading the next prefix fails.
     if len(messages[-1][1]) != size or read(1):

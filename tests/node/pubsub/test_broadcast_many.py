@@ -132,3 +132,19 @@ async def test_call_raises_if_the_node_stops_before_accepting_all_messages(pki, 
         await getattr(a, end)()
         with pytest.raises(NodeClosed):
             await sending
+
+
+async def test_broadcasts_in_a_loop_are_numbered_and_checked_like_the_first(pki):
+    """All but a bundle's first message take the fast path, `Broadcaster.append`."""
+    config = PlumtreeConfig.lan(max_message_size=2_000)
+    sent = [("tu"[number % 3 == 0], payload) for number, payload in enumerate(numbered(3_000))]
+    async with node(pki, "a", config) as a, a.subscribe(own=True) as messages:
+        ids = [(await a.broadcast(payload, topic)).id for topic, payload in sent]
+        with pytest.raises(MessageTooLarge):
+            await a.broadcast(bytes(2_001), "t")
+        with pytest.raises(ConfigError):
+            await a.broadcast(b"", ["t"])
+        got = await collect(messages, len(sent))
+        assert [(each.topic, each.payload) for each in got] == sent
+        assert [each.id for each in got] == ids
+        assert a.stats()["messages_accepted"] == len(sent)
