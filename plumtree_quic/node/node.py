@@ -855,7 +855,7 @@ class Node(NotPicklable):
         """Send a request to any live member that serves `handler`, and return its reply.
 
         Requests are load balanced: the node picks two members at random and calls the one with the
-        lower expected latency. If the handler has replied within 2 ms before, up to 8 simultaneous
+        lower expected latency. If the handler recently replied within 2 ms, up to 8 simultaneous
         requests go to the same member, to share packets. A request fails over to another member
         only if the handler never ran. If all members are busy, the call retries until `timeout`.
         Use `request_any_reply` to find out which member replied.
