@@ -532,7 +532,8 @@ class Node(NotPicklable):
         """
         payload = payload if type(payload) is bytes else check_bytes("payload", payload)
         broadcaster = self._lifecycle.broadcaster
-        if headers is timeout is trace is None and (receipt := broadcaster.append(payload, topic)):
+        is_plain = headers is None and timeout is None and trace is None
+        if is_plain and (receipt := broadcaster.append(payload, topic)):
             return receipt
         return await broadcaster.broadcast((payload,), topic, timeout, trace, headers)
 

@@ -8,7 +8,6 @@ import pytest
 
 from plumtree_quic.node.rpc.load_balancer import (
     BURST_WINDOW_S,
-    BUSY_S,
     FAILURE_PENALTY_S,
     HALF_LIFE_S,
     MAX_BURST,
