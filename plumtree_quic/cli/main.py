@@ -48,7 +48,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
 """Each command's ``module:attribute`` and summary, so that ``--help`` need not import them."""
 
 SECTIONS = {
-    "Run nodes and send messages": ("node", "publish", "subscribe", "request"),
+    # Scripts find the list of commands by this heading.
+    "Commands": ("node", "publish", "subscribe", "request"),
     "Monitor and troubleshoot": ("status", "top", "members", "peers", "tree", "config", "connect"),
     "Manage a running node": ("wait", "describe", "reload", "drain", "leave"),
     "Certificates and authorization": ("certs", "policy"),

@@ -139,6 +139,10 @@ def test_help_describes_the_product_first_and_lists_benchmarks_and_simulation_la
     assert listed[0] == "node"
     assert listed[-3:] == ["cluster", "cluster-member", "sim"]
     assert re.findall(r"(?m)^(\S.*):$", listing)[-1] == "Benchmarks and simulation"
+    # Scripts written for earlier releases read the commands that follow this heading.
+    assert set(re.findall(r"(?m)^  ([a-z-]+)  ", listing.partition("\nCommands:")[2])) == {
+        *COMMANDS
+    }
 
 
 @pytest.mark.parametrize("script", ["soak", "test"])
