@@ -21,8 +21,9 @@ HEARTBEAT_S = 1.0
 STALL_THRESHOLD_S = 0.1
 # Back off after an internal error, so that a repeated failure does not spin the event loop.
 ERROR_BACKOFF_S = 0.1
-# The driver is busy if its last two turns ran within BUSY_WINDOW_S. Another turn is then likely
-# soon, so the endpoint's deadlines are recomputed only if the earliest is within DUE_SOON_S.
+# The driver is busy once it has run turns for BUSY_WINDOW_S without a pause of that length, which a
+# round of probes does not reach. Another turn is then likely soon, so the endpoint's deadlines are
+# recomputed only if the earliest is within DUE_SOON_S.
 BUSY_WINDOW_S = 0.03
 DUE_SOON_S = 0.012
 
@@ -48,7 +49,7 @@ class DriverTimer:
     _handle: Timer | None = None
     _heartbeat_at: float = 0.0
     _last_turn_at: float = -inf
-    _previous_turn_at: float = -inf
+    _active_since: float = -inf
     _backoff_until: float = 0.0
 
     def refresh_deadlines(self, now: float, *, has_advanced: bool) -> None:
@@ -56,8 +57,9 @@ class DriverTimer:
 
         `has_advanced` is whether the turn advanced the protocol, or only moved packets.
         """
-        is_busy = now - self._previous_turn_at <= BUSY_WINDOW_S
-        self._previous_turn_at, self._last_turn_at = self._last_turn_at, now
+        if now - self._last_turn_at > BUSY_WINDOW_S:
+            self._active_since = now
+        self._last_turn_at, is_busy = now, now - self._active_since > BUSY_WINDOW_S
         if has_advanced:
             self._heartbeat_at = now + HEARTBEAT_S
         if not is_busy or (self._driver.endpoint.next_deadline() or 0.0) < now + DUE_SOON_S:
