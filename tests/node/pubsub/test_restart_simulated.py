@@ -55,11 +55,11 @@ def test_killed_node_catches_up_when_rejoining_through_a_non_neighbor(downtime_s
             await publisher.broadcast(b"last")
             successor = net.node(killed.id.rpartition("/")[2])
             inside.set_seeds(successor, non_neighbors[0].address)
-            successor.subscriber(None, lambda message: payloads.append(message.payload))
+            # Different neighbors may repair the two messages, so only FIFO guarantees their order.
+            successor.subscriber(None, lambda each: payloads.append(each.payload), order="fifo")
             async with successor:
                 await asyncio.sleep(5)
-        # The two can be repaired through different neighbors, and so arrive in either order.
-        assert sorted(payloads) == [b"first", b"last"]
+        assert payloads == [b"first", b"last"]
 
     run_in_virtual_time(kill_and_restart())
 
