@@ -667,7 +667,7 @@ class Driver:
             return
         stats = link.context
         if type(stats) is LinkStats:
-            stats.on_frame(link, now)
+            stats.on_frame(link, now, self._timer.has_frequent_turns)
         if type(message) is not Direct:
             self._must_advance = True
         for frame in self.admission.admit_frame(link, peer, message, now):

@@ -11,8 +11,8 @@ from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 
 # QUIC's maximum ACK delay is 25 ms, plus a margin for busy machines.
 MAX_ACK_DELAY_S = 0.05
-# Acknowledge a frame immediately if the link was idle this long. Another frame is unlikely to
-# arrive before the ACK is due, so delaying the ACK would save no packet and cost an extra wakeup.
+# A quiet node acknowledges a frame immediately if the link was idle this long. Another packet is
+# unlikely before the ACK is due, so delaying the ACK would save no packet and cost an extra wakeup.
 IMMEDIATE_ACK_IDLE_S = 0.02
 REPORT_INTERVAL_S = 0.1
 # Close reasons that, like a timeout, mean that the peer's process has exited.
@@ -36,9 +36,9 @@ class LinkStats:
     checked_at: float = float("-inf")
     """When `check_before_push` last ran."""
 
-    def on_frame(self, link: LinkProtocol, now: float) -> None:
+    def on_frame(self, link: LinkProtocol, now: float, is_node_busy: bool) -> None:
         """Record that a frame arrived."""
-        if now - self._received_at > IMMEDIATE_ACK_IDLE_S:
+        if now - self._received_at > IMMEDIATE_ACK_IDLE_S and not is_node_busy:
             link.engine.acknowledge_now()
         self._received_at = now
 

@@ -26,6 +26,8 @@ ERROR_BACKOFF_S = 0.1
 # recomputed only if the earliest is within DUE_SOON_S.
 BUSY_WINDOW_S = 0.03
 DUE_SOON_S = 0.012
+# With turns this frequent on average, delayed ACKs go out with other turns and need no wakeup.
+FREQUENT_TURNS_S = 0.003
 
 
 class TimerOwner(DriverContext, Protocol):
@@ -46,6 +48,8 @@ class DriverTimer:
     _clocks: Clocks
     _idle_timeout_s: float
     fires_at: float = inf
+    has_frequent_turns: bool = False
+    _mean_interval_s: float = BUSY_WINDOW_S
     _handle: Timer | None = None
     _heartbeat_at: float = 0.0
     _last_turn_at: float = -inf
@@ -57,8 +61,12 @@ class DriverTimer:
 
         `has_advanced` is whether the turn advanced the protocol, or only moved packets.
         """
-        if now - self._last_turn_at > BUSY_WINDOW_S:
-            self._active_since = now
+        interval_s = now - self._last_turn_at
+        if interval_s > BUSY_WINDOW_S:
+            self._active_since, self._mean_interval_s = now, BUSY_WINDOW_S
+        else:
+            self._mean_interval_s += (interval_s - self._mean_interval_s) / 8
+        self.has_frequent_turns = self._mean_interval_s < FREQUENT_TURNS_S
         self._last_turn_at, is_busy = now, now - self._active_since > BUSY_WINDOW_S
         if has_advanced:
             self._heartbeat_at = now + HEARTBEAT_S

@@ -23,6 +23,7 @@ from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classi
 from plumtree_quic.net.black_hole import BlackHoleDetector
 from plumtree_quic.net.connector import Connector
 from plumtree_quic.net.engine import utc_now
+from plumtree_quic.net.engine.limits import ACK_SWEEP_S
 from plumtree_quic.net.hello import HelloExchange
 from plumtree_quic.net.interface import (
     Counters,
@@ -392,6 +393,9 @@ class Endpoint:
         if self._links_with_input:
             self._process_input()
         packets, self._outgoing = self._outgoing, []
+        if (due_soon := self._timers.peek(now + ACK_SWEEP_S)) is not None:
+            # Most timers are for delayed ACKs. Sending one now saves its wakeup.
+            self._dirty[due_soon] = None
         while self._dirty:
             dirty_links = [*self._dirty]
             self._dirty.clear()

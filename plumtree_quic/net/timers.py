@@ -37,6 +37,11 @@ class Timers:
             heapq.heappop(heap)
         return None
 
+    def peek(self, until: float) -> Link | None:
+        """Return the link whose timer fires first, if it does so by `until`."""
+        heap = self._heap
+        return heap[0][2] if heap and heap[0][0] <= until else None
+
     def reschedule(self) -> None:
         """Postpone timers that would fire early, until the first matches its link's deadline."""
         heap = self._heap

@@ -26,10 +26,19 @@ def quiet_link(last_ack_at):
 def test_killed_peer_is_up_to_date_as_of_its_last_frame():
     """Otherwise, messages from between the two frames would be redelivered after its restart."""
     link, stats = quiet_link(last_ack_at=9.0), LinkStats()
-    stats.on_frame(link, 10.0)
+    stats.on_frame(link, 10.0, False)
     stats.report(link, 10.0)
-    stats.on_frame(link, 10.09)
+    stats.on_frame(link, 10.09, False)
     assert stats.final_state(link, 0, "", 11.0, by_peer=False) == (False, 10.09 - RTT_S)
+
+
+@pytest.mark.parametrize(("is_node_busy", "expected_acks"), [(False, 2), (True, 0)])
+def test_only_a_quiet_node_acknowledges_at_once_on_an_idle_link(is_node_busy, expected_acks):
+    link, stats, acks = quiet_link(last_ack_at=9.0), LinkStats(), []
+    link.engine.acknowledge_now = lambda: acks.append(True)
+    for now in (10.0, 10.001, 10.1):
+        stats.on_frame(link, now, is_node_busy)
+    assert len(acks) == expected_acks
 
 
 def test_pushes_after_the_peers_last_activity_may_be_missing():

@@ -18,6 +18,8 @@ ACK_THRESHOLD_BYTES = 24_000
 # due within ACK_EARLY_S, that ACK is sent right away, which saves a separate wakeup.
 ACK_DELAY_S = 0.02
 ACK_EARLY_S = 0.0125
+# The same, if the node is awake for another link.
+ACK_SWEEP_S = 0.002
 
 
 def sanitize_reason(text: str) -> str:
