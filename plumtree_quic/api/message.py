@@ -120,7 +120,7 @@ def decode_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: floa
     """Decode the messages in a bundle (a publisher's batch). Raises WireError if malformed."""
     epoch, seq = bundle.epoch, bundle.first
     messages: list[Message] = []
-    for topic, payload in wire.open_bundle(bundle):
+    for topic, payload in zip(*wire.contents_of(bundle), strict=True):
         draft: Any = _Draft()
         draft.origin = origin
         draft.epoch = epoch

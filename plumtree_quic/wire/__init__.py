@@ -21,6 +21,7 @@ from plumtree_quic.messages.direct import CallPayload
 from plumtree_quic.wire.bundles import (
     MAX_TOPICS,
     build_bundle,
+    contents_of,
     headers_of,
     open_bundle,
     open_chunk,
@@ -98,6 +99,7 @@ __all__ = [
     "build_update",
     "check_handler_name",
     "check_text",
+    "contents_of",
     "decode",
     "decode_datagram",
     "encode",

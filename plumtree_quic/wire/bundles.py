@@ -5,7 +5,6 @@ A message too large for one bundle is split across several bundles, called chunk
 
 from collections.abc import Sequence
 from functools import lru_cache
-from io import BytesIO
 from typing import Any
 
 import zstandard
@@ -23,6 +22,7 @@ from plumtree_quic.messages.signed import (
     SignatureAlgorithm,
     chunk_span,
 )
+from plumtree_quic.wire.bodies import Contents, pack_body, read_body
 from plumtree_quic.wire.headers import HeaderRange, pack_header_ranges, read_header_ranges
 from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_instance
 from plumtree_quic.wire.traces import read_traces
@@ -32,12 +32,9 @@ from plumtree_quic.wire.values import (
     MAX_CHUNKS,
     MAX_MESSAGE_BYTES,
     MAX_MILLISECONDS,
-    MAX_PAYLOAD_BYTES,
     MAX_SEQ,
     MAX_SIGNATURE_BYTES,
-    MIN_VARINT_2_BYTE,
     pack,
-    pull_varint,
     read_array,
     read_epoch,
     read_id,
@@ -59,20 +56,12 @@ _decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES
 COMMON_FIELDS_CACHE_SIZE = 512
 _MAX_COMPRESSION = max(Compression)
 _UNCOMPRESSED = Compression.NONE  # looking up an enum member is slow before Python 3.12
-# The smallest first byte of a varint that is longer than two bytes.
-_MIN_VARINT_4_BYTE_PREFIX = 0x80
 
 
 class _DraftBundle(Draft, Bundle):
     """A mutable `Bundle` that is faster to fill in. See frozen.py."""
 
     __slots__ = ()
-
-
-@lru_cache(maxsize=4_096)
-def _payload_prefix(topic_index: int, size: int) -> bytes:
-    """Return the prefix of a payload in the body. Cached, since sizes often repeat."""
-    return varint(topic_index) + varint(size)
 
 
 def build_bundle(
@@ -106,16 +95,11 @@ def build_bundle(
         instance: the origin's instance name.
         headers: the application's message headers, as opposed to the bundle's own header.
     """
-    topics: dict[str, int] = {}
-    parts: list[bytes] = []
-    for topic, payload in messages:
-        parts += (_payload_prefix(topics.setdefault(topic, len(topics)), len(payload)), payload)
-    body = b"".join(parts)
+    body, topic_names = pack_body(messages)
     body_bytes = len(body)
     compression = _UNCOMPRESSED
     if zstd_level is not None and body_bytes >= min_zstd_bytes:
         body, compression = _compress(body, zstd_level)
-    topic_names = tuple(topics)
     packed_traces = b"".join([index.to_bytes(2, "big") + context for index, context in traces])
     fields: list[object] = [origin, epoch, first, len(messages), topic_names, *chunk]
     fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
@@ -309,7 +293,12 @@ def _read_previous_epoch(epoch: int, fields: Sequence[object]) -> tuple[int, int
 
 
 def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
-    """Decode a bundle's body into (topic, payload) pairs, in sequence order.
+    """Like `contents_of`, but return (topic, payload) pairs."""
+    return list(zip(*contents_of(bundle), strict=True))
+
+
+def contents_of(bundle: Bundle) -> Contents:
+    """Decode a bundle's body into its messages' topics and payloads, in sequence order.
 
     Raises:
         WireError: the body does not match the header. Decompression stops at the size declared in
@@ -318,37 +307,7 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     data, offset = bundle.raw, bundle.body_offset
     if bundle.compression is not _UNCOMPRESSED:
         data, offset = _decompress(data[offset:], bundle.body_bytes), 0
-    # BytesIO shares `data` instead of copying it, and is faster than slicing at computed offsets.
-    body = BytesIO(data)
-    body.seek(offset)
-    topics, read = bundle.topics, body.read
-    messages: list[tuple[str, bytes]] = []
-    parsed_prefix = None
-    try:
-        for _ in range(bundle.count):
-            # The topic index and the size's first byte, which often repeat between messages.
-            prefix = read(2)
-            if prefix != parsed_prefix:
-                parsed_prefix, topic_index, base_size = prefix, prefix[0], prefix[1]
-                has_low_byte = base_size >= MIN_VARINT_2_BYTE
-                if topic_index >= MIN_VARINT_2_BYTE or base_size >= _MIN_VARINT_4_BYTE_PREFIX:
-                    topic_index, offset = pull_varint(data, body.tell() - 2)
-                    base_size, offset = pull_varint(data, offset)
-                    if base_size > MAX_PAYLOAD_BYTES:
-                        raise WireError("a message in the bundle is too large")
-                    body.seek(offset)
-                    parsed_prefix, has_low_byte = None, False
-                elif has_low_byte:
-                    base_size = (base_size - MIN_VARINT_2_BYTE) * 256
-                topic = topics[topic_index]
-            size = base_size + read(1)[0] if has_low_byte else base_size
-            messages.append((topic, read(size)))
-    except IndexError:
-        raise WireError("a message in the bundle is truncated or has an invalid topic index")
-    # Only the last payload can be short: after an earlier one, reading the next prefix fails.
-    if len(messages[-1][1]) != size or read(1):
-        raise WireError("message lengths do not add up to the size of the bundle's body")
-    return messages
+    return read_body(data, offset, bundle.count, bundle.topics)
 
 
 def open_chunk(bundle: Bundle) -> bytes | memoryview:
