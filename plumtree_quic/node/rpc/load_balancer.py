@@ -25,9 +25,10 @@ RTT_CACHE_S = 1.0
 FAILURE_PENALTY_S = 1.0
 # A burst is up to this many requests within this time.
 MAX_BURST, BURST_WINDOW_S = 8, 0.001
-# A handler is quick if it replied within QUICK_S in the last HALF_LIFE_S, and its average is below
-# BUSY_S. The average alone cannot tell a slow handler from a busy machine.
-QUICK_S, BUSY_S = 0.002, 0.025
+# A handler is quick if it replied within QUICK_S in the last QUICK_TTL_S, and its average is below
+# BUSY_S. The average alone cannot tell a slow handler from a busy machine, which may go minutes
+# without a quick reply.
+QUICK_S, QUICK_TTL_S, BUSY_S = 0.002, 600.0, 0.025
 
 
 @attrs.define(eq=False)
@@ -55,7 +56,7 @@ class MemberLoad:
         self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
         self.updated_at = now
         if latency_s < QUICK_S:
-            self.quick_until = now + HALF_LIFE_S
+            self.quick_until = now + QUICK_TTL_S
 
     def record_failure(self, started_at: float, now: float) -> None:
         """Record a failed request as a slow one."""

@@ -12,6 +12,7 @@ from plumtree_quic.node.rpc.load_balancer import (
     HALF_LIFE_S,
     MAX_BURST,
     QUICK_S,
+    QUICK_TTL_S,
     Balancer,
 )
 
@@ -83,7 +84,7 @@ def test_burst_for_a_slow_handler_is_spread_evenly(latencies_s):
 
 
 def test_old_quick_reply_does_not_enable_bursts():
-    members = start_requests(quick_balancer(), MAX_BURST, 1.0 + 2 * HALF_LIFE_S)
+    members = start_requests(quick_balancer(), MAX_BURST, 2.0 + QUICK_TTL_S)
     assert len(set(members)) > 1
 
 
