@@ -475,7 +475,8 @@ class Link:
         """Return the time at which `advance` must next be called."""
         # This runs for every packet, and comparisons are much faster than `min`.
         earliest = self._state_deadline
-        earliest = min(earliest, self.resume_hello_at)
+        if self.resume_hello_at < earliest:
+            earliest = self.resume_hello_at
         if (deadline := self.engine.get_timer()) is not None and deadline < earliest:
             earliest = deadline
         if (deadline := self._liveness_deadline) is not None and deadline < earliest:
@@ -488,7 +489,8 @@ class Link:
                 self._mtu.probe_at,
                 self._cert_expires_at,
             ):
-                earliest = min(earliest, deadline)
+                if deadline < earliest:
+                    earliest = deadline
         return earliest
 
     def advance(self, now: float) -> None:

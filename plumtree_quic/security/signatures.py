@@ -7,6 +7,7 @@ wire encoding (docs/wire.md). cert_cache.py decides whether the signer's certifi
 import hashlib
 from collections.abc import Callable
 from enum import Enum
+from functools import cache
 from typing import Any
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -64,14 +65,17 @@ _ALGORITHM_BY_CURVE: dict[type[ec.EllipticCurve], SignatureAlgorithm] = {
 
 def algorithm_of(public_key: object) -> SignatureAlgorithm | None:
     """Return the signature algorithm for this key, or None if the key type is unsupported."""
-    match public_key:
-        case ec.EllipticCurvePublicKey():
-            return _ALGORITHM_BY_CURVE.get(type(public_key.curve))
-        case ed25519.Ed25519PublicKey():
-            return SignatureAlgorithm.ED25519
-        case rsa.RSAPublicKey():
-            return SignatureAlgorithm.RSA_PSS_SHA256
-    return None
+    types: tuple[Any, Any] = type(public_key), type(getattr(public_key, "curve", None))
+    return _algorithm_of(*types)
+
+
+@cache  # every signature needs this, and checks against abstract classes are slow
+def _algorithm_of(key_type: type, curve_type: type) -> SignatureAlgorithm | None:
+    if issubclass(key_type, ec.EllipticCurvePublicKey):
+        return _ALGORITHM_BY_CURVE.get(curve_type)
+    if issubclass(key_type, ed25519.Ed25519PublicKey):
+        return SignatureAlgorithm.ED25519
+    return SignatureAlgorithm.RSA_PSS_SHA256 if issubclass(key_type, rsa.RSAPublicKey) else None
 
 
 class Signer:

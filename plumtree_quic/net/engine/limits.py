@@ -16,8 +16,8 @@ ACK_THRESHOLD_PACKETS = 8
 ACK_THRESHOLD_BYTES = 24_000
 # ACK_DELAY_S stays below the advertised max_ack_delay of 25 ms. If a packet arrives when an ACK is
 # due within ACK_EARLY_S, that ACK is sent right away, which saves a separate wakeup.
-ACK_DELAY_S = 0.02
-ACK_EARLY_S = 0.0125
+ACK_DELAY_S = 0.023
+ACK_EARLY_S = 0.009
 # The same, if the node is awake for another link.
 ACK_SWEEP_S = 0.002
 
