@@ -70,6 +70,11 @@ GROUPS = (
         "certificate_ files_ handshakes_ dials_ refusals_ quota_ signature strikes_",
     ),
     (
+        "Private topics",
+        "See [Private topics](authorization.md#private-topics).",
+        "topic_keys bundles_awaiting_key",
+    ),
+    (
         "Broadcast tree",
         "A node pushes messages to its eager peers and announces them (IHAVE) to its lazy peers. A "
         "graft requests missing messages or makes a link eager, and a prune makes it lazy. The "

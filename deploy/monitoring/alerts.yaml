@@ -87,12 +87,19 @@ groups:
             that reports them lists their names. Check UDP connectivity, and restart any that have
             stopped.
       - alert: PlumtreeLosses
-        expr: increase(plumtree_losses_total[5m]) > 0
+        expr: increase(plumtree_losses_total{reason!="sealed_unreadable"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreelosses
           summary: "{{ $labels.instance }} lost or rejected messages: {{ $labels.reason }}"
           description: "See docs/metrics.md#loss-counters for the meaning of each reason."
+      - alert: PlumtreeCannotDecrypt
+        expr: increase(plumtree_losses_total{reason="sealed_unreadable"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreecannotdecrypt
+          summary: "{{ $labels.instance }} cannot decrypt messages on a private topic"
+          description: "Compare the policy digests in `plumtree-quic members`."
       - alert: PlumtreeMemberBehind
         expr: plumtree_members_behind > 0
         for: 5m

@@ -25,6 +25,24 @@ tests:
         alertname: PlumtreeLosses
         exp_alerts: []
 
+  - name: an undecryptable message fires only its own alert
+    interval: 1m
+    input_series:
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="sealed_unreadable"}'
+        values: "0 0 0 4 4 4"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: PlumtreeLosses
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: PlumtreeCannotDecrypt
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a, reason: sealed_unreadable}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreecannotdecrypt
+              summary: "a cannot decrypt messages on a private topic"
+              description: "Compare the policy digests in `plumtree-quic members`."
+
   - name: PlumtreeSplit fires on lasting disagreement, but not during a join
     interval: 1m
     input_series:

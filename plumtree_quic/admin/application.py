@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import handler_stats_of, subscriber_stats_of
+from plumtree_quic.node.node import handler_stats_of, policy_of, subscriber_stats_of
 from plumtree_quic.observe.application import HandlerStats
 from plumtree_quic.observe.histogram import Histogram, quantile_bound
 
@@ -97,9 +97,12 @@ class ApplicationRecorder:
                     row = sums[topic if topic in sums else None]
                     row[0] += received
                     row[1] += published
+        policy = policy_of(self._node)
         return [
             {
                 "topic": topic,
+                "private": topic is not None and policy.is_private_topic(topic),
+                "readable": topic is None or policy.may_read(self._node.id, topic),
                 "received_per_s": round(received / elapsed_s, 2),
                 "published_per_s": round(published / elapsed_s, 2),
             }

@@ -345,6 +345,21 @@ _STATS_METRICS = (
         "files_unusable",
     ),
     _StatsMetric("plumtree_strikes_total", "Protocol violations recorded against peers", "strikes"),
+    # --- private topics
+    _StatsMetric(
+        "plumtree_topic_keys_held", "Keys of private topics that this node holds", "topic_keys"
+    ),
+    _StatsMetric(
+        "plumtree_topic_keys_total",
+        "Keys that this node created or fetched, and peers' requests that it granted or refused",
+        {event: f"topic_keys_{event}" for event in ("created", "fetched", "granted", "refused")},
+        "event",
+    ),
+    _StatsMetric(
+        "plumtree_bundles_awaiting_key",
+        "Received bundles that are waiting for the key of a private topic",
+        "sealed_waiting",
+    ),
     # --- sync and store
     _StatsMetric(
         "plumtree_sync_digests_total",

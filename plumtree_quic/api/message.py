@@ -116,11 +116,25 @@ class _Draft(Draft, Message):
     __slots__ = ()
 
 
-def decode_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
-    """Decode the messages in a bundle (a publisher's batch). Raises WireError if malformed."""
-    epoch, seq = bundle.epoch, bundle.first
+def decode_messages(
+    bundle: Bundle,
+    origin: NodeId,
+    hops: int,
+    received_at: float,
+    keys: Mapping[str, wire.Cipher] | None = None,
+) -> list[Message]:
+    """Decode the messages in a bundle (a publisher's batch). Raises WireError if malformed.
+
+    Messages on private topics are omitted unless `keys` has the topic's key.
+    """
+    if bundle.extras.topic_key_ids:
+        seqs, contents, private_headers = wire.open_sealed(bundle, keys or {})
+    else:
+        seqs, private_headers = range(bundle.first, bundle.first + bundle.count), {}
+        contents = wire.contents_of(bundle)
+    epoch = bundle.epoch
     messages: list[Message] = []
-    for topic, payload in zip(*wire.contents_of(bundle), strict=True):
+    for seq, topic, payload in zip(seqs, *contents, strict=True):
         draft: Any = _Draft()
         draft.origin = origin
         draft.epoch = epoch
@@ -134,8 +148,7 @@ def decode_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: floa
         draft._headers = b""
         draft.__class__ = Message
         messages.append(draft)
-        seq += 1
-    attach_traces_and_headers(messages, bundle)
+    attach_traces_and_headers(messages, bundle, private_headers)
     return messages
 
 
@@ -191,7 +204,9 @@ def with_blocking_ack(
     return with_ack(message, ack, redelivered=message.redelivered)
 
 
-def attach_traces_and_headers(messages: Sequence[Message], bundle: Bundle) -> None:
+def attach_traces_and_headers(
+    messages: Sequence[Message], bundle: Bundle, private_headers: dict[int, bytes]
+) -> None:
     """Attach the bundle's traces and headers. Mutates `messages`, so call it before delivery."""
     extras = bundle.extras
     if extras.traces:
@@ -199,7 +214,7 @@ def attach_traces_and_headers(messages: Sequence[Message], bundle: Bundle) -> No
         for message in messages:
             if message.seq in traces:
                 object.__setattr__(message, "trace", wire.traceparent(traces[message.seq]))
-    if extras.has_headers:
-        headers = wire.headers_of(bundle)
+    if extras.has_headers or private_headers:
+        headers = wire.headers_of(bundle) | private_headers
         for message in messages:
             object.__setattr__(message, "_headers", headers.get(message.seq, b""))

@@ -8,7 +8,7 @@ from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES, parse_policy
-from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS
+from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, TOPIC_ACTIONS
 
 _ACTIONS_WITHOUT_NAME = ("join", "relay")
 
@@ -27,9 +27,9 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     """Show whether FILE allows IDENTITY to perform ACTION, and which rule applies.
 
     IDENTITY is a SPIFFE ID or its path, such as /node/web-1. ACTION is join, relay, publish TOPIC,
-    call HANDLER or serve HANDLER. If ACTION is omitted, the command checks join and relay, then
-    lists the rules for other actions that match IDENTITY. Rules are numbered from 0. To check
-    certificate deny lists, use `config check`.
+    read TOPIC, call HANDLER or serve HANDLER. If ACTION is omitted, the command checks join and
+    relay, then lists the rules for other actions that match IDENTITY. Rules are numbered from 0. To
+    check certificate deny lists, use `config check`.
 
     Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on error.
     """
@@ -71,7 +71,19 @@ def _print_decision(rules: Policy, node_id: NodeId, action: str, name: str | Non
     click.echo(f"{label}: {'allowed' if is_allowed else 'denied'} ({reason})")
     if action in RPC_ACTIONS and name is not None:
         click.echo(f"handler {name!a} is {'private' if rules.is_private(name) else 'not private'}")
+    elif action in TOPIC_ACTIONS and name is not None:
+        click.echo(f"topic {name!a} is {_describe_privacy(rules, name)}")
     return is_allowed
+
+
+def _describe_privacy(rules: Policy, topic: str) -> str:
+    if not rules.is_private_topic(topic):
+        return "not private; every member can read it"
+    audience = rules.audience(topic)
+    if not audience.allow:
+        return "private; no rule allows reading it, so publishing fails"
+    exceptions = f" except {_format_patterns(audience.deny)}" if audience.deny else ""
+    return f"private; readers: {_format_patterns(audience.allow)}{exceptions}"
 
 
 def _print_rules(rules: Policy, node_id: NodeId) -> None:
@@ -84,6 +96,7 @@ def _print_rules(rules: Policy, node_id: NodeId) -> None:
                 if rule.concerns(node_id, action, None):
                     patterns = rule.handlers if action in RPC_ACTIONS else rule.topics
                     click.echo(f"{action}: {kind}[{index}] {verb} {_format_patterns(patterns)}")
+    click.echo(f"private topics: {_format_patterns(rules.private_topics)}")
     click.echo(f"private handlers: {_format_patterns(rules.private_handlers)}")
 
 

@@ -205,6 +205,10 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
     if key_exchanges:
         counts = ", ".join(f"{group} ({count})" for group, count in key_exchanges.most_common())
         console.print(Text(f"links by key exchange: {counts}"))
+    if patterns := response.get("private_topics"):
+        stats = response["stats"]
+        counts = f"keys held: {stats['topic_keys']}, undecryptable: {stats['sealed_unreadable']}"
+        console.print(Text(f"private topics: {escape_controls(', '.join(patterns))} ({counts})"))
     links = {entry["node_id"]: entry for entry in response["peers"]}
     shorten = name_shortener(entry["node_id"] for entry in response["members"])
     table = _table("member", "state", "zone", "address", "link", "rtt ms")

@@ -38,6 +38,13 @@ class Counters:
     bundles_delivered: int = 0
     bundles_malformed: int = 0
     bundles_not_allowed: int = 0  # denied by the policy
+    bundles_plaintext: int = 0  # rejected because they had a private topic in plaintext
+    sealed_unreadable: int = 0  # private messages whose key was missing
+    sealed_refused: int = 0  # private messages that the delegate rejected
+    topic_keys_created: int = 0
+    topic_keys_fetched: int = 0
+    topic_keys_granted: int = 0
+    topic_keys_refused: int = 0
     grafts_busy: int = 0  # retransmission requests rejected because the link was backlogged
     strikes: int = 0  # protocol violations by peers
     frames_throttled: int = 0

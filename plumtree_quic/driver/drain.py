@@ -12,6 +12,7 @@ from operator import attrgetter
 import attrs
 
 from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.publisher import Publisher
@@ -40,6 +41,7 @@ class Drain:
     _driver: DriverContext
     _publisher: Publisher
     _persistence: Persistence
+    _sealer: Sealer
     turn_waiters: Waiters = attrs.field(factory=Waiters)
     # Pending coverage queries, by query number.
     _queries: dict[int, asyncio.Future[tuple[bytes, ...]]] = attrs.field(factory=dict)
@@ -81,7 +83,8 @@ class Drain:
         First, every message published so far must be stored, and acknowledged by the peers. Second,
         any message that a full or broken link may have dropped must have reached at least one
         member. The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its
-        messages, because the few members that have them could leave next.
+        messages, because the few members that have them could leave next. Last, a reader must
+        have fetched the key of every private message.
 
         This does not wait for messages relayed after the call, since a busy node always has some.
         """
@@ -94,6 +97,8 @@ class Drain:
             return False
         full_deadline = min(deadline, self._driver.loop.time() + FULL_COVERAGE_TIMEOUT_S)
         await self._wait_full_coverage(full_deadline)
+        if not await self._wait_until(lambda: not self._sealer.unfetched_topics(), deadline):
+            return False
         # Wait until the queries themselves are acknowledged too.
         return await self._wait_acknowledged(deadline)
 

@@ -36,6 +36,7 @@ from plumtree_quic.config.addresses import (
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.penalties import Penalties
+from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.clocks import Clocks, Loop, Timer, wall_ms
 from plumtree_quic.driver.context import DriverListener
@@ -49,6 +50,9 @@ from plumtree_quic.driver.epochs import MIN_CLOCK_STEP_S, EpochCorrector
 from plumtree_quic.driver.link_stats import MAX_ACK_DELAY_S, LinkStats
 from plumtree_quic.driver.member_sync import MemberSync
 from plumtree_quic.driver.persistence import PERSISTENCE_EFFECTS, Persistence
+from plumtree_quic.driver.private.key_client import KeyClient
+from plumtree_quic.driver.private.key_server import KeyServer
+from plumtree_quic.driver.private.storage import key_obstacle, open_keyring
 from plumtree_quic.driver.publish.backpressure import Backpressure
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.driver.reachability import Reachability
@@ -67,6 +71,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.keys import KeyReply, KeyRequest
 from plumtree_quic.messages.link import Feature, Hello, Lane, Undialable
 from plumtree_quic.messages.membership import Ack
 from plumtree_quic.messages.signed import Bundle, Record
@@ -98,6 +103,7 @@ from plumtree_quic.proto.effects import (
     Connect,
     Covered,
     Deliver,
+    DialMember,
     DialSeed,
     Disconnect,
     Effect,
@@ -148,9 +154,9 @@ class Driver:
     The simulator (sim/host.py) overrides `perform` and `report_error`, so every effect and every
     internal error must go through those methods.
 
-    `keys`, `signer`, `admission`, `penalties`, `counters`, `measures` and `member_sync` are
-    available at once. The other components, such as `core` and `endpoint`, are created by `start`.
-    `closed` is True before `start` and after `close`.
+    The components that the constructor creates are available at once. The others, such as `core`
+    and `endpoint`, are created by `start`. `closed` is True before `start` and after `close`.
+    `key_obstacle` is why this node cannot use private topics, or "" if it can.
 
     Args:
         listen: the ``(host, port)`` to bind. Port 0 picks a free port.
@@ -192,7 +198,6 @@ class Driver:
         self._advertise = advertise
         self.listener = listener
         self._recovered = recovered or Recovered()
-        self.signer = MessageSigner(keys, config, epoch, self._recovered, self._machine.wall_ms)
         self._epoch_corrector = EpochCorrector(self._machine.wall_ms)
         self._store = store
         self._last_received_at = inf
@@ -200,6 +205,13 @@ class Driver:
         self.penalties = Penalties(self, keys)
         policy = policy if policy is not None else Policy.default(keys.node_id)
         self.admission = Admission(self, keys, policy, validate, self.penalties)
+        max_age_s = max_message_age_s(config, store)
+        self.key_obstacle = key_obstacle(store, signs=keys.signer is not None)
+        self.keyring = open_keyring(store, self._recovered, max_age_s)
+        self.sealer = Sealer(self, keys, self.admission, self.keyring, max_age_s)
+        self.signer = MessageSigner(
+            keys, config, epoch, self._recovered, self._machine.wall_ms, self.sealer
+        )
         self.measures = Measures()
         self.member_sync = MemberSync()
         self.closed = True
@@ -287,7 +299,18 @@ class Driver:
         self.core = self._make_core()
         flow = self.core.tracker.flow
         self.publisher = Publisher(
-            self, self._config, self.signer, self.persistence, self._backpressure, flow
+            self, self._config, self.signer, self.persistence, self._backpressure, self.sealer, flow
+        )
+        self._key_server = KeyServer(self, self.admission, self.keyring, self.sealer)
+        self.key_client = KeyClient(
+            self,
+            self.admission,
+            self.persistence,
+            self.keyring,
+            self._key_server,
+            self.rng,
+            timeout_s=self._config.message_cache_ttl,
+            can_hold_keys=not self.key_obstacle,
         )
         # "localhost" may resolve to ::1 first, which an IPv4 socket cannot reach.
         is_ipv6 = ":" in self._socket.address[0]
@@ -297,7 +320,7 @@ class Driver:
             own_addresses=(self._socket.address, numeric_address(self.signer.address)),
             make_resolver=partial(self._machine.make_resolver, self.loop, family),
         )
-        self.drain = Drain(self, self.publisher, self.persistence)
+        self.drain = Drain(self, self.publisher, self.persistence, self.sealer)
         self.persistence.attach(self._recovered, self._on_commit)
 
     def _make_core(self) -> Core:
@@ -320,7 +343,10 @@ class Driver:
 
     def set_policy(self, policy: Policy) -> None:
         """Replace the authorization policy and apply it to existing links."""
+        # Encrypt pending messages for the readers that they had when they were accepted.
+        self.publisher.flush()
         self.admission.set_policy(policy)
+        self.key_client.on_policy_changed()
         may_relay = policy.may_relay(self.keys.node_id)
         self.perform(self.core.broadcasts.set_relaying(may_relay), self.loop.time())
         self.revalidate()
@@ -333,6 +359,7 @@ class Driver:
 
     def revalidate(self) -> None:
         """Close links that the policy, a CRL or certificate expiry no longer allows."""
+        self.sealer.rotate()
         self.admission.revalidate()
         self.endpoint.revalidate_links(self.loop.time())
         self.schedule_turn()
@@ -342,6 +369,7 @@ class Driver:
         now = self.loop.time()
         # Sign pending messages with the key that was current when they were accepted.
         self.publisher.flush()
+        self.sealer.rotate()
         has_new_key = self.keys.reload_credentials()
         self.admission.revalidate()
         if has_new_key:
@@ -547,6 +575,10 @@ class Driver:
             for peer, lane in self._backpressure.advance(now):
                 core.broadcasts.links.mark_congested(peer, lane)
         self.publisher.advance(now)
+        if self.key_client.deadline <= now:
+            self.key_client.advance(now)
+        if self.keyring.next_sweep_at <= now:
+            self.keyring.expire(now, self._machine.wall_ms())
         if self.piece_sender.active_queues or self.piece_sender.in_flight_queues:
             self.piece_sender.advance(now)
         if self.piece_receiver.next_check_at <= now:
@@ -585,6 +617,7 @@ class Driver:
             self._backpressure.next_check_at,
             self.publisher.next_deadline(now),
             self.piece_receiver.next_check_at,
+            self.key_client.deadline,
         )
         if self.piece_sender.active_queues:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
@@ -649,6 +682,7 @@ class Driver:
         self.persistence.link_down(peer)
         self._backpressure.link_down(peer)
         self.piece_sender.link_down(peer)
+        self._key_server.link_down(peer)
         self.direct.wake(peer)
         self.listener.on_link_down(peer)
         has_unacked, caught_up_until = False, None
@@ -685,6 +719,10 @@ class Driver:
                     self.perform([Strike(peer, reason)], now)
             elif isinstance(frame, Undialable):
                 self.reachability.on_undialable(peer, frame)
+            elif type(frame) is KeyRequest:
+                self._key_server.on_request(peer, frame)
+            elif type(frame) is KeyReply:
+                self.key_client.on_reply(peer, frame, now, self._machine.wall_ms())
             else:
                 self.perform(self.core.receive(peer, frame, now), now)
             self._has_other_frames = True
@@ -734,6 +772,7 @@ class Driver:
         if self.core.is_joining and not self.core.peers():
             self.member_sync.start(now)
         self.perform(self.core.link_up(peer, hello, now, self.dialer.link_up(link)), now)
+        self.key_client.link_up(peer, now)
         if event.dialed_address is None:
             self.reachability.on_accepted(peer, address, hello.record, now)
         self.listener.on_join_progress()
@@ -849,7 +888,7 @@ class Driver:
             case Push():
                 self._push(effect, now)
             case Deliver():
-                self._deliver(effect)
+                self._deliver(effect, now)
             case Send():
                 self._send(effect)
             case SendDatagram():
@@ -866,6 +905,8 @@ class Driver:
                     link.close(CloseCode.OVERLOADED, reason, now)
             case DialSeed(address):
                 self.dialer.dial_address(address)
+            case DialMember(peer):
+                self.dialer.dial_member(peer)
             case Strike(peer):
                 self.penalties.strike(effect, self.endpoint.link(peer), now)
             case Equivocated():
@@ -896,11 +937,14 @@ class Driver:
         else:
             link.send_datagram(probe, now + self._config.probe_timeout)
 
-    def _deliver(self, effect: Deliver) -> None:
+    def _deliver(self, effect: Deliver, now: float) -> None:
         self.counters.bundles_delivered += 1
         origin = self.core.node_id_of(effect.bundle.origin)
         assert origin is not None  # the core drops bundles of unknown origins
-        self.persistence.store_received(effect, origin)
+        if effect.bundle.extras.topic_key_ids:
+            self.key_client.receive(effect, origin, now)
+        else:
+            self.persistence.store_received(effect, origin)
 
     def _send(self, effect: Send) -> None:
         link = self.endpoint.link(effect.peer)

@@ -143,21 +143,30 @@ class Persistence:
         ticket, offset = self._store.put(
             bundle, origin, hops, self._wall_ms(), chain=chain, history=history
         )
-        stream = (bundle.origin, bundle.epoch)
-        self._uncommitted_seqs.setdefault(stream, Intervals()).add(bundle.first, bundle.last)
+        self.mark_pending(bundle)
         stored = StoredBundle(offset, bundle, hops, origin, history, sender)
         self.call_when_durable(ticket, lambda: self._on_durable(stored))
         return ticket
 
     def _on_durable(self, stored: StoredBundle) -> None:
         bundle = stored.bundle
+        self.clear_pending(bundle)
         stream = (bundle.origin, bundle.epoch)
-        pending = self._uncommitted_seqs[stream]
+        self._driver.core.broadcasts.streams.on_stored(stream, bundle.first, bundle.last)
+        self.deliver_now(stored)
+
+    def mark_pending(self, bundle: Bundle) -> None:
+        """Record that a bundle was received, but cannot be delivered yet."""
+        stream = (bundle.origin, bundle.epoch)
+        self._uncommitted_seqs.setdefault(stream, Intervals()).add(bundle.first, bundle.last)
+
+    def clear_pending(self, bundle: Bundle) -> None:
+        """Undo `mark_pending`."""
+        stream = (bundle.origin, bundle.epoch)
+        pending = self._uncommitted_seqs.setdefault(stream, Intervals())
         pending.remove(bundle.first, bundle.last)
         if not pending:
             del self._uncommitted_seqs[stream]
-        self._driver.core.broadcasts.streams.on_stored(stream, bundle.first, bundle.last)
-        self.deliver_now(stored)
 
     def apply(
         self, effect: Skipped | FloorMoved | BaselineSet | EpochExpired | RepairFromStore

@@ -61,6 +61,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.keys import KeyReply, KeyRequest
 from plumtree_quic.messages.link import (
     Certificates,
     CertificatesRequest,
@@ -90,6 +91,8 @@ Frame = (
     | CertificatesRequest
     | Certificates
     | Undialable
+    | KeyRequest
+    | KeyReply
     | Graft
     | Prune
     | GraftRefused
@@ -121,6 +124,8 @@ LANE_OF: dict[type, Lane] = {
     CertificatesRequest: Lane.CONTROL,
     Certificates: Lane.CONTROL,
     Undialable: Lane.CONTROL,
+    KeyRequest: Lane.CONTROL,
+    KeyReply: Lane.CONTROL,
     Graft: Lane.GRAFT,
     Prune: Lane.GRAFT,
     GraftRefused: Lane.GRAFT,
@@ -153,5 +158,7 @@ MIN_VERSION: dict[type | DirectKind, tuple[int, int]] = {
     DirectKind.CANCEL: (1, 2),
     DirectKind.REFUSAL: (1, 2),
     Piece: (1, 2),
+    KeyRequest: (1, 3),
+    KeyReply: (1, 3),
 }
 """The minimum wire version of each frame type and `DirectKind` that version 1.1 lacks."""

@@ -135,13 +135,19 @@ UNCHUNKED = (0, 1, 0)
 
 @attrs.frozen
 class Extras:
-    """The rarely used fields of a `Bundle`."""
+    """The rarely used fields of a `Bundle`.
+
+    Attributes:
+        layout: in a sealed bundle with several topics, the topic index of each message.
+    """
 
     chunk: tuple[int, int, int] = UNCHUNKED
     previous: tuple[int, int] | None = None
     traces: bytes = b""
     instance: str = ""
     has_headers: bool = False
+    topic_key_ids: tuple[bytes, ...] = ()
+    layout: bytes = b""
 
 
 NO_EXTRAS = Extras()
@@ -200,6 +206,14 @@ class Bundle:
     def has_headers(self) -> bool:
         """Whether any message has application headers, which `wire.headers_of` reads from `raw`."""
         return self.extras.has_headers
+
+    @property
+    def topic_key_ids(self) -> tuple[bytes, ...]:
+        """The ID of the key that encrypts each topic, or b"" for a public topic.
+
+        This is empty unless the bundle is sealed, which means that it has a private topic.
+        """
+        return self.extras.topic_key_ids
 
     @property
     def chunk_index(self) -> int:

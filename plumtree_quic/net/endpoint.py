@@ -226,6 +226,11 @@ class Endpoint:
             ]
             self._close_link(link, code, reason, now)
 
+    def is_trusted(self, peer: NodeId) -> bool:
+        """Whether there is a link to `peer`, with a certificate whose CA is still trusted."""
+        group = self._by_peer.get(peer)
+        return group is not None and self._revalidator.is_trusted(group.active)
+
     def _check_clock(self, now: float) -> None:
         """If the wall clock has jumped, close the links whose certificates are now expired.
 

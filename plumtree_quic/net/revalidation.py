@@ -95,7 +95,11 @@ class Revalidator:
 
     def is_outdated(self, link: Link) -> bool:
         """Whether our credentials have changed or the peer's certificate is no longer trusted."""
-        return self._has_old_credentials(link) or self._trusted_path(link) is None
+        return self._has_old_credentials(link) or not self.is_trusted(link)
+
+    def is_trusted(self, link: Link) -> bool:
+        """Whether the peer's certificate still chains to a trust anchor."""
+        return self._trusted_path(link) is not None
 
     def _has_old_credentials(self, link: Link) -> bool:
         return link.policy.credentials.link_generation != self._credentials().link_generation

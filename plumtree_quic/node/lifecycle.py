@@ -39,6 +39,7 @@ from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S, AbsenceDetector
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.pubsub.encryption import check_can_hold_keys, check_may_read
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
 from plumtree_quic.node.pubsub.subscribers import Subscribers
 from plumtree_quic.node.pubsub.subscription import AnySubscription
@@ -250,6 +251,7 @@ class Lifecycle:
         if self.state.phase == "closed":
             raise NodeClosed("the node was shut down during startup")
         driver = self._make_driver(recovered)
+        check_can_hold_keys(driver)
         driver.bind()
         try:
             self._start(driver, recovered)
@@ -402,7 +404,10 @@ class Lifecycle:
         return self._crl_read_future
 
     def _reload_files(self) -> None:
+        policy = self._reloader.policy
         self._emit_security_events(self._reloader.poll(self.state.driver()))
+        if self._reloader.policy is not policy:
+            self.running().delivery.on_policy_changed()
         self._update_certificate_error()
 
     def _update_certificate_error(self) -> None:
@@ -453,6 +458,7 @@ class Lifecycle:
     ) -> None:
         """See `Node.subscriber`."""
         check_store(options, has_store=self.state.store is not None or self._config.storage.enabled)
+        check_may_read(self._reloader.policy, self.state.node_id, options.topic)
         self.subscribers.add(options, function, on_gap)
 
     def reload_credentials(self) -> bool:

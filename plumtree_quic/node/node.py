@@ -132,7 +132,7 @@ class Node(NotPicklable):
         instance: a unique name for each process that shares a certificate, or "auto" to use the
             advertised address.
         delegate: the application's callbacks.
-        policy: controls who may join, relay and publish. Either a `Policy` or the path of a TOML
+        policy: controls what each identity may do. Either a `Policy` or the path of a TOML
             file, which is reloaded when it changes. By default, a peer may do all three if its
             identity URI differs from this node's only in the last path segment.
         security_log: a JSON Lines file for security events, created with mode 0600. It is rotated
@@ -525,8 +525,9 @@ class Node(NotPicklable):
             NodeClosed: the node is not running or has been drained.
             ConfigError: an argument is invalid. A topic is limited to 255 bytes and must not
                 contain control characters.
-            NotAllowed: the policy does not allow this node to publish to `topic`, or signing is
-                enabled and the node's certificate is no longer valid.
+            NotAllowed: the policy does not allow this node to publish to `topic`, the topic is
+                private and has no readers, or signing is enabled and the node's certificate is no
+                longer valid.
             StoreError: the store is currently not writable. Nothing was sent.
             TimedOut: `timeout` expired. The error says whether the message will still be sent.
         """
@@ -653,6 +654,7 @@ class Node(NotPicklable):
 
         Raises:
             ConfigError: an argument is invalid, or requires a store and the node has none.
+            NotAllowed: the node may not read a private topic in `topic`. Patterns skip such topics.
             LocalProtocolError: another subscription with ack="manual" and this name is open.
             StoreError: the store rejects the name, or has reached its limit on names.
             NodeClosed: the node is not running.
@@ -1227,6 +1229,11 @@ def broadcast_with_callback(
     return node._lifecycle.broadcaster.broadcast(
         check_payloads(payloads), topic, timeout, trace, headers, on_sequenced
     )
+
+
+def policy_of(node: Node) -> "Policy":
+    """Return the running node's current policy."""
+    return node._lifecycle.running().driver.admission.policy
 
 
 def credentials_of(node: Node) -> "Credentials":

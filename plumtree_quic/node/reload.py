@@ -5,11 +5,13 @@ If the new files are invalid, the node reports the error and keeps the previous 
 
 import datetime
 import hashlib
+import logging
 import os
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import attrs
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic.config.textfiles import read_text
@@ -21,6 +23,8 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.security.signatures import Signer
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
+
+logger = logging.getLogger("plumtree_quic")
 
 SecurityEvent = tuple[str, dict[str, object]]
 """A security event's kind and fields."""
@@ -35,6 +39,20 @@ EXPIRY_WARNING_FRACTION = 0.25
 def _check_record_size(driver: Driver, credentials: Credentials) -> None:
     if driver.keys.signer is not None:
         driver.signer.build_record_with(AppData(), signer=Signer(credentials))
+
+
+def _keep_topics_private(policy: Policy, previous: Policy) -> Policy:
+    """Keep the private topics that a new policy omits: a bad edit must not start leaking them."""
+    dropped = [each for each in previous.private_topics if each not in policy.private_topics]
+    if not dropped:
+        return policy
+    logger.warning(
+        "%s no longer lists %s in private_topics; they stay private until the node restarts",
+        policy.name,
+        ", ".join(map(repr, dropped)),
+        extra={"event": "policy.warning"},
+    )
+    return attrs.evolve(policy, private_topics=(*policy.private_topics, *dropped), answers={})
 
 
 class Reloader:
@@ -178,6 +196,7 @@ class Reloader:
             yield "policy.refused", {"reason": problem}
         if policy is None:
             return
+        policy = _keep_topics_private(policy, self.policy)
         self._policy_text, self.policy = text, policy
         driver.set_policy(policy)
         driver.set_policy_digest(self.digest)

@@ -374,6 +374,14 @@ class Shutdown:
                 timeout_s,
                 extra={"event": "node.unacknowledged", "peers": 0},
             )
+        elif not driver.closed and (topics := driver.sealer.unfetched_topics()):
+            logger.warning(
+                "after %.3g s, no reader has fetched the key of the private topic %r, so its "
+                "messages cannot be decrypted once this node has stopped; keep a reader running",
+                timeout_s,
+                topics[0],
+                extra={"event": "node.key_unfetched"},
+            )
         return False
 
     def _log_unsent(self) -> None:

@@ -363,6 +363,8 @@ class NodeStatus:
             **self._message_stats(),
             "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),  # for large RPC payloads
             **self._events.stats(),
+            "topic_keys": len(driver.keyring),
+            "sealed_waiting": len(driver.key_client.waiting),  # bundles that wait for a key
             "links": len(peers),
             "links_eager": eager_count,
             "links_lazy": len(peers) - eager_count,

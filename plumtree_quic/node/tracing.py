@@ -220,15 +220,12 @@ def _set_error(span: Span, error: BaseException) -> None:
 
 
 def _topics(bundle: Bundle) -> Mapping[int, str]:
-    """Map sequence numbers to topics. The bundle is only decoded if it has several topics."""
-    if len(bundle.topics) == 1:
-        return dict.fromkeys(range(bundle.first, bundle.last + 1), bundle.topics[0])
+    """Map sequence numbers to topics."""
     try:
-        messages = wire.open_bundle(bundle)
+        return dict(enumerate(wire.topics_of(bundle), bundle.first))
     except WireError:
         # Delivery decodes the bundle too, and reports the error.
         return {}
-    return {seq: topic for seq, (topic, _) in enumerate(messages, bundle.first)}
 
 
 def find_exporter(name: str) -> EntryPoint:

@@ -30,6 +30,12 @@ LOSSES: dict[str, str] = {
     "chunks_refused": "large messages were rejected by Delegate.validate",
     "tree_refused": "bundles were rejected by Delegate.validate or the policy",
     "bundles_not_allowed": "bundles came from an origin that may not join or publish their topic",
+    "bundles_plaintext": "bundles had plaintext on a private topic; update their origin's policy",
+    "sealed_unreadable": (
+        "private messages could not be decrypted; keep a reader running, and use the same policy "
+        "on all nodes"
+    ),
+    "sealed_refused": "private messages were rejected by Delegate.validate",
     "bundles_malformed": "bundles could not be decoded",
     "gate_refused": "bundles, records or state updates failed signature verification",
     "tree_equivocations": "bundles reused a sequence number; check for a shared or stolen key",

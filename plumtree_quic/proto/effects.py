@@ -96,6 +96,13 @@ class DialSeed:
     address: str
 
 
+@attrs.frozen
+class DialMember:
+    """Dial a member once. The link closes after a few seconds unless the overlay needs it."""
+
+    peer: NodeId
+
+
 # --- broadcast events -----------------------------------------------------------------------------
 
 
@@ -313,6 +320,7 @@ Effect = (
     | Reconnect
     | Shed
     | DialSeed
+    | DialMember
     | Deliver
     | Skipped
     | FloorMoved

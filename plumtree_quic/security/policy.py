@@ -1,9 +1,8 @@
-"""Authorization policy: which identities may join, relay, publish, and call or serve handlers.
-
-There are no read permissions: every member relays every topic and can therefore read it.
+"""Authorization policy: who may join, relay, publish, read, and call or serve handlers.
 
 A policy file is TOML, which policy_file.py parses::
 
+    private_topics = ["invoices"]               # only these are encrypted, and need "read"
     private_handlers = ["payments.**"]          # only these need "call" and "serve"
 
     [[allow]]
@@ -12,8 +11,8 @@ A policy file is TOML, which policy_file.py parses::
 
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
-    may = ["publish"]
-    topics = ["invoices", "audit.*"]            # applies to "publish"; default: all topics
+    may = ["publish", "read"]
+    topics = ["invoices"]                       # for "publish" and "read"; default: all topics
 
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
@@ -56,6 +55,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, Audience
 from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
 from plumtree_quic.security.policy_file import parse_policy
 from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_patterns
@@ -65,6 +65,7 @@ __all__ = ["ACTIONS", "Policy", "Rule"]
 # Decisions are cached so that a batch of messages costs one lookup. Only authenticated members can
 # add entries to the cache.
 MAX_CACHED_DECISIONS = 65_536
+MAX_CACHED_AUDIENCES = 1_024
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -79,6 +80,7 @@ class Policy:
 
     Attributes:
         private_handlers: Patterns for the handlers that require "call" and "serve" permission.
+        private_topics: Patterns for the topics that are encrypted, and require "read" permission.
         warnings: Likely mistakes in the rules. `from_toml` logs each of them.
 
     Example::
@@ -99,6 +101,8 @@ class Policy:
     )
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False, kw_only=True)
     private_handlers: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+    private_topics: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+    _audiences: dict[str, Audience] = attrs.field(factory=dict, init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         # Without private handlers, nodes do not check requests at all.
@@ -107,6 +111,19 @@ class Policy:
             raise ConfigError(
                 f"{self.name} has rules for 'call' or 'serve', but no private_handlers; list the "
                 'handlers to protect at the top of the file: private_handlers = ["payments.**"]'
+            )
+        if not self.private_topics and "read" in actions:
+            raise ConfigError(
+                f"{self.name} has rules for 'read', but no private_topics; list the topics to "
+                'encrypt at the top of the file: private_topics = ["payments.**"]'
+            )
+        # A key travels with its audience in one frame. No topic has more readers than this.
+        readers = self._find_audience(None)
+        size = sum(len(pattern.encode()) + 3 for pattern in (*readers.allow, *readers.deny))
+        if size > MAX_AUDIENCE_BYTES:
+            raise ConfigError(
+                f"{self.name}: the identities in the rules for 'read' take {size:,} bytes; the "
+                f"limit is {MAX_AUDIENCE_BYTES:,}, so use wildcards"
             )
 
     @classmethod
@@ -156,6 +173,30 @@ class Policy:
                 return False
         return True
 
+    def may_read(self, node_id: NodeId, topic: str) -> bool:
+        """Whether `node_id` may read `topic`. Every member may read a topic that is not private."""
+        return self._is_allowed(node_id, "read", topic)
+
+    def is_private_topic(self, topic: str) -> bool:
+        """Whether `topic` matches `private_topics`, and so is encrypted."""
+        return bool(self._private_topic_patterns.find(topic))
+
+    def audience(self, topic: str) -> Audience:
+        """Return the identity patterns of the rules that allow and deny reading `topic`."""
+        audience = self._audiences.get(topic)
+        if audience is None:
+            if len(self._audiences) >= MAX_CACHED_AUDIENCES:
+                self._audiences.clear()
+            audience = self._audiences[topic] = self._find_audience(topic)
+        return audience
+
+    def _find_audience(self, topic: str | None) -> Audience:
+        allow, deny = (
+            {each for rule in rules if rule.covers("read", topic) for each in rule.identities}
+            for rules in (self.allow, self.deny)
+        )
+        return Audience(tuple(sorted(allow)), tuple(sorted(_lowercase_set(deny))))
+
     def may_call(self, node_id: NodeId, handler: str) -> bool:
         """Whether `node_id` may call `handler`. The name "" means the application's delegate."""
         return self._is_allowed(node_id, "call", handler)
@@ -175,6 +216,8 @@ class Policy:
         """
         if self.denies((), node_id):
             return False, "deny_certificates.identities"
+        if action == "read" and name is not None and not self.is_private_topic(name):
+            return True, "the topic is not private"
         for is_allowed, kind, rules in ((False, "deny", self.deny), (True, "allow", self.allow)):
             for number, rule in enumerate(rules):
                 if rule.concerns(node_id, action, name):
@@ -193,6 +236,7 @@ class Policy:
 
         rules = [sorted(map(canonical_rule, group)) for group in (self.allow, self.deny)]
         other_settings = (
+            self.private_topics,
             self.private_handlers,
             self.denied_certificates,
             self.denied_keys,
@@ -232,6 +276,10 @@ class Policy:
     @cached_property
     def _private_patterns(self) -> PatternTree[bool]:
         return compile_patterns(self.private_handlers)
+
+    @cached_property
+    def _private_topic_patterns(self) -> PatternTree[bool]:
+        return compile_patterns(self.private_topics)
 
     def _is_allowed(self, node_id: NodeId, action: str, name: str | None) -> bool:
         query = (node_id, action, name)

@@ -11,11 +11,18 @@ from typing import Any
 from plumtree_quic.config.arguments import MAX_TOPIC_BYTES, check_string
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.pattern_lint import lint_pattern
+from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
 from plumtree_quic.security.cert_fields import parse_digest, parse_issuer, parse_serial
-from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, Rule, compile_patterns
+from plumtree_quic.security.rules import (
+    ALL_ACTIONS,
+    RPC_ACTIONS,
+    TOPIC_ACTIONS,
+    Rule,
+    compile_patterns,
+)
 
 MAX_POLICY_BYTES = 1 << 20
 MAX_RULES = 256
@@ -26,6 +33,7 @@ MAX_DENY_ENTRIES = 10_000
 """The limit on entries per list in `deny_certificates`."""
 MAX_ENTRY_LENGTH = 4_096
 
+_PRIVATE_LISTS = ("private_topics", "private_handlers")
 _HANDLER_PATTERN = re.compile(r"[A-Za-z0-9._*-]*")
 
 
@@ -44,19 +52,23 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
         raise ConfigError(f"{name} has no rules, so no node could join; is it the right file?")
     if {"node", "plumtree"} & document.keys():
         raise ConfigError(f"{name} is a configuration file; pass it with --config")
-    _check_keys(document, ("allow", "deny", "deny_certificates", "private_handlers"), name)
+    _check_keys(document, ("allow", "deny", "deny_certificates", *_PRIVATE_LISTS), name)
     denied, label = document.get("deny_certificates", {}), f"{name}: deny_certificates"
     if not isinstance(denied, dict):
         raise ConfigError(f"{label} is not a table; write [deny_certificates]")
     _check_keys(denied, ("sha256", "spki_sha256", "identities", "serials"), label)
     warnings: list[str] = []
-    private = _parse_patterns(document, "private_handlers", f"{name}: private_handlers", warnings)
+    topics, handlers = (
+        _parse_patterns(document, key, f"{name}: {key}", warnings) or () for key in _PRIVATE_LISTS
+    )
     allow, deny = (_parse_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
-    _warn_about_public_handlers(allow, private or (), name, warnings)
+    _warn_about_public_handlers(allow, handlers, name, warnings)
+    _warn_about_public_topics({"allow": allow, "deny": deny}, topics, name, warnings)
     return {
         "allow": allow,
         "deny": deny,
-        "private_handlers": private or (),
+        "private_topics": topics,
+        "private_handlers": handlers,
         "denied_certificates": _parse_digests(denied.get("sha256", []), f"{name}: sha256"),
         "denied_keys": _parse_digests(denied.get("spki_sha256", []), f"{name}: spki_sha256"),
         "denied_identities": _parse_identities(
@@ -70,7 +82,7 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
 
 def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> None:
     for key in table:
-        if key == "private_handlers" and key not in allowed:
+        if key in _PRIVATE_LISTS and key not in allowed:
             raise ConfigError(
                 f"{label} has {key}; move it to the top of the file, above all tables"
             )
@@ -130,8 +142,8 @@ def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_de
     if unknown := actions.difference(ALL_ACTIONS):
         choices = ", ".join(ALL_ACTIONS)
         raise ConfigError(f"{label}.may: {quote(min(unknown))} is not one of {choices}")
-    if "topics" in table and "publish" not in actions:
-        raise ConfigError(f"{label}.topics applies only to 'publish'; add 'publish' to `may`")
+    if "topics" in table and actions.isdisjoint(TOPIC_ACTIONS):
+        raise ConfigError(f"{label}.topics applies only to 'publish' and 'read'; add one to `may`")
     if "handlers" in table and actions.isdisjoint(RPC_ACTIONS):
         raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to `may`")
     return Rule(
@@ -151,16 +163,16 @@ def _parse_patterns(
     if key not in table:
         return None
     patterns = _parse_strings(table[key], label)
+    noun = "topic" if key.endswith("topics") else "handler"
     if not patterns:
         warnings.append(f'{label} is empty, so it matches nothing; write ["**"] to match all')
     for pattern in patterns:
         try:
             check_text(pattern.replace("*", ""), MAX_TOPIC_BYTES)
         except ConfigError as error:
-            noun = "topic" if key == "topics" else "handler"
             raise ConfigError(f"{label}: {quote(pattern)} can match no {noun}: {error}")
         problem = lint_pattern(pattern)
-        if not problem and key != "topics" and not _HANDLER_PATTERN.fullmatch(pattern):
+        if not problem and noun == "handler" and not _HANDLER_PATTERN.fullmatch(pattern):
             problem = "matches no handler; names contain only letters, digits, '.', '_' and '-'"
         if problem:
             warnings.append(f"{label}: {quote(pattern)} {problem}")
@@ -171,17 +183,36 @@ def _warn_about_public_handlers(
     allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
 ) -> None:
     """Warn about rules that appear to restrict a handler that is in fact open to all members."""
-    is_private = compile_patterns(private).find
+    private_names = compile_patterns(private)
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():
-            # Build sample names by expanding ** to 1, 2 and 8 segments. A * stands for any text.
-            examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
-            if pattern.strip("*") and not all(map(is_private, examples)):
+            if _has_public_match(pattern, private_names):
                 warnings.append(
                     f"{name}: allow[{number}].handlers: {pattern!r} is not fully covered by "
                     "private_handlers, so every member may call and serve the uncovered names; "
                     "add the pattern to private_handlers"
                 )
+
+
+def _warn_about_public_topics(
+    rules: dict[str, Sequence[Rule]], private: Sequence[str], name: str, warnings: list[str]
+) -> None:
+    """Warn about rules that appear to restrict a topic that all members can in fact read."""
+    private_names = compile_patterns(private)
+    warnings += [
+        f"{name}: {kind}[{number}].topics: {pattern!r} is not fully covered by private_topics, so "
+        "every member can read the uncovered topics; add the pattern to private_topics"
+        for kind, group in rules.items()
+        for number, rule in enumerate(group)
+        for pattern in rule.topics or ()
+        if "read" in rule.may and _has_public_match(pattern, private_names)
+    ]
+
+
+def _has_public_match(pattern: str, private_names: PatternTree[bool]) -> bool:
+    # Build sample names by expanding ** to 1, 2 and 8 segments. A * stands for any text.
+    examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
+    return bool(pattern.strip("*")) and not all(map(private_names.find, examples))
 
 
 def _unmatchable_reason(pattern: str) -> str:

@@ -1,16 +1,19 @@
 """Allow and deny rules of the authorization policy. policy.py describes the file format."""
 
 from collections.abc import Iterable
+from functools import lru_cache
 
 import attrs
 
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.keys import Audience
 
 ACTIONS = ("join", "relay", "publish")
 """The actions that the default policy allows every member."""
 RPC_ACTIONS = ("call", "serve")
-ALL_ACTIONS = (*ACTIONS, *RPC_ACTIONS)
+TOPIC_ACTIONS = ("publish", "read")
+ALL_ACTIONS = (*ACTIONS, "read", *RPC_ACTIONS)
 
 
 def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTree[bool]:
@@ -21,13 +24,24 @@ def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTr
     return tree
 
 
+def is_in_audience(node_id: NodeId, audience: Audience) -> bool:
+    """Whether `audience` includes this node's identity."""
+    allow, deny = _compile_audience(audience)
+    return bool(allow.find(node_id.path)) and not deny.find(node_id.path.lower())
+
+
+@lru_cache(maxsize=16)  # small, because other members choose the audiences
+def _compile_audience(audience: Audience) -> tuple[PatternTree[bool], PatternTree[bool]]:
+    return compile_patterns(audience.allow, "/"), compile_patterns(audience.deny, "/")
+
+
 @attrs.frozen
 class Rule:
     """An allow or deny rule.
 
     Attributes:
         may: The actions that the rule applies to.
-        topics: Topic patterns for "publish". None matches all topics.
+        topics: Topic patterns for "publish" and "read". None matches all topics.
         ignores_case: Match case-insensitively. `identities` must then be lowercase.
         handlers: Handler patterns for "call" and "serve". None matches all handlers.
     """
@@ -43,7 +57,7 @@ class Rule:
     def _compile(self) -> dict[str, PatternTree[bool]]:
         trees = {"identities": compile_patterns(self.identities, "/")}
         if self.topics is not None:
-            trees["publish"] = compile_patterns(self.topics)
+            trees["publish"] = trees["read"] = compile_patterns(self.topics)
         if self.handlers is not None:
             trees["call"] = trees["serve"] = compile_patterns(self.handlers)
         return trees
@@ -54,7 +68,11 @@ class Rule:
         `topic` is the topic or handler name. If it is None, the rule's name patterns are ignored.
         """
         path = node_id.path.lower() if self.ignores_case else node_id.path
-        if action not in self.may or not self._trees["identities"].find(path):
-            return False
+        return self.covers(action, topic) and bool(self._trees["identities"].find(path))
+
+    def covers(self, action: str, topic: str | None) -> bool:
+        """Like `concerns`, but for any identity."""
         name_patterns = self._trees.get(action)
-        return topic is None or name_patterns is None or bool(name_patterns.find(topic))
+        return action in self.may and (
+            topic is None or name_patterns is None or bool(name_patterns.find(topic))
+        )

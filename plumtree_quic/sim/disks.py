@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.keys import StoredKey
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.sim.network import VirtualClock
 from plumtree_quic.store.contract import Committed, Decode, Page, ReaderState, Recovered, StreamKey
@@ -100,6 +101,14 @@ class Disk:
             lambda: self._saved.put(bundle, origin, hop, now_ms, chain=chain, history=history)
         )
         return ticket, offset
+
+    def put_key(self, key: StoredKey) -> int:
+        """Queue the key of a private topic for the next commit."""
+        return self._queue(lambda: self._saved.put_key(key))
+
+    def forget_key(self, key_id: bytes) -> int:
+        """Queue the deletion of a key for the next commit."""
+        return self._queue(lambda: self._saved.forget_key(key_id))
 
     def mark_joined(self) -> int:
         """Queue a write that records that the node has joined a cluster."""

@@ -290,6 +290,10 @@ class SimEndpoint:
         """Return the link of each peer."""
         return list(self._links.values())
 
+    def is_trusted(self, peer: NodeId) -> bool:
+        """Whether there is a link to `peer`. A simulated CA never changes."""
+        return peer in self._links
+
     def poll(self) -> list[Event]:
         """Return the events since the last call."""
         events, self.events = self.events, []

@@ -14,13 +14,14 @@ call reported as committed.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import attrs
 
 from plumtree_quic.config.arguments import check_number
 from plumtree_quic.errors import StoreError
 from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.messages.keys import StoredKey
 from plumtree_quic.messages.signed import Bundle, Decode, Range
 
 __all__ = [
@@ -30,11 +31,13 @@ __all__ = [
     "Committed",
     "Decode",
     "Kept",
+    "KeyStore",
     "MessageStore",
     "Page",
     "ReaderState",
     "Recovered",
     "StoredBundle",
+    "StoredKey",
     "StoredStream",
     "StreamKey",
     "check_reader",
@@ -133,11 +136,13 @@ class Recovered:
         joined: whether the node had joined a cluster. If so, it resumes by fetching every message
             that it has not seen.
         chains: DER certificate chains by key ID, leaf first.
+        keys: the keys of private topics; see `KeyStore`.
     """
 
     streams: tuple[StoredStream, ...] = ()
     joined: bool = False
     chains: Mapping[bytes, tuple[bytes, ...]] = attrs.field(factory=dict)
+    keys: tuple[StoredKey, ...] = ()
 
     def last_of(self, origin: MemberKey) -> Range | None:
         """Return the latest (epoch, sequence number) seen from `origin`, or None."""
@@ -296,6 +301,20 @@ class MessageStore(Protocol):
 
     def stats(self) -> dict[str, int]:
         """Return counters and gauges by name. All names start with `store_`."""
+
+
+@runtime_checkable
+class KeyStore(Protocol):
+    """What a durable `MessageStore` also needs if its node publishes or reads private topics.
+
+    Both writes are ordered with the store's other writes. `open` returns the keys that remain.
+    """
+
+    def put_key(self, key: StoredKey) -> int:
+        """Store a secret key, replacing any with the same `key_id`."""
+
+    def forget_key(self, key_id: bytes) -> int:
+        """Delete a key."""
 
 
 def check_retention(value: object) -> float:

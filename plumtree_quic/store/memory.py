@@ -22,6 +22,7 @@ from plumtree_quic.store.contract import (
     ReaderState,
     Recovered,
     StoredBundle,
+    StoredKey,
     StoredStream,
     StreamKey,
     check_retention,
@@ -65,6 +66,7 @@ class MemoryStore:
         self._seen: defaultdict[StreamKey, Intervals] = defaultdict(Intervals)
         self._floors: dict[StreamKey, Intervals] = {}
         self._certificate_chains: dict[bytes, tuple[bytes, ...]] = {}
+        self._topic_keys: dict[bytes, StoredKey] = {}
         self._bundle_count_by_key_id: Counter[bytes] = Counter()
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._message_count = self._size_bytes = self._messages_evicted = self._unacked_evicted = 0
@@ -85,7 +87,8 @@ class MemoryStore:
             )
             for key in keys
         )
-        return Recovered(streams, self._joined, dict(self._certificate_chains))
+        chains, topic_keys = dict(self._certificate_chains), tuple(self._topic_keys.values())
+        return Recovered(streams, self._joined, chains, topic_keys)
 
     def attach(
         self,
@@ -127,6 +130,16 @@ class MemoryStore:
         self._size_bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
         self._enforce_limits(now_ms)
         return self._next_ticket(), offset
+
+    def put_key(self, key: StoredKey) -> int:
+        """Store the key of a private topic."""
+        self._topic_keys[key.key_id] = key
+        return self._next_ticket()
+
+    def forget_key(self, key_id: bytes) -> int:
+        """Delete the key of a private topic."""
+        self._topic_keys.pop(key_id, None)
+        return self._next_ticket()
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""

@@ -36,6 +36,7 @@ from plumtree_quic.store.contract import (
     ReaderState,
     Recovered,
     StoredBundle,
+    StoredKey,
     StreamKey,
     check_retention,
 )
@@ -312,6 +313,14 @@ class SqliteStore:
             lambda writer: writer.put(stored, certificates, now_ms), len(bundle.raw)
         )
         return ticket, offset
+
+    def put_key(self, key: StoredKey) -> int:
+        """Store the key of a private topic."""
+        return self._enqueue(lambda writer: writer.put_key(key))
+
+    def forget_key(self, key_id: bytes) -> int:
+        """Delete the key of a private topic."""
+        return self._enqueue(lambda writer: writer.delete_key(key_id))
 
     def mark_joined(self) -> int:
         """Record that this node has joined a cluster."""

@@ -86,6 +86,14 @@ def _mark_unowned_readers(db: sqlite3.Connection) -> None:
     db.execute("DELETE FROM unowned_readers WHERE name NOT IN (SELECT name FROM readers)")
 
 
+def _create_key_table(db: sqlite3.Connection) -> None:
+    """Add the table for the keys of private topics, also without bumping the schema version."""
+    db.execute(
+        "CREATE TABLE IF NOT EXISTS topic_keys (key_id BLOB PRIMARY KEY, origin BLOB NOT NULL"
+        ", secret BLOB NOT NULL, used_until INTEGER NOT NULL, crc INTEGER NOT NULL)"
+    )
+
+
 # --- opening and validation -----------------------------------------------------------------------
 
 
@@ -265,6 +273,7 @@ def verify_and_migrate(db: sqlite3.Connection, path: Path) -> None:
             db.execute(f"PRAGMA application_id = {APPLICATION_ID}")
             db.execute(f"PRAGMA user_version = {len(MIGRATIONS)}")
     _mark_unowned_readers(db)
+    _create_key_table(db)
 
 
 def verify_file(path: Path, max_bytes: int = 0) -> None:

@@ -23,6 +23,7 @@ from plumtree_quic.store.contract import (
     ACKED_RUNS_MAX,
     Recovered,
     StoredBundle,
+    StoredKey,
     StoredStream,
     StreamKey,
 )
@@ -209,7 +210,8 @@ class SqliteWriter:
             )
             for key, stream in self._streams.items()
         )
-        recovered = Recovered(streams, bool(self._joined), self._read_cert_chains())
+        chains, topic_keys = self._read_cert_chains(), self._read_topic_keys()
+        recovered = Recovered(streams, bool(self._joined), chains, topic_keys)
         return recovered, attrs.evolve(result, corrupt=len(damaged_offsets))
 
     def unowned_readers(self) -> set[str]:
@@ -255,6 +257,17 @@ class SqliteWriter:
             if crc == _safe_checksum(key_id, chain):
                 cert_chains[key_id] = unpack_chain(chain)
         return cert_chains
+
+    def _read_topic_keys(self) -> tuple[StoredKey, ...]:
+        keys = []
+        query = "SELECT rowid, key_id, origin, secret, used_until, crc FROM topic_keys"
+        for rowid, key_id, origin, grant, used_until_ms, crc in self._db.execute(query).fetchall():
+            if crc == _safe_checksum(key_id, origin, grant, used_until_ms):
+                keys.append(StoredKey(NodeId(origin.decode("ascii")), key_id, grant, used_until_ms))
+            else:
+                # The node fetches the key again when it needs it.
+                self._db.execute("DELETE FROM topic_keys WHERE rowid = ?", (rowid,))
+        return tuple(keys)
 
     def _load(self) -> None:
         """Reload the in-memory state from the file."""
@@ -414,6 +427,16 @@ class SqliteWriter:
         self.mark_seen(key, bundle.first, bundle.last)
         self._streams[key].floor.remove(bundle.first, bundle.last)
         self.expire(now_ms)
+
+    def put_key(self, key: StoredKey) -> None:
+        """Store the key of a private topic."""
+        fields = (key.key_id, key.origin.encode("ascii"), key.grant, key.used_until_ms)
+        columns = (*fields, checksum(*fields))
+        self._db.execute("INSERT OR REPLACE INTO topic_keys VALUES (?, ?, ?, ?, ?)", columns)
+
+    def delete_key(self, key_id: bytes) -> None:
+        """Delete the key of a private topic."""
+        self._db.execute("DELETE FROM topic_keys WHERE key_id = ?", (key_id,))
 
     def mark_joined(self) -> None:
         """Persist that this node has joined a cluster."""

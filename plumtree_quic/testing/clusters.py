@@ -1,6 +1,7 @@
 """`cluster`: real nodes on 127.0.0.1, with throwaway certificates and fault injection."""
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Sequence
 from math import inf
@@ -24,6 +25,7 @@ from plumtree_quic.node.blocking import BlockingNode
 from plumtree_quic.node.node import Node, abort, loop_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.testing.convergence import (
     membership_differences,
@@ -39,6 +41,7 @@ from plumtree_quic.testing.virtual_time import VirtualLoop
 _N = TypeVar("_N", bound=Node | BlockingNode)
 _T = TypeVar("_T")
 _MemberRef = Node | BlockingNode | NodeId | str
+_PolicyRef = Policy | str | os.PathLike[str] | None
 
 START_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.01
@@ -59,9 +62,10 @@ class _Harness:
     `nodes` holds the nodes that run in this process, by name.
     """
 
-    def __init__(self, config: PlumtreeConfig | None) -> None:
+    def __init__(self, config: PlumtreeConfig | None, policy: _PolicyRef = None) -> None:
         self.loop = asyncio.get_running_loop()
         self.config = config
+        self._policy = policy
         self.faults = Faults()
         self.relay = (
             SimulatedRelay(self.loop.world, self.faults)
@@ -89,6 +93,7 @@ class _Harness:
         config: PlumtreeConfig | None = None,
         delegate: Delegate | None = None,
         store: MessageStore | None = None,
+        policy: _PolicyRef = None,
     ) -> Node:
         """Create a node. It may reuse the name of one that has stopped."""
         existing = self.nodes.get(name)
@@ -104,6 +109,7 @@ class _Harness:
             seeds=seeds,
             delegate=delegate,
             store=store,
+            policy=self._policy if policy is None else policy,
         )
         return node
 
@@ -240,10 +246,11 @@ class _Net(Sequence[_N], Generic[_N]):
         config: PlumtreeConfig | None = None,
         delegate: Delegate | None = None,
         store: MessageStore | None = None,
+        policy: _PolicyRef = None,
     ) -> _N:
         """Create another member without starting it: ``async with net.node("d") as d``."""
         node = self._harness.call_on_loop(
-            lambda: self._harness.make_node(name, config, delegate, store)
+            lambda: self._harness.make_node(name, config, delegate, store, policy)
         )
         return self._wrap(node)
 
@@ -251,8 +258,8 @@ class _Net(Sequence[_N], Generic[_N]):
         """Return the PLUMTREE_* variables for a service that creates its own node.
 
         The service can run in this process or another. To inject faults into its traffic, pass its
-        name, as in ``net.partition("shop")``. The variables do not include the cluster's `config`.
-        Typical use: ``Node.from_env(net.env("shop"), join=True)``.
+        name, as in ``net.partition("shop")``. The variables do not include the cluster's `config`
+        or `policy`. Typical use: ``Node.from_env(net.env("shop"), join=True)``.
         """
         return self._harness.call_on_loop(lambda: self._harness.make_env(name))
 
@@ -299,20 +306,23 @@ class cluster:  # noqa: N801 - it is used like a function
     Args:
         count: the number of nodes.
         config: the nodes' settings; defaults to `PlumtreeConfig.lan()`.
+        policy: the nodes' `Policy`, or a policy file. Node "a" has the identity /node/a.
     """
 
     _harness: _Harness
     _thread: LoopThread
 
-    def __init__(self, count: int = 1, *, config: PlumtreeConfig | None = None) -> None:
+    def __init__(
+        self, count: int = 1, *, config: PlumtreeConfig | None = None, policy: _PolicyRef = None
+    ) -> None:
         self._count = check_count("count", count, 0, "nodes")
         if self._count > MAX_NODES:
             expected = f"at most {MAX_NODES} nodes, because they share a thread"
             raise invalid_argument("count", count, expected)
-        self._config = config
+        self._config, self._policy = config, policy
 
     async def __aenter__(self) -> Net:
-        self._harness = harness = _Harness(self._config)
+        self._harness = harness = _Harness(self._config, self._policy)
         try:
             for number in range(self._count):
                 node = harness.make_node(chr(ord("a") + number))

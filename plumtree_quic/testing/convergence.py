@@ -67,6 +67,8 @@ def message_differences(nodes: Collection[Node]) -> list[str]:
             differences.append(f"{node.id.name} has messages to send")
         if not persistence.is_committed(persistence.last_pending_ticket):
             differences.append(f"the store of {node.id.name} has messages to write")
+        if len(driver.key_client.waiting):
+            differences.append(f"{node.id.name} is waiting for the key of a private topic")
         for subscriber in busy_subscribers(node):
             differences.append(f"{subscriber} of {node.id.name} has not returned")
         if len(nodes) > 1 and not driver.core.broadcasts.baseline.is_set:

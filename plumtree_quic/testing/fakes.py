@@ -1,6 +1,7 @@
 """`fake_nodes`: in-memory nodes for unit tests, with immediate message delivery."""
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -15,6 +16,7 @@ from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.node.node import Node, driver_of, loop_of, set_test_hooks
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.convergence import (
     message_differences,
@@ -32,13 +34,15 @@ POLL_INTERVAL_S = 0.001
 IDEAL_NETWORK = NetworkConditions(latency_s=(0.0, 0.0), jitter_s=0.0)
 
 
-def fake_nodes(count: int = 2) -> list[Node]:
+def fake_nodes(
+    count: int = 2, *, policy: Policy | str | os.PathLike[str] | None = None
+) -> list[Node]:
     """Return `count` started, connected nodes for unit tests.
 
     The nodes are named "a", "b", "c" and so on. They use no sockets, and you do not have to provide
     certificates or call `shutdown`. `broadcast` returns only after the subscribers
     (`Node.subscriber`) on all nodes have processed the message, or raises TimedOut after 10 s. A
-    broadcast from inside a subscriber or handler does not wait.
+    broadcast from inside a subscriber or handler does not wait. `policy` is as for `cluster`.
 
     Raises:
         LocalProtocolError: no event loop is running in this thread.
@@ -54,15 +58,17 @@ def fake_nodes(count: int = 2) -> list[Node]:
     token = make_driver.set(world.make_driver)
     try:
         for number in range(count):
-            _start(chr(ord("a") + number), world, nodes)
+            _start(chr(ord("a") + number), world, nodes, policy)
     finally:
         make_driver.reset(token)
     return nodes
 
 
-def _start(name: str, world: World, nodes: list[Node]) -> None:
+def _start(
+    name: str, world: World, nodes: list[Node], policy: Policy | str | os.PathLike[str] | None
+) -> None:
     """Start a node, connect it to `nodes`, and append it to that list."""
-    node = Node(_credentials(name), PlumtreeConfig.lan(), listen="127.0.0.1:0")
+    node = Node(_credentials(name), PlumtreeConfig.lan(), listen="127.0.0.1:0", policy=policy)
     try:
         # Without a store, `start` never suspends.
         node.start().send(None)

@@ -26,6 +26,7 @@ from plumtree_quic.wire.bundles import (
     open_bundle,
     open_chunk,
     parse_bundle,
+    topics_of,
 )
 from plumtree_quic.wire.calls import (
     MAX_CALL_SECONDS,
@@ -50,6 +51,13 @@ from plumtree_quic.wire.frames import (
 from plumtree_quic.wire.headers import RANGE_PREFIX_BYTES, HeaderRange, pack_headers, read_headers
 from plumtree_quic.wire.link_codec import LinkDecoder, LinkEncoder
 from plumtree_quic.wire.member_data import pack_data, read_data
+from plumtree_quic.wire.sealed import (
+    MAX_SEALED_PAYLOAD_BYTES,
+    SECTION_OVERHEAD_BYTES,
+    Cipher,
+    open_sealed,
+    seqs_on_topic,
+)
 from plumtree_quic.wire.signed import SigningArgs, build_record, build_update, parse_record
 from plumtree_quic.wire.traces import (
     TRACE_BYTES,
@@ -80,16 +88,19 @@ __all__ = [
     "MAX_HELLO_BYTES",
     "MAX_MESSAGE_BYTES",
     "MAX_PAYLOAD_BYTES",
+    "MAX_SEALED_PAYLOAD_BYTES",
     "MAX_SIGNATURE_BYTES",
     "MAX_TOPICS",
     "MAX_TOPIC_BYTES",
     "MINOR",
     "PIECE_BYTES",
     "RANGE_PREFIX_BYTES",
+    "SECTION_OVERHEAD_BYTES",
     "TRACE_BYTES",
     "TRACE_SAMPLED",
     "VERSIONS",
     "CallPayload",
+    "Cipher",
     "HeaderRange",
     "LinkDecoder",
     "LinkEncoder",
@@ -107,6 +118,7 @@ __all__ = [
     "is_sampled",
     "open_bundle",
     "open_chunk",
+    "open_sealed",
     "pack_call",
     "pack_data",
     "pack_failure",
@@ -122,6 +134,8 @@ __all__ = [
     "read_headers",
     "read_large_announcement",
     "read_refusal",
+    "seqs_on_topic",
+    "topics_of",
     "traceparent",
     "traces_of",
     "varint",

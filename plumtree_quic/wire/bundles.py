@@ -1,9 +1,10 @@
 """Encodes and decodes bundles: batches of messages from one origin (publisher), signed once.
 
-A message too large for one bundle is split across several bundles, called chunks.
+A message too large for one bundle is split across several bundles, called chunks. A bundle
+with messages on private topics is sealed; see sealed.py.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -24,6 +25,7 @@ from plumtree_quic.messages.signed import (
 )
 from plumtree_quic.wire.bodies import Contents, pack_body, read_body
 from plumtree_quic.wire.headers import HeaderRange, pack_header_ranges, read_header_ranges
+from plumtree_quic.wire.sealed import Cipher, SealedBody, open_sealed, read_seal
 from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_instance
 from plumtree_quic.wire.traces import read_traces
 from plumtree_quic.wire.values import (
@@ -56,6 +58,10 @@ _decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES
 COMMON_FIELDS_CACHE_SIZE = 512
 _MAX_COMPRESSION = max(Compression)
 _UNCOMPRESSED = Compression.NONE  # looking up an enum member is slow before Python 3.12
+# A bundle's topic key IDs and layout; see `Extras`.
+_Seal = tuple[tuple[bytes, ...], bytes]
+_UNSEALED: _Seal = ((), b"")
+_NO_EXTENSION = (b"", "", False, _UNSEALED)
 
 
 class _DraftBundle(Draft, Bundle):
@@ -81,6 +87,7 @@ def build_bundle(
     traces: Sequence[tuple[int, bytes]] = (),
     instance: str = "",
     headers: Sequence[HeaderRange] = (),
+    keys: Mapping[str, Cipher] | None = None,
 ) -> Bundle:
     """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
@@ -94,23 +101,32 @@ def build_bundle(
         traces: (index in `messages`, packed trace context) for each traced message.
         instance: the origin's instance name.
         headers: the application's message headers, as opposed to the bundle's own header.
+        keys: the key of each private topic in `messages`. If there is any, the bundle is sealed.
     """
-    body, topic_names = pack_body(messages)
-    body_bytes = len(body)
-    compression = _UNCOMPRESSED
-    if zstd_level is not None and body_bytes >= min_zstd_bytes:
-        body, compression = _compress(body, zstd_level)
+    sealed = SealedBody(messages, headers, keys) if keys else None
+    if sealed is not None:
+        topic_names, body_bytes, headers = sealed.topics, sealed.size, sealed.public_headers
+        compression, seal = Compression.ZSTD, (sealed.key_ids, sealed.layout)
+    else:
+        body, topic_names = pack_body(messages)
+        body_bytes, compression, seal = len(body), _UNCOMPRESSED, _UNSEALED
+        if zstd_level is not None and body_bytes >= min_zstd_bytes:
+            body, compression = _compress(body, zstd_level)
     packed_traces = b"".join([index.to_bytes(2, "big") + context for index, context in traces])
     fields: list[object] = [origin, epoch, first, len(messages), topic_names, *chunk]
     fields += (int(compression), body_bytes, int(algorithm), key_id, signed_at, *(previous or ()))
     # Trailing empty fields are omitted from the extension array.
-    if headers:
+    if sealed is not None:
+        fields.append((packed_traces, instance, pack_header_ranges(headers), *seal))
+    elif headers:
         fields.append((packed_traces, instance, pack_header_ranges(headers)))
     elif instance:
         fields.append((packed_traces, instance))
     elif packed_traces:
         fields.append((packed_traces,))
     header = pack(fields)
+    if sealed is not None:
+        body = sealed.encode(header)
     signature = sign(header, body)
     sizes = len(header).to_bytes(2, "big"), len(signature).to_bytes(2, "big")
     raw = b"".join((sizes[0], header, sizes[1], signature, body))
@@ -126,7 +142,7 @@ def build_bundle(
         key_id=key_id,
         signed_at=signed_at,
         raw=raw,
-        extras=_make_extras(chunk, previous, packed_traces, instance, bool(headers)),
+        extras=_make_extras(chunk, previous, packed_traces, instance, bool(headers), seal),
     )
 
 
@@ -176,6 +192,10 @@ def parse_bundle(raw: bytes) -> Bundle:
         raise WireError("chunk size set on an unchunked bundle")
     if compression is _UNCOMPRESSED and len(raw) - body_offset != body_bytes:
         raise WireError("bundle body does not match its declared size")
+    extension = _NO_EXTENSION
+    if len(fields) > 13:
+        may_be_sealed = compression is not _UNCOMPRESSED and raw.startswith(b"\x00", body_offset)
+        extension = _read_extension(fields, len(topics), message_count, may_be_sealed)
     draft: Any = _DraftBundle()
     draft.origin = origin
     draft.epoch = epoch
@@ -191,7 +211,7 @@ def parse_bundle(raw: bytes) -> Bundle:
     draft.extras = _make_extras(
         (chunk_index, chunk_count, message_bytes),
         _read_previous_epoch(epoch, fields[13:15]) if len(fields) >= 15 else None,
-        *(_read_extension(fields, message_count) if len(fields) > 13 else (b"", "", False)),
+        *extension,
     )
     draft.__class__ = Bundle
     bundle: Bundle = draft
@@ -234,15 +254,16 @@ def _make_extras(
     traces: bytes,
     instance: str,
     has_headers: bool,
+    seal: _Seal,
 ) -> Extras:
     is_ordinary = chunk == UNCHUNKED and previous is None
-    if is_ordinary and not (traces or instance or has_headers):
+    if is_ordinary and not (traces or instance or has_headers or seal[0]):
         return NO_EXTRAS
-    return Extras(chunk, previous, traces, instance, has_headers)
+    return Extras(chunk, previous, traces, instance, has_headers, *seal)
 
 
 def _find_extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return the header's extension array: trace contexts, instance name, message headers.
+    """Return the header's extension array: traces, instance name, headers, key IDs, layout.
 
     It follows the two previous-epoch fields, or takes their place if they are absent.
     """
@@ -250,15 +271,19 @@ def _find_extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     return extension if type(extension) is tuple else ()
 
 
-def _read_extension(fields: tuple[Any, ...], message_count: int) -> tuple[bytes, str, bool]:
-    """Return the trace contexts, the instance name, and whether there are message headers."""
+def _read_extension(
+    fields: tuple[Any, ...], topic_count: int, message_count: int, may_be_sealed: bool
+) -> tuple[bytes, str, bool, _Seal]:
+    """Return the trace contexts, the instance name, whether there are headers, and the seal."""
     extension = _find_extension(fields)
     if not extension:
-        return b"", "", False
+        return _NO_EXTENSION
+    has_seal = may_be_sealed and len(extension) > 4
     return (
         read_traces(extension[0], message_count),
         read_instance(extension[1]) if len(extension) > 1 else "",
         len(extension) > 2 and type(extension[2]) is bytes and len(extension[2]) > 0,
+        read_seal(extension[3:5], topic_count, message_count) if has_seal else _UNSEALED,
     )
 
 
@@ -310,8 +335,22 @@ def contents_of(bundle: Bundle) -> Contents:
     return read_body(data, offset, bundle.count, bundle.topics)
 
 
-def open_chunk(bundle: Bundle) -> bytes | memoryview:
-    """Return the payload of a chunk bundle. Raises WireError."""
+def topics_of(bundle: Bundle) -> list[str]:
+    """Return each message's topic, decoding the body only if necessary. Raises WireError."""
+    if len(bundle.topics) == 1:
+        return [bundle.topics[0]] * bundle.count
+    if bundle.extras.layout:
+        return [bundle.topics[index] for index in bundle.extras.layout]
+    return contents_of(bundle)[0]
+
+
+def open_chunk(bundle: Bundle, keys: Mapping[str, Cipher] | None = None) -> bytes | memoryview:
+    """Return the payload of a chunk bundle, which needs `keys` if sealed. Raises WireError."""
+    if bundle.topic_key_ids:
+        _, (_, payloads), _ = open_sealed(bundle, keys or {})
+        if not payloads:
+            raise WireError("no key for a sealed chunk")
+        return payloads[0]
     if bundle.compression is not Compression.NONE:
         return open_bundle(bundle)[0][1]
     # `parse_bundle` has validated the body size, so only the payload prefix needs checking.

@@ -28,6 +28,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.keys import KeyReply, KeyRequest
 from plumtree_quic.messages.link import (
     Certificates,
     CertificatesRequest,
@@ -50,6 +51,7 @@ from plumtree_quic.messages.membership import (
 )
 from plumtree_quic.wire.bundles import parse_bundle
 from plumtree_quic.wire.calls import PIECE_BYTES, decode_direct
+from plumtree_quic.wire.keys import decode_key_reply, decode_key_request
 from plumtree_quic.wire.signed import (
     MAX_ADDRESS_BYTES,
     MAX_RECORD_BYTES,
@@ -96,6 +98,7 @@ MAX_COVERAGE_KEYS = 4_096
 # Frame type bytes. The high nibble is the lane number, or 7 for datagrams.
 _HELLO, _CREDIT, _LINK_WANTED, _STATE_UPDATES, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
 _CERTIFICATES_REQUEST, _CERTIFICATES, _UNDIALABLE = 0x06, 0x07, 0x08
+_KEY_REQUEST, _KEY_REPLY = 0x09, 0x0A
 _GRAFT, _PRUNE, _GRAFT_REFUSED = 0x11, 0x12, 0x13
 _DIGEST_HASHES, _COVERAGE_QUERY, _COVERAGE_REPLY, _BEHIND = 0x14, 0x15, 0x16, 0x17
 IHAVE_TYPE = 0x21
@@ -205,6 +208,10 @@ def _encode_control(frame: Frame) -> bytes:
             return bytes((_CERTIFICATES,)) + pack(chains)
         case Undialable(address):
             return bytes((_UNDIALABLE,)) + pack((address,))
+        case KeyRequest(origin, key_id):
+            return bytes((_KEY_REQUEST,)) + origin + key_id
+        case KeyReply(origin, key_id, grant):
+            return bytes((_KEY_REPLY,)) + origin + key_id + grant
         case Hello():
             hello = [frame.major, frame.minor, frame.features, frame.cluster, frame.record.raw]
             hello += (frame.max_datagram_bytes, frame.link_id, frame.wanted, frame.replaces)
@@ -457,6 +464,8 @@ _DECODERS: dict[int, Callable[[bytes], Frame]] = {
     _CERTIFICATES_REQUEST: _decode_certificates_request,
     _CERTIFICATES: _decode_certificates,
     _UNDIALABLE: _decode_undialable,
+    _KEY_REQUEST: decode_key_request,
+    _KEY_REPLY: decode_key_reply,
     _GRAFT: _decode_graft,
     _PRUNE: _decode_prune,
     _GRAFT_REFUSED: _decode_graft_refused,

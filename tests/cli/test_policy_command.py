@@ -73,6 +73,7 @@ def test_explain_without_an_action_lists_all_matching_rules(explain):
         "publish: allow[0] allows all",
         "publish: deny[0] denies 'audit.**'",
         "call: allow[1] allows 'payments.charge'",
+        "private topics: none",
         "private handlers: 'payments.*'",
     ]
 
@@ -83,7 +84,7 @@ def test_explain_shows_policy_warnings(explain):
     assert "write 'audit.**'" in err
 
 
-@pytest.mark.parametrize("words", ["/node/a publish", "/node/a join x", "/node/a read x", "web-1"])
+@pytest.mark.parametrize("words", ["/node/a publish", "/node/a join x", "/node/a write x", "web-1"])
 def test_invalid_input_exits_with_2_and_no_verdict(explain, words):
     assert explain(words)[:2] == (2, [])
     assert explain("/node/a", "[[allow")[:2] == (2, [])

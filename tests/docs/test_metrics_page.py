@@ -24,7 +24,7 @@ NOT_EXPORTED = {"peers_demoted", "net_rejected", "net_hard_dropped"}
 # Counters for membership, links, certificates, RPC, logging and duplicates. No message is lost.
 UNRELATED = re.compile(
     r"swim_|gate_certificates_refused|security_|net_links_over|tree_repairs_late"
-    r"|net_refused|links_down|dials_|requests_refused|pieces_dropped"
+    r"|net_refused|links_down|dials_|requests_refused|pieces_dropped|topic_keys"
 )
 
 

@@ -12,7 +12,7 @@ evidence = load("evidence")
 
 
 def test_page_opens_with_the_warning_that_topics_are_not_private():
-    assert "**Every member can read every topic.**" in PAGE.read_text()[:300]
+    assert "**Every member can read a topic unless" in PAGE.read_text()[:300]
 
 
 def test_every_attacker_in_the_threat_model_has_evidence():

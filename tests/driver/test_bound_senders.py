@@ -14,7 +14,7 @@ SIGNED_FIELDS = {"Record.node_id", "StateUpdate.subject", "StateUpdate.signer", 
 SUBJECT_FIELDS = {
     "Announcement.origin", "DigestEntry.origin", "GraftEntry.origin", "GraftRefused.origin",
     "Prune.origins", "RecordsRequest.keys", "MemberEntry.key", "CoverageReply.origin",
-    "CoverageQuery.origin", "Behind.origin",
+    "CoverageQuery.origin", "Behind.origin", "KeyRequest.origin", "KeyReply.origin",
 }  # fmt: skip
 FRAME_TYPES = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}
 

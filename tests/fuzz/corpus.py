@@ -4,12 +4,17 @@ import os
 from pathlib import Path
 
 from plumtree_quic.messages.link import Lane
+from plumtree_quic.wire import build_bundle
+from tests.fuzz.targets import NullCipher
 from tests.rigs.handshakes import PKI
 from tests.rigs.wire_examples import (
     BARE_BUNDLE,
     BUNDLE,
     CHUNK_BUNDLE,
+    GRANT,
+    KEY_A,
     RECORD,
+    SEALED_CHUNK,
     ZSTD_BUNDLE,
     golden,
     lane_of,
@@ -40,6 +45,14 @@ def seed_inputs(target: str) -> list[bytes]:
             ]
         case "bundle":
             return [each.raw for each in (BUNDLE, BARE_BUNDLE, ZSTD_BUNDLE, CHUNK_BUNDLE)]
+        case "sealed":
+            messages, keys = (
+                [("pay", b"one"), ("news", b""), ("pay", b"two")],
+                {"pay": NullCipher()},
+            )
+            fields = {"origin": KEY_A, "epoch": 1, "first": 1, "headers": [(0, 0, b"a:b\n")]}
+            bundles = (build_bundle(messages=messages[:n], keys=keys, **fields) for n in (1, 3))
+            return [GRANT, SEALED_CHUNK.raw, *(each.raw for each in bundles)]
         case "record":
             return [RECORD.raw, *(body[1:] for body in bodies if body[0] in (1, 4, 7, 0x46))]
         case "digest":

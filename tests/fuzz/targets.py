@@ -4,10 +4,12 @@ A target takes bytes and handles the expected errors, so any exception is a bug.
 the network nor the clock.
 """
 
+import contextlib
 import math
 from random import Random
 
 from plumtree_quic import wire
+from plumtree_quic.api.message import decode_messages
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
@@ -26,7 +28,10 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
+from plumtree_quic.security.keyring import TopicKey
+from plumtree_quic.security.rules import is_in_audience
 from plumtree_quic.security.verifier import MessageVerifier
+from plumtree_quic.wire.keys import read_grant
 from tests.rigs import handshakes
 from tests.rigs.evil_quic import Initials, crypto_frame
 from tests.rigs.pki import utc
@@ -115,6 +120,35 @@ def bundle(data: bytes) -> None:
     assert sum(len(payload) for _, payload in messages) <= wire.values.MAX_BUNDLE_BYTES
 
 
+class NullCipher:
+    """Does not authenticate, so that mutations reach the plaintext, like a malicious origin's."""
+
+    id = bytes(32)
+
+    def encrypt(self, data: bytes, context: bytes) -> bytes:
+        return data
+
+    decrypt = encrypt
+
+
+def sealed(data: bytes) -> None:
+    """Fuzz grants, and the bodies of sealed bundles with and without their keys."""
+    with contextlib.suppress(WireError):
+        TopicKey(OTHER, data)
+        is_in_audience(ME, read_grant(data).audience)
+    try:
+        parsed = wire.parse_bundle(data)
+    except WireError:
+        return
+    for keys in ({}, dict.fromkeys(parsed.topics, NullCipher())) if parsed.topic_key_ids else ():
+        with contextlib.suppress(WireError):
+            messages = decode_messages(parsed, OTHER, 1, 0.0, keys)
+            topics = wire.topics_of(parsed)
+            assert all(each.topic == topics[each.seq - parsed.first] for each in messages)
+            assert len(messages) == parsed.count if keys else len(messages) < parsed.count
+            assert sum(len(each.payload) for each in messages) <= parsed.body_bytes
+
+
 def record(data: bytes) -> None:
     """Fuzz the parsing and verification of records, state updates and Hello frames."""
     verifier = _verifier()
@@ -178,6 +212,13 @@ def digest(data: bytes) -> None:
         core.advance(now)
 
 
-TARGETS = {"tls": tls, "frame": frame, "bundle": bundle, "record": record, "digest": digest}
+TARGETS = {
+    "tls": tls,
+    "frame": frame,
+    "bundle": bundle,
+    "sealed": sealed,
+    "record": record,
+    "digest": digest,
+}
 
 __all__ = ["TARGETS"]

@@ -55,7 +55,7 @@ async def test_relay_without_subscribers_opens_no_bundle(pki, monkeypatch):
     calls = Counter()
     # A delegate without on_deliver does not need them opened either.
     async with cluster(pki, "abcde", delegates={"c": Delegate()}) as nodes:
-        counted(monkeypatch, wire, "open_bundle", calls)
+        counted(monkeypatch, wire, "contents_of", calls)
         for number in range(50):
             await nodes[0].broadcast(b"%d" % number)
         await delivered(nodes[1:], 50)
@@ -66,12 +66,12 @@ async def test_bundle_is_opened_once_for_all_subscriptions(pki, monkeypatch):
     calls = Counter()
     async with cluster(pki, "ab") as (a, b):
         subscriptions = [b.subscribe() for _ in range(3)]
-        counted(monkeypatch, wire, "open_bundle", calls)
+        counted(monkeypatch, wire, "contents_of", calls)
         for number in range(50):
             await a.broadcast(b"%d" % number)
         for subscription in subscriptions:
             await collect(subscription, 50)
-        assert calls["open_bundle"] == b.stats()["bundles_delivered"]
+        assert calls["contents_of"] == b.stats()["bundles_delivered"]
 
 
 async def test_messages_create_no_tasks_or_timers(pki, monkeypatch):

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.keys import KeyReply
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_chunk
-from tests.rigs.wire_examples import golden
+from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_chunk, open_sealed
+from plumtree_quic.wire.keys import read_grant
+from tests.rigs.wire_examples import TOPIC_KEY, golden
 
 INTERESTING = (0x00, 0x01, 0x3F, 0x40, 0x7F, 0x80, 0x90, 0xC0, 0xC1, 0xC4, 0xC6, 0xC9, 0xD9, 0xDD)
 INTERESTING = (*INTERESTING, 0xDE, 0xDF, 0xFE, 0xFF)
@@ -63,7 +65,11 @@ def fuzz(seed: int, count: int) -> Counter[str]:
         lane = Lane((body[0] >> 4) % 7 if body else 0)
         try:
             message = decode_datagram(body) if body[:1] >= b"\x70" else decoder.decode(lane, body)
-            if isinstance(message, Gossip | Chunk | Repair):
+            if isinstance(message, KeyReply) and message.grant:
+                read_grant(message.grant)
+            elif isinstance(message, Gossip | Chunk | Repair) and message.bundle.topic_key_ids:
+                open_sealed(message.bundle, {"pay": TOPIC_KEY})
+            elif isinstance(message, Gossip | Chunk | Repair):
                 open_bundle(message.bundle)
                 if message.bundle.is_chunk:
                     open_chunk(message.bundle)

@@ -248,8 +248,8 @@ ALSO = (
     (_CHUNKS, "if self._drop_overlapping(bundle.origin, bundle.epoch, first, last):", "if False:"),
     (
         "plumtree_quic/node/pubsub/reassembly.py",
-        "if bundle.chunk_bytes > self._max_message_bytes:",
-        "if False:",
+        "if is_hidden or bundle.chunk_bytes > self._max_message_bytes:",
+        "if is_hidden:",
     ),
     ("plumtree_quic/node/pubsub/reassembly.py", "if must_validate and not", "if False and not"),
     (

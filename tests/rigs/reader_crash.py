@@ -33,6 +33,7 @@ from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
+from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
 from tests.rigs.delegates import StoreSource
@@ -100,7 +101,9 @@ class Run(StoreSource):
             acked.add(*run)
         cursor = Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head)
         chunks = ChunkBuffer(0, 0.0)
-        self.catch_up = CatchUp(self.store, self, cursor, node(ME), self, chunks, TRUST_ALL_SIGNERS)
+        self.catch_up = CatchUp(
+            self.store, self, cursor, node(ME), self, chunks, TRUST_ALL_SIGNERS, Decrypter(None)
+        )
         self.catch_up.pull()
 
     def find_own(self, stream):
@@ -133,7 +136,7 @@ class Run(StoreSource):
     def matches(self, topic):
         return True
 
-    def deliver(self, kept, messages, now):
+    def deliver(self, kept, messages, now, *_):
         for message in messages:
             self.report("redelivered" if message.redelivered else "delivered", message.seq)
             if self.number > 1 or message.seq % 2:

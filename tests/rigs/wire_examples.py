@@ -7,6 +7,7 @@ version must never change.
 import json
 import sys
 from pathlib import Path
+from unittest import mock
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Frame
@@ -29,6 +30,7 @@ from plumtree_quic.messages.broadcast import (
     Repair,
 )
 from plumtree_quic.messages.direct import Direct, DirectKind, Piece, RejectReason
+from plumtree_quic.messages.keys import Audience, Grant, KeyReply, KeyRequest
 from plumtree_quic.messages.link import (
     Certificates,
     CertificatesRequest,
@@ -50,6 +52,7 @@ from plumtree_quic.messages.membership import (
     StateUpdates,
 )
 from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
+from plumtree_quic.security import keyring
 from plumtree_quic.wire import (
     CallPayload,
     LinkDecoder,
@@ -64,6 +67,7 @@ from plumtree_quic.wire import (
     pack_refusal,
     pack_trace,
 )
+from plumtree_quic.wire.keys import pack_grant
 
 GOLDEN = Path(__file__).parent.parent / "wire" / "golden.json"
 
@@ -170,6 +174,28 @@ INSTANCE_BUNDLE = build_bundle(
     origin=KEY_I, epoch=EPOCH, first=1, messages=[("", b"hello")], instance=INSTANCE.instance
 )
 
+GRANT = pack_grant(Grant(bytes(range(32)), "pay", Audience(("/node/b*",), ("/node/bad",))))
+TOPIC_KEY = keyring.TopicKey(ALPHA, GRANT)
+with mock.patch.object(keyring.os, "urandom", bytes):  # nonces of zeros
+    SEALED_BUNDLE = build_bundle(
+        origin=KEY_A,
+        epoch=EPOCH,
+        first=54,
+        messages=[("pay", b"4.20"), ("news", b"open"), ("pay", b"3.10")],
+        headers=[(0, 0, pack_headers({"order": "17"}))],
+        keys={"pay": TOPIC_KEY},
+        **SIGNED,
+    )
+    SEALED_CHUNK = build_bundle(
+        origin=KEY_A,
+        epoch=EPOCH,
+        first=58,
+        messages=[("pay", b"second half")],
+        chunk=(1, 2, 23),
+        keys={"pay": TOPIC_KEY},
+        **SIGNED,
+    )
+
 # Golden name -> the frames that one side writes on a link, in order. Compressed output varies
 # between zstd versions, so those bytes are only decoded, never compared.
 STREAMS: dict[str, tuple[Frame, ...]] = {
@@ -212,6 +238,13 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
     "gossip with headers": (Gossip(1, HEADERS_BUNDLE),),
     "gossip zstd": (Gossip(255, ZSTD_BUNDLE),),
     "gossip of an instance": (Gossip(1, INSTANCE_BUNDLE),),
+    "sealed gossip": (Gossip(1, SEALED_BUNDLE),),
+    "sealed chunk": (Chunk(1, SEALED_CHUNK),),
+    "keys": (
+        KeyRequest(*TOPIC_KEY.ref),
+        KeyReply(*TOPIC_KEY.ref, GRANT),
+        KeyReply(*TOPIC_KEY.ref, b""),
+    ),
     "repair": (Repair(3, BUNDLE),),
     "chunk": (Chunk(2, CHUNK_BUNDLE),),
     "repair of a chunk": (Repair(4, CHUNK_BUNDLE),),

@@ -1,11 +1,26 @@
 """docs/wire.md matches the code."""
 
+import hmac
 import re
+from hashlib import sha256
 from pathlib import Path
+
+import msgpack
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from plumtree_quic import messages
 from plumtree_quic.net.link import CloseCode
-from plumtree_quic.wire import bundles, calls, frames, headers, link_codec, signed, values
+from plumtree_quic.wire import (
+    bundles,
+    calls,
+    frames,
+    headers,
+    keys,
+    link_codec,
+    sealed,
+    signed,
+    values,
+)
 from tests.rigs import wire_examples
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS
 
@@ -24,7 +39,7 @@ def test_lanes_match_the_code():
 
 
 def test_frame_types_match_the_code():
-    found = rows(r"^\| (0x\d\d) \| ([A-Z]\w+) \|")
+    found = rows(r"^\| (0x\d\w) \| ([A-Z]\w+) \|")
     table = {name: int(kind, 16) for kind, name in found if not name.isupper()}
     assert table == {
         type(message).__name__: body[0]
@@ -39,7 +54,7 @@ def test_limits_match_the_code():
     in_prose = ("MAX_SEQ", "MAX_EPOCH", "MAX_INCARNATION", "MAX_MILLISECONDS", "MAX_HOP")
     in_code = {
         name: value
-        for module in (bundles, calls, frames, headers, link_codec, signed, values)
+        for module in (bundles, calls, frames, headers, keys, link_codec, sealed, signed, values)
         for name, value in vars(module).items()
         if re.fullmatch(r"MAX_[A-Z_]+", name)
     }
@@ -57,3 +72,24 @@ def test_close_codes_match_the_code():
 
 def test_version_matches_the_code():
     assert f"Version {values.MAJOR}.{values.MINOR}." in TEXT
+
+
+def test_vectors_follow_from_the_specification():
+    """Uses the page's formulas and no code of the package."""
+    block = re.search(r"### Test vector.*?```text\n(.*?)```", TEXT, re.DOTALL)[1]
+    vector = {
+        name.strip(): bytes.fromhex(value)
+        for name, value in re.findall(
+            r"^([a-z ]+)= ((?:[0-9a-f]+\s+?)+)(?=^[a-z]|\Z)", block, re.MULTILINE
+        )
+    }
+    secret = msgpack.unpackb(vector["grant"])[0]
+    info = b"plumtree-quic/1 topic key" + vector["origin key"] + sha256(vector["grant"]).digest()
+    extracted = hmac.digest(bytes(32), secret, "sha256")
+    key = hmac.digest(extracted, info + b"\x01", "sha256")
+    assert key == vector["key"]
+    assert hmac.digest(extracted, key + info + b"\x02", "sha256") == vector["key id"]
+    header, body = vector["header"], vector["body"]
+    assert (header, body) == wire_examples.SEALED_BUNDLE.signed_parts
+    section = body[2 : 2 + body[1]]
+    assert AESGCM(key).decrypt(section[:12], section[12:], header + b"\x00") == vector["plaintext"]

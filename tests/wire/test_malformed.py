@@ -161,7 +161,7 @@ def test_truncated_frame_never_decodes_to_the_original(name):
             # Only frames that end in an uncounted list or payload can decode when truncated.
             assert type(got) is type(message)
             assert got != message
-            assert body[0] in (0x02, 0x06, 0x12, 0x21, 0x42, 0x45, 0x51, 0x62)
+            assert body[0] in (0x02, 0x06, 0x0A, 0x12, 0x21, 0x42, 0x45, 0x51, 0x62)
 
 
 # --- lengths, counts and nesting ------------------------------------------------------------------

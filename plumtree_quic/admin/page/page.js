@@ -191,10 +191,13 @@ function warningNote(count, text) {
   return count ? element("span", { class: "muted note warning" }, text) : null;
 }
 
-function topicRow({ topic, published_per_s: published, received_per_s: received }) {
+function topicRow(row) {
+  const { topic } = row;
+  const privacy = row.readable ? "private" : "private, not readable on this node";
   return element("tr", { class: topic === null ? "other" : null },
-    element("td", {}, topic === null ? element("i", {}, "other topics") : userText(topic)),
-    rateCell(published), rateCell(received));
+    element("td", {}, topic === null ? element("i", {}, "other topics") : userText(topic),
+      row.private ? element("span", { class: "muted note" }, privacy) : null),
+    rateCell(row.published_per_s), rateCell(row.received_per_s));
 }
 
 function handlerRow(handler) {

@@ -6,6 +6,7 @@ identity and addresses. A strike is a recorded protocol violation; too many get 
 """
 
 from collections.abc import Callable, Sequence
+from itertools import repeat
 
 import attrs
 from cryptography import x509
@@ -199,6 +200,13 @@ class Admission:
         ):
             self._penalties.on_publish_denied(origin, bundle)
             return False
+        if policy.private_topics:
+            # The origin's policy may be outdated.
+            key_ids = bundle.topic_key_ids or repeat(b"")
+            for topic, key_id in zip(bundle.topics, key_ids, strict=False):
+                if not key_id and policy.is_private_topic(topic):
+                    self._penalties.on_plaintext(origin, topic)
+                    return False
         return self._validate is None or self._validate(bundle)
 
     def on_equivocation(self, effect: Equivocated, now: float) -> None:

@@ -92,6 +92,11 @@ class Penalties:
         fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._log_event("publish.refused", fields)
 
+    def on_plaintext(self, origin: NodeId | None, topic: str) -> None:
+        """Log a bundle that has unencrypted messages on a private topic."""
+        self._driver.counters.bundles_plaintext += 1
+        self._log_event("plaintext.refused", {"origin": origin, "topic": topic})
+
     def on_messages_withheld(self, origin: NodeId, count: int, reason: str) -> None:
         """Log that `count` stored messages were withheld because `origin` is no longer trusted."""
         self._driver.counters.messages_revoked += count

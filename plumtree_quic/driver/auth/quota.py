@@ -23,7 +23,7 @@ from enum import Enum
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LANE_OF, Frame, broadcast, link, membership
+from plumtree_quic.messages import LANE_OF, Frame, broadcast, keys, link, membership
 from plumtree_quic.messages.broadcast import Chunk, Gossip, IHave, Repair
 from plumtree_quic.messages.direct import Direct, Piece
 from plumtree_quic.messages.link import Certificates, Lane
@@ -66,6 +66,8 @@ LIMITS: dict[type, tuple[float, float]] = {
     Records: (200.0, 2_000.0),
     link.CertificatesRequest: (64.0, 512.0),
     Certificates: (64.0, 512.0),
+    keys.KeyRequest: (200.0, 2_000.0),
+    keys.KeyReply: (200.0, 2_000.0),
     link.LinkWanted: (20.0, 200.0),
     link.Goodbye: (1.0, 10.0),
     link.Undialable: (1.0, 10.0),

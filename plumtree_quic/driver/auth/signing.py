@@ -8,6 +8,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.keys import Keys, SignerProtocol
+from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.signed import UNCHUNKED, Bundle, MemberState, Range, Record, StateUpdate
@@ -48,6 +49,7 @@ class MessageSigner:
     epoch: int
     _recovered: Recovered
     _wall_ms: Callable[[], int]
+    _sealer: Sealer
     address: str = ""
     app_data: AppData = AppData()
     policy_digest: bytes = b""
@@ -155,7 +157,19 @@ class MessageSigner:
         headers: Sequence[wire.HeaderRange] = (),
         chunk: tuple[int, int, int] = UNCHUNKED,
     ) -> Bundle:
-        """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`."""
+        """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`.
+
+        Every message passes through here, and only here is it decided whether to encrypt it.
+        """
+        signing_args, keys = self.signing_args(SignatureKind.BUNDLE), None
+        if self._sealer.has_private_topics:
+            topics, last = (
+                dict.fromkeys([topic for topic, _ in messages]),
+                first + len(messages) - 1,
+            )
+            keys = self._sealer.keys_for(
+                topics, (self.epoch, first), (self.epoch, last), signing_args["signed_at"]
+            )
         compression = self._config.compression
         return wire.build_bundle(
             origin=self._keys.key,
@@ -169,5 +183,6 @@ class MessageSigner:
             chunk=chunk,
             traces=traces,
             headers=headers,
-            **self.signing_args(SignatureKind.BUNDLE),
+            keys=keys,
+            **signing_args,
         )

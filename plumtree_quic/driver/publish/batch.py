@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.errors import ConfigError, MessageTooLarge, quote
 
 # Maximum encoding overhead per message.
@@ -48,8 +49,13 @@ class Batch:
     """
 
     def __init__(
-        self, config: PlumtreeConfig, clock: Callable[[], float], flush: Callable[[], None]
+        self,
+        config: PlumtreeConfig,
+        clock: Callable[[], float],
+        flush: Callable[[], None],
+        sealer: Sealer,
     ) -> None:
+        self._sealer = sealer
         self._clock = clock
         self._flush = flush
         self._linger_s = config.linger
@@ -58,7 +64,7 @@ class Batch:
         self.messages: list[tuple[str, bytes]] = []
         self._traces: list[tuple[int, bytes]] = []
         self._headers: list[wire.HeaderRange] = []
-        self._topics: set[str] = set()
+        self._topics: dict[str, bool] = {}  # whether each topic is private
         self.size = 0
         self.is_full = False
         self.flush_at = math.inf
@@ -82,12 +88,18 @@ class Batch:
         ):
             check_message(topic, payload, trace_context, _MAX_PAYLOAD_BYTES)
         size = self.size + len(payload) + len(trace_context) + _OVERHEAD_BYTES
-        shares_headers = headers and self._matches_last_headers(headers)
+        if is_topic_in_batch:
+            is_private, has_topic_slot = topics[topic], True
+        else:
+            is_private = self._sealer.is_private(topic)
+            size += is_private * wire.SECTION_OVERHEAD_BYTES
+            has_topic_slot = not topics or self._has_topic_slot(is_private)
+        shares_headers = headers and self._may_share_headers(topic, is_private, headers)
         if headers and not shares_headers:
             size += len(headers) + wire.RANGE_PREFIX_BYTES
         if not messages:
             self.flush_at = self._clock() + self._linger_s
-        elif size > self._max_bytes or not (is_topic_in_batch or len(topics) < wire.MAX_TOPICS):
+        elif size > self._max_bytes or not has_topic_slot:
             self._flush()
             self.add(topic, payload, trace_context, headers)
             return
@@ -97,8 +109,7 @@ class Batch:
             first_index = self._headers.pop()[0] if shares_headers else len(messages)
             self._headers.append((first_index, len(messages), headers))
         messages.append((topic, payload))
-        if not is_topic_in_batch:
-            topics.add(topic)
+        topics[topic] = is_private
         self.size = size
         self.is_full = size >= self._max_bytes or len(messages) >= self._max_messages
 
@@ -114,9 +125,17 @@ class Batch:
         self.size = size
         return index
 
-    def _matches_last_headers(self, headers: bytes) -> bool:
-        """Whether the last message has these headers, so that the next message can share them."""
-        return bool(self._headers) and self._headers[-1][1:] == (len(self.messages) - 1, headers)
+    def _has_topic_slot(self, is_private: bool) -> bool:
+        """Whether another topic may join this batch, which is not empty."""
+        is_mixed = (not is_private) in self._topics.values()
+        return len(self._topics) < wire.MAX_TOPICS and (not is_mixed or self._sealer.may_mix())
+
+    def _may_share_headers(self, topic: str, is_private: bool, headers: bytes) -> bool:
+        """Whether the last message has these headers too, and the same nodes can read it."""
+        if not self._headers or self._headers[-1][1:] != (len(self.messages) - 1, headers):
+            return False
+        last_topic = self.messages[-1][0]
+        return topic == last_topic or not (is_private or self._topics[last_topic])
 
     def add_same_topic(self, payloads: Sequence[bytes], trace_context: bytes) -> int:
         """Add payloads with the last message's topic and headers, and return how many fit.
@@ -147,5 +166,5 @@ class Batch:
 
     def clear(self) -> None:
         """Empty the batch after it was sent."""
-        self.messages, self._traces, self._headers, self._topics = [], [], [], set()
+        self.messages, self._traces, self._headers, self._topics = [], [], [], {}
         self.size, self.is_full, self.flush_at = 0, False, math.inf

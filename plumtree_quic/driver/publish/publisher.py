@@ -14,6 +14,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
@@ -76,6 +77,7 @@ class Publisher:
     _signer: MessageSigner
     _persistence: Persistence
     _backpressure: Backpressure
+    _sealer: Sealer
     flow: FlowController
     stall: PublishStall = attrs.field(factory=PublishStall)
     _batch: Batch = attrs.field(init=False)
@@ -101,7 +103,7 @@ class Publisher:
     _closed: bool = False
 
     def __attrs_post_init__(self) -> None:
-        self._batch = Batch(self._config, self._driver.loop.time, self.flush)
+        self._batch = Batch(self._config, self._driver.loop.time, self.flush, self._sealer)
         self._window = self.flow.window()
 
     def skip_tree_forming(self) -> None:
@@ -219,7 +221,7 @@ class Publisher:
         counters, now = self._driver.counters, self._driver.loop.time()
         counters.bundles_built += 1
         counters.bundle_bytes_built += len(bundle.raw)
-        if bundle.compression is not Compression.NONE:
+        if bundle.compression is not Compression.NONE and not bundle.topic_key_ids:
             counters.packed_messages += bundle.count
             counters.packed_bytes_in += bundle.body_bytes
             counters.packed_bytes_saved += bundle.body_bytes - len(bundle.raw) + bundle.body_offset

@@ -146,7 +146,8 @@ class Broadcaster:
             self._state.driver_for_broadcast()  # raises if the node stopped during the wait
         index = first_seq = last_seq = last_small_seq = 0
         while index < len(payloads):
-            if len(payloads[index]) > wire.MAX_PAYLOAD_BYTES:
+            size = len(payloads[index])
+            if size > wire.MAX_SEALED_PAYLOAD_BYTES and _needs_chunks(driver, size, topic):
                 progress = _describe_progress(index, len(payloads))
                 large_first_seq, last_seq = await self._send_large(
                     payloads[index], topic, trace_context, headers, deadline, progress, on_sequenced
@@ -160,6 +161,8 @@ class Broadcaster:
                 writable = driver.publisher.wait_writable()
                 await _wait_with_deadline(driver, writable, deadline, error_text)
                 self._state.driver_for_broadcast()
+                if _needs_chunks(driver, size, topic):
+                    continue  # the topic became private during the wait
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last_seq, count, is_bundle_full = driver.publisher.accept(
                 topic, batch, trace_context, headers
@@ -232,6 +235,8 @@ class Broadcaster:
                     f"{policy.name} does not allow {self._state.node_id} to publish to topic "
                     f"{topic!r}; peers would reject the message"
                 )
+            if policy.is_private_topic(topic):
+                _check_sealable(driver, topic)
             if len(self._allowed_topics) >= TOPIC_CACHE_SIZE:
                 self._allowed_topics.clear()
             self._allowed_topics.add(topic)
@@ -249,6 +254,20 @@ class Broadcaster:
         with contextlib.suppress(NodeClosed):
             self._state.driver()
         raise NodeClosed(text)
+
+
+def _needs_chunks(driver: Driver, size: int, topic: str) -> bool:
+    is_private = driver.sealer.is_private(topic)
+    return size > (wire.MAX_SEALED_PAYLOAD_BYTES if is_private else wire.MAX_PAYLOAD_BYTES)
+
+
+def _check_sealable(driver: Driver, topic: str) -> None:
+    """Raise NotAllowed if nobody could decrypt a message on this private topic."""
+    policy, reason = driver.admission.policy, driver.key_obstacle
+    if not reason and not policy.audience(topic).allow:
+        reason = f"{policy.name} has no rule that allows reading it"
+    if reason:
+        raise NotAllowed(f"cannot publish to the private topic {topic!r}: {reason}")
 
 
 async def _wait_with_deadline(

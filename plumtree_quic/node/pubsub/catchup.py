@@ -17,7 +17,9 @@ import attrs
 from plumtree_quic.api.message import Message, with_ack
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason
+from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
@@ -102,6 +104,7 @@ class CatchUp:
     _source: MessageSource
     chunks: ChunkBuffer[StoredBundle]
     _signer_validator: StoredSignerValidator
+    _decrypter: Decrypter
     next_offset: int = attrs.field(init=False)
     _reports_gaps: bool = attrs.field(init=False)
     _last_consumed_offset: int = 0
@@ -208,9 +211,11 @@ class CatchUp:
         self._is_reading = False
         old_offset = self.next_offset
         is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_consumed_offset
+        # Check the whole page first, so that its missing keys are fetched in parallel.
+        awaiting_keys = set(filter(self._must_wait_for_key, page.kept))
         for stored in page.kept:
             has_capacity = subscription.is_open and self._has_capacity(stored)
-            if not has_capacity or self._must_wait_for_crl(stored):
+            if not has_capacity or stored in awaiting_keys or self._must_wait_for_crl(stored):
                 self._mark_blocked()
                 break
             if stored.at > self.next_offset:
@@ -225,6 +230,15 @@ class CatchUp:
         if self._store.durable and self.next_offset != old_offset:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
+
+    def _must_wait_for_key(self, stored: StoredBundle) -> bool:
+        """Return whether delivery must wait for the key of a private topic."""
+        return (
+            bool(stored.bundle.extras.topic_key_ids)
+            and self._is_eligible(stored)
+            and not self._cursor.acked.covers(stored.at, stored.next_at - 1)
+            and self._decrypter.is_fetching(stored, self.subscription.matches)
+        )
 
     def _must_wait_for_crl(self, stored: StoredBundle) -> bool:
         """Return whether delivery must wait for a CRL that shows if the signer is revoked."""
@@ -285,15 +299,32 @@ class CatchUp:
             self.chunks.check_overlap(stored.bundle)
             self._report_dropped()
         messages = self._source.decode_stored(stored)
+        unreadable = self._unreadable(stored) if stored.bundle.extras.topic_key_ids else []
         if self.name:
-            messages = self._with_acks(stored, messages)
+            messages = self._with_acks(stored, messages, unreadable)
         if self._signer_validator.is_rejected(stored):
             withheld_count = sum(self.subscription.matches(message.topic) for message in messages)
             messages = []
             if self._signer_validator.report_withheld(stored, withheld_count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
-        self.subscription.deliver(stored, messages, self._source.now())
+        self.subscription.deliver(stored, messages, self._source.now(), 0, unreadable)
         self._source.schedule_release()
+
+    def _unreadable(self, stored: StoredBundle) -> list[Range]:
+        """Report and return the sequence numbers of the wanted messages whose key is missing."""
+        shift = stored.at - stored.bundle.first
+        ranges = [
+            (first, last)
+            for first, last in self._decrypter.unreadable(stored.bundle, self.subscription.matches)
+            if not self._cursor.acked.covers(first + shift, last + shift)
+        ]
+        self._count_lost(stored, sum(last - first + 1 for first, last in ranges))
+        return ranges
+
+    def _count_lost(self, stored: StoredBundle, count: int) -> None:
+        # A live bundle, which has a link, was counted when it arrived.
+        if stored.link is None or stored.history:
+            self._decrypter.count_lost(count)
 
     def preload_chunks(self, chunks: Sequence[StoredBundle]) -> None:
         """Add the chunks of incomplete messages that arrived before the subscription started."""
@@ -308,7 +339,9 @@ class CatchUp:
             return
         if cursor.acked.covers(stored.at, stored.at):
             return
-        is_match = subscription.matches(bundle.topics[0])
+        is_match = subscription.matches(bundle.topics[0]) and not self._decrypter.skips_chunk(
+            bundle
+        )
         if not is_match or bundle.chunk_bytes > self.chunks.max_message_bytes:
             self._acknowledge_chunks([stored])
             subscription.deliver(stored, [], now)
@@ -322,11 +355,14 @@ class CatchUp:
         if complete is None:
             self._source.schedule_release()
             return
-        messages = self._source.assemble(complete.chunks)
+        is_lost = self._decrypter.lacks_key(complete.chunks)
+        messages = [] if is_lost else self._source.assemble(complete.chunks)
         if bad_chunk := next(filter(self._signer_validator.is_rejected, complete.chunks), None):
             if self._signer_validator.report_withheld(bad_chunk, len(messages)):
                 self._acknowledge_chunks(complete.chunks)
             messages = []
+        elif is_lost:
+            self._count_lost(stored, 1)
         elif not messages:
             self._acknowledge_chunks(complete.chunks)
         elif self.name:
@@ -335,7 +371,8 @@ class CatchUp:
             messages = [
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
             ]
-        subscription.deliver(complete.chunks[0], messages, now, complete.last)
+        unreadable = [bundle.chunk_range] if is_lost else []
+        subscription.deliver(complete.chunks[0], messages, now, complete.last, unreadable)
         self._source.schedule_release()
 
     def _acknowledge_large_message(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
@@ -390,14 +427,22 @@ class CatchUp:
             stored.at >= cursor.first_new_offset and is_included
         )
 
-    def _with_acks(self, stored: StoredBundle, messages: list[Message]) -> list[Message]:
-        """Attach an `ack` to each unacked message on a subscribed topic, and ack the rest now."""
+    def _with_acks(
+        self, stored: StoredBundle, messages: list[Message], unreadable: Sequence[Range]
+    ) -> list[Message]:
+        """Attach an `ack` to each unacked message on a subscribed topic, and ack the rest now.
+
+        Unreadable messages stay unacknowledged, so that a later subscription can try again.
+        """
         cursor = self._cursor
         result: list[Message] = []
         skipped = Intervals()
         skipped.add(stored.at, stored.next_at - 1)
+        shift = stored.at - stored.bundle.first
+        for first, last in unreadable:
+            skipped.remove(first + shift, last + shift)
         for message in messages:
-            offset = stored.at + message.seq - stored.bundle.first
+            offset = message.seq + shift
             if cursor.acked.covers(offset, offset):
                 continue
             if self.subscription.matches(message.topic):

@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 
 import attrs
 
@@ -23,6 +23,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import (
     ConfigError,
     LocalProtocolError,
+    NotAllowed,
     PlumtreeError,
     StoreError,
     WireError,
@@ -34,6 +35,7 @@ from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.bookmark import pop_bookmark
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
+from plumtree_quic.node.pubsub.encryption import Decrypter, check_may_read
 from plumtree_quic.node.pubsub.reassembly import Reassembler
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
@@ -83,6 +85,7 @@ class Delivery:
         # Both offsets start at the end of the store. `live_offset` is the next one to deliver.
         self._startup_offset = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
+        self._decrypter = Decrypter(driver, callbacks.accepts if callbacks.has_validate else None)
         # Wait for missing chunks as long as peers can retransmit them from a cache or a store.
         retention_s = store.retention_s if store is not None else 0.0
         self._reassembler = Reassembler(
@@ -92,6 +95,7 @@ class Delivery:
             self.subscriptions,
             callbacks,
             driver,
+            self._decrypter,
             self.schedule_release,
         )
         if store is not None:
@@ -114,10 +118,13 @@ class Delivery:
         if stored.at:
             self.live_offset = stored.next_at
         is_own, is_chunk, now = stored.origin == self._local_id, bundle.is_chunk, time.monotonic()
+        is_sealed, count = bundle.extras.topic_key_ids, bundle.count
+        if is_sealed and not is_own:
+            count -= self._decrypter.on_arrival(stored)
         # The reassembler counts large messages, but it never sees history. A large message from
         # before this node joined is therefore counted here, on its first chunk.
         if not is_own and (not is_chunk or (stored.history and bundle.chunk_index == 0)):
-            self.delivered += bundle.count
+            self.delivered += count
         for catch_up in self.subscriptions.catch_ups:
             catch_up.offer(stored)
         if stored.history:
@@ -131,7 +138,7 @@ class Delivery:
             self._record_latency(stored, self._reassembler.delivered - delivered_before, now)
             return
         if not is_own:
-            self._record_latency(stored, bundle.count, now)
+            self._record_latency(stored, count, now)
         self._reassembler.check_overlap(bundle)
         subscriptions = self.subscriptions.match_live(bundle.topics, is_own)
         notify_delegate = self._callbacks.has_on_deliver and not is_own
@@ -143,11 +150,16 @@ class Delivery:
         messages = self._decode(stored, now)
         if self.topic_listeners:
             self._count_topics(bundle, is_own, messages)
-        if not is_own and (oversized := bundle.count - len(messages)):
+        if not is_own and (oversized := count - len(messages)):
             self._oversized += oversized
             self.delivered -= oversized
+        if is_sealed:
+            messages = self._decrypter.validate(stored, messages)
         for subscription in subscriptions:
-            subscription.deliver(stored, messages, now)
+            unreadable = (
+                self._decrypter.unreadable(bundle, subscription.matches) if is_sealed else ()
+            )
+            subscription.deliver(stored, messages, now, 0, unreadable)
         if notify_delegate:
             for message in messages:
                 self._callbacks.call("on_deliver", message)
@@ -157,12 +169,12 @@ class Delivery:
         """Report a bundle to `topic_listeners`. Pass `messages` if it is already decoded."""
         if len(bundle.topics) == 1:
             counts = {bundle.topics[0]: bundle.count}
-        elif messages:
+        elif len(messages) == bundle.count:
             counts = Counter(map(attrgetter("topic"), messages))
         else:
             # The header lists the topics, but only the body says how many messages each one has.
             try:
-                counts = Counter(map(itemgetter(0), wire.open_bundle(bundle)))
+                counts = Counter(wire.topics_of(bundle))
             except WireError:
                 return  # serving the live page must not change which peers are penalized
         for listener in self.topic_listeners:
@@ -184,8 +196,10 @@ class Delivery:
 
     def _decode(self, stored: StoredBundle, now: float) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
-        messages = decode_messages(stored.bundle, stored.origin, stored.hop, now)
-        if self._may_be_oversized(stored.bundle):
+        bundle = stored.bundle
+        keys = self._decrypter.keys(bundle) if bundle.extras.topic_key_ids else None
+        messages = decode_messages(bundle, stored.origin, stored.hop, now, keys)
+        if self._may_be_oversized(bundle):
             max_bytes = self._config.max_message_size
             messages = [message for message in messages if len(message.payload) <= max_bytes]
         return messages
@@ -193,10 +207,11 @@ class Delivery:
     def decode_stored(self, stored: StoredBundle) -> list[Message]:
         """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
-            return self._decode(stored, time.monotonic())
+            messages = self._decode(stored, time.monotonic())
         except WireError as error:
             self._driver.penalties.on_malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
+        return self._decrypter.validate(stored, messages)
 
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return the message that these chunks form, or an empty list if it is invalid."""
@@ -237,6 +252,7 @@ class Delivery:
     ) -> AnySubscription:
         """Open a subscription (see `Node.subscribe`), optionally at an earlier store offset."""
         check_store(options, has_store=self._store is not None)
+        check_may_read(self._driver.admission.policy, self._local_id, options.topic)
         durable_key = ""
         if self._store is not None and options.name:
             durable_key = subscription_key(self._store, options.name, options.uid)
@@ -318,7 +334,14 @@ class Delivery:
             )
         chunk_buffer = self._reassembler.new_buffer()
         catch_up = CatchUp(
-            store, subscription, cursor, self._local_id, self, chunk_buffer, self._signer_validator
+            store,
+            subscription,
+            cursor,
+            self._local_id,
+            self,
+            chunk_buffer,
+            self._signer_validator,
+            self._decrypter,
         )
         self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
@@ -326,6 +349,14 @@ class Delivery:
         else:
             catch_up.preload_chunks(self._reassembler.chunks.all_chunks())
         catch_up.pull()
+
+    def on_policy_changed(self) -> None:
+        """Fail the subscriptions that name a topic that this node may no longer read."""
+        for subscription in self.subscriptions:
+            try:
+                check_may_read(self._driver.admission.policy, self._local_id, subscription.topic)
+            except NotAllowed as error:
+                subscription.fail(error)
 
     def delete_durable(self, name: str, uid: int | None) -> None:
         """Delete a durable subscription's state from the store. See `Node.forget_reader`."""

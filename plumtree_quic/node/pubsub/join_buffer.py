@@ -46,7 +46,8 @@ class JoinBuffer:
         It must wait if the buffer is full or being flushed, or if a payload must be split up.
         """
         first_seq, last_seq = self._count + 1, self._count + len(payloads)
-        needs_chunking = max(map(len, payloads)) > wire.MAX_PAYLOAD_BYTES
+        # Use the lower limit for any topic, because it may be private by the time of the flush.
+        needs_chunking = max(map(len, payloads)) > wire.MAX_SEALED_PAYLOAD_BYTES
         if self._is_flushing or last_seq > self._max_messages or needs_chunking:
             return None
         self._count = last_seq

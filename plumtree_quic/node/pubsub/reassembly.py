@@ -25,6 +25,7 @@ from plumtree_quic.node.pubsub.chunks import (
     ChunkCounters,
     DropReason,
 )
+from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 
@@ -50,6 +51,7 @@ class Reassembler:
     _subscriptions: SubscriptionRegistry
     _callbacks: Callbacks
     _driver: Driver
+    _decrypter: Decrypter
     _on_delivered: Callable[[], None]
     # Shared by all chunk buffers.
     _counters: ChunkCounters = attrs.field(factory=ChunkCounters)
@@ -92,8 +94,9 @@ class Reassembler:
         bundle, now = stored.bundle, time.monotonic()
         is_own = stored.origin == self._local_id
         subscriptions = self._subscriptions.match_live(bundle.topics, is_own)
-        if bundle.chunk_bytes > self._max_message_bytes:
-            self.oversized += not is_own and bundle.chunk_index == 0
+        is_hidden = self._decrypter.skips_chunk(bundle)
+        if is_hidden or bundle.chunk_bytes > self._max_message_bytes:
+            self.oversized += not (is_own or is_hidden) and bundle.chunk_index == 0
             for subscription in subscriptions:
                 subscription.deliver(stored, [], now)
             return
@@ -107,9 +110,13 @@ class Reassembler:
             subscription.on_chunk(stored, now)
         self._report_dropped()
         if completed is not None:
-            messages = self.assemble(completed.chunks)
+            is_lost = self._decrypter.lacks_key(completed.chunks)
+            self._decrypter.count_lost(is_lost)
+            messages = [] if is_lost else self.assemble(completed.chunks)
             for subscription in subscriptions:
-                subscription.deliver(completed.chunks[0], messages, now, completed.last)
+                is_gap = is_lost and subscription.matches(bundle.topics[0])
+                unreadable = [bundle.chunk_range] if is_gap else []
+                subscription.deliver(completed.chunks[0], messages, now, completed.last, unreadable)
             if not is_own:
                 self.delivered += len(messages)
                 for message in messages:
@@ -162,14 +169,18 @@ class Reassembler:
     def assemble(self, chunks: Sequence[StoredBundle]) -> list[Message]:
         """Return `[message]`, or an empty list if the message is malformed or rejected."""
         bundle, origin = chunks[0].bundle, chunks[0].origin
+        keys_of = self._decrypter.keys
         try:
-            payload = b"".join(wire.open_chunk(chunk.bundle) for chunk in chunks)
+            payload = b"".join(
+                wire.open_chunk(each.bundle, keys_of(each.bundle)) for each in chunks
+            )
+            headers = wire.open_sealed(bundle, keys_of(bundle))[2] if bundle.topic_key_ids else {}
         except WireError as error:
             self._driver.penalties.on_malformed(bundle.origin, str(error), time.monotonic())
             return []
         hops, now = max(chunk.hop for chunk in chunks), time.monotonic()
         message = Message(origin, bundle.epoch, bundle.first, bundle.topics[0], payload, hops, now)
-        attach_traces_and_headers([message], bundle)
+        attach_traces_and_headers([message], bundle, headers)
         must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):
             self._rejected += 1

@@ -57,7 +57,8 @@ class Receipt(NotPicklable):
         A member confirms even a message that it rejected (in `validate`, or because of its topic or
         size). A member with a durable store confirms an accepted message only after writing it to
         disk. A member that is allowed to relay can forward the message for as long as it retains
-        it; with the default `sign` setting, it can do so even after this node has stopped.
+        it; with the default `sign` setting, it can do so even after this node has stopped. On a
+        private topic, this also waits until at least one reader has fetched the key.
 
         Args:
             enough: a number of members (an int), or a fraction of the live members (a float up to
@@ -111,11 +112,17 @@ class Receipt(NotPicklable):
             coverage = Coverage(len(peers) - len(missing), missing)
             # The messages may still be buffered, because nothing is sent until the node has joined.
             is_sent = last_seq <= self._running().publisher.last_seq
-            if is_sent and coverage.count >= max(min_count, round(min_fraction * len(peers), 6)):
+            is_enough = coverage.count >= max(min_count, round(min_fraction * len(peers), 6))
+            unfetched = self._running().sealer.unfetched_topics(
+                (self.id.epoch, message_id.seq), (self.id.epoch, last_seq)
+            )
+            if is_sent and is_enough and not unfetched:
                 return coverage
             if time.monotonic() >= deadline:
                 names = ", ".join(missing[:5])
                 detail = f"missing: {names}" if missing else "no other members are alive"
+                if is_enough and unfetched:
+                    detail = f"no reader has fetched the key of the private topic {unfetched[0]!r}"
                 raise NotCovered(
                     f"{coverage.count} of {len(peers)} other members confirmed message "
                     f"{message_id} within {timeout:g} s; {detail}",

@@ -44,6 +44,7 @@ GAP_REASONS = frozenset(
         "chunks_dropped_memory",  # large messages evicted from the reassembly buffer
         "chunks_dropped_time",  # large messages that timed out
         "chunks_dropped_past",  # large messages whose missing chunks will never arrive
+        "sealed_unreadable",  # private messages whose key did not arrive
     }
 )
 

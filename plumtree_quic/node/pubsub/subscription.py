@@ -28,6 +28,7 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.pubsub.chunks import DroppedMessage
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue, IsAwaited, MissingRange, SeenThrough
 from plumtree_quic.store.contract import StoredBundle
@@ -49,6 +50,10 @@ def raise_on_gap() -> None:
 def _size_of(item: object) -> int:
     """Return how many bytes `item` counts against the buffer limit."""
     return len(item.payload) if isinstance(item, Message) else 0
+
+
+def _first_seq(item: Message | MissingRange) -> int:
+    return item.seq if isinstance(item, Message) else item.first
 
 
 def _total_size(items: Iterable[object]) -> int:
@@ -380,6 +385,7 @@ class Subscription(_Reader[Message]):
         messages: Sequence[Message],
         now: float,  # noqa: ARG002
         last: int = 0,  # noqa: ARG002
+        unreadable: Sequence[Range] = (),  # noqa: ARG002
     ) -> None:
         """Queue the matching messages of a bundle."""
         self.put_all(self._filter(messages))
@@ -464,17 +470,26 @@ class OrderedSubscription(_Reader[Message | Gap]):
         self._hold_back.start_at(key, epoch, next_seq, now)
 
     def deliver(
-        self, stored: StoredBundle, messages: Sequence[Message], now: float, last: int = 0
+        self,
+        stored: StoredBundle,
+        messages: Sequence[Message],
+        now: float,
+        last: int = 0,
+        unreadable: Sequence[Range] = (),
     ) -> None:
         """Add a bundle's messages, and queue those that are now in order.
 
         A large message spans several bundles (chunks). `stored` is then its first chunk, and `last`
-        is its last sequence number.
+        is its last sequence number. Each `unreadable` range of sequence numbers becomes a gap.
         """
         bundle = stored.bundle
         self._now = now
         self._node_ids[bundle.origin] = stored.origin
-        last, matching = max(last, bundle.last), self._filter(messages)
+        last = max(last, bundle.last)
+        matching: Sequence[Message | MissingRange] = self._filter(messages)
+        if unreadable:
+            gaps = [MissingRange(bundle.origin, bundle.epoch, *seqs) for seqs in unreadable]
+            matching = sorted([*matching, *gaps], key=_first_seq)
         in_order = self._hold_back.put(
             bundle.origin, bundle.epoch, bundle.first, last, matching, now, bundle.previous
         )

@@ -15,12 +15,13 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.sources import make_preset
 from plumtree_quic.proto.core import MAX_JOINERS
+from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.huge_pages import use_huge_pages
 from plumtree_quic.sim.journal import Violation, quantile
-from plumtree_quic.sim.scenarios import detection, zones
+from plumtree_quic.sim.scenarios import detection, rotation, zones
 from plumtree_quic.sim.scenarios.bootstrap import bootstrap
 
 WARM_UP_MESSAGES = 20
@@ -142,9 +143,10 @@ class ScenarioRun:
         self.on_cluster(self.cluster)
         return self.cluster
 
-    def create_converged_cluster(self) -> Cluster:
+    def create_converged_cluster(self, policy: Policy | None = None) -> Cluster:
         """Create a cluster with converged membership and stable links."""
         cluster = self.create_cluster()
+        cluster.policy = policy or cluster.policy
         cluster.start_converged(self.nodes)
         gc.freeze()
         if self.nodes >= MIN_HUGE_PAGES_NODES:
@@ -392,6 +394,18 @@ def borders(run: ScenarioRun) -> ScenarioResult:
     return ScenarioResult(metrics)
 
 
+def key_rotation(run: ScenarioRun) -> ScenarioResult:
+    """A publisher rotates the key of a private topic that a tenth of the nodes read."""
+    result = rotation.rotate_key(run.create_converged_cluster(rotation.make_policy()))
+    metrics = [
+        Metric("readers", result.readers),
+        Metric("time until all readers have the key", result.seconds, "s", bound=2.0),
+        Metric("keys granted by the publisher", result.direct_fetches),
+        Metric("other nodes with a key", result.outsiders, bound=0),
+    ]
+    return ScenarioResult(metrics)
+
+
 def cold_start(run: ScenarioRun) -> ScenarioResult:
     """All nodes start at once and know only 3 seeds."""
     cluster = run.create_cluster()
@@ -454,6 +468,7 @@ SCENARIOS: dict[str, Scenario] = {
     "paths": _scenario(paths, 5),
     "crashes": _scenario(crashes, 100, 6),
     "borders": _scenario(borders, 1_000, 7),
+    "rotation": _scenario(key_rotation, 1_000),
 }
 """The scenarios by name, in `--help` order."""
 

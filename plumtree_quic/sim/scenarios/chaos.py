@@ -27,6 +27,7 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.node.pubsub.delivery import release_held
+from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.sim.cluster import Cluster
@@ -117,6 +118,7 @@ class _Consumer:
             self,
             ChunkBuffer(host.config.max_message_size, host.config.storage.retention),
             StoredSignerValidator(host.driver.keys.check_stored_signer, host.driver.penalties),
+            Decrypter(host.driver),
         )
         host.consumer = self._on_durable
         host.loop.create_task(self._read())

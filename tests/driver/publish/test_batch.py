@@ -7,6 +7,7 @@ from plumtree_quic.driver.publish.batch import Batch
 from plumtree_quic.messages.direct import Direct, DirectKind
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect
+from tests.rigs.private import NO_PRIVATE_TOPICS
 
 BAD = {
     "topic is None": (None, b"x", b""),
@@ -54,7 +55,7 @@ def test_completely_full_bundle_can_be_decoded():
         bundles.append(batch.contents())
         batch.clear()
 
-    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush)
+    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush, NO_PRIVATE_TOPICS)
     for number in range(1_000):
         batch.add(f"{number % wire.MAX_TOPICS:0255d}", b"x" * 40, trace)
     messages, traces, headers = bundles[0]

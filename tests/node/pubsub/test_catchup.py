@@ -8,6 +8,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub import catchup
 from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
+from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.store import memory
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.broadcast import bundle, node
@@ -36,7 +37,7 @@ class FakeSubscription:
     def on_chunk(self, kept, now):
         pass
 
-    def deliver(self, kept, messages, now, last=0):
+    def deliver(self, kept, messages, now, last=0, unreadable=()):
         for message in messages:
             self.delivered += 1
             if self.delivered % 2:
@@ -47,7 +48,7 @@ class FakeSubscription:
 
 
 class Counting(FakeSubscription):
-    def deliver(self, kept, messages, now, last=0):
+    def deliver(self, kept, messages, now, last=0, unreadable=()):
         self.delivered += len(messages)
 
 
@@ -76,7 +77,14 @@ def catch_up(store, subscription, cursor=None):
         cursor = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
     chunks = ChunkBuffer(1 << 20, 10.0)
     feeder = CatchUp(
-        store, subscription, cursor, node("me"), Source(store), chunks, TRUST_ALL_SIGNERS
+        store,
+        subscription,
+        cursor,
+        node("me"),
+        Source(store),
+        chunks,
+        TRUST_ALL_SIGNERS,
+        Decrypter(None),
     )
     return feeder, cursor
 
@@ -105,7 +113,7 @@ def test_eviction_is_reported_despite_many_unacked_ranges():
     feeder, _ = catch_up(store, subscription)
     for seq in range(1, 2 * RUNS + 1):
         store.put(bundle(seq), node("o"), 1, 0)
-    subscription.deliver = lambda _kept, messages, _now: delivered.extend(messages)
+    subscription.deliver = lambda _kept, messages, _now, *_rest: delivered.extend(messages)
     subscription.has_capacity = lambda *_: len(delivered) < 2 * RUNS
     feeder.pull()
     for seq in range(2 * RUNS + 1, 5 * RUNS + 1):

@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic import ConfigError, MemoryStore, Message, PlumtreeConfig, SqliteStore, wire
 from plumtree_quic.driver.publish.batch import Batch
 from tests.rigs.nodes import cluster, collect, joined, node
+from tests.rigs.private import NO_PRIVATE_TOPICS
 
 JSON = {"content-type": "application/json", "tenant": "blå"}
 LARGE = PlumtreeConfig.lan(max_message_size=200_000)
@@ -103,7 +104,7 @@ def test_bundle_full_of_headers_can_be_decoded():
         bundles.append(batch.contents())
         batch.clear()
 
-    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush)
+    batch = Batch(PlumtreeConfig(), lambda: 0.0, flush, NO_PRIVATE_TOPICS)
     trace = bytes(range(1, wire.TRACE_BYTES + 1))
     for number in range(200):
         headers = wire.pack_headers({"number": f"{number:01015d}"})

@@ -1,0 +1,1 @@
+"""Exchanges the keys of private topics with peers."""

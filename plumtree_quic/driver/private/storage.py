@@ -1,0 +1,24 @@
+"""Connects the keys of private topics to a node's store, which may not support them."""
+
+from plumtree_quic.security.keyring import Keyring
+from plumtree_quic.store.contract import KeyStore, MessageStore, Recovered
+
+
+def key_obstacle(store: MessageStore | None, *, signs: bool) -> str:
+    """Return why a node cannot publish or read private topics, or "" if it can."""
+    if not signs:
+        # Without a signature, a relay could substitute its own key ID.
+        return 'private topics require sign="all"'
+    if store is not None and store.durable and not isinstance(store, KeyStore):
+        return (
+            f"{type(store).__name__} would lose the keys of private topics on restart; add "
+            "put_key and forget_key to it (see plumtree_quic.store.contract.KeyStore)"
+        )
+    return ""
+
+
+def open_keyring(store: object, recovered: Recovered, max_age_s: float) -> Keyring:
+    """Return a keyring that saves its keys in `store`, if that is possible."""
+    if isinstance(store, KeyStore):
+        return Keyring(max_age_s, recovered.keys, store.put_key, store.forget_key)
+    return Keyring(max_age_s, (), lambda _: None, lambda _: None)

@@ -1,0 +1,1 @@
+"""The sans-I/O parts of private topics."""

@@ -1,0 +1,49 @@
+"""Encodes and decodes the grants of topic keys, and the frames that carry them."""
+
+from plumtree_quic.config.arguments import MAX_TOPIC_BYTES
+from plumtree_quic.messages.keys import Audience, Grant, KeyReply, KeyRequest
+from plumtree_quic.wire.values import (
+    MAX_ITEMS,
+    pack,
+    read_array,
+    read_bytes,
+    read_key,
+    read_text,
+    unpack_array,
+)
+
+SECRET_BYTES = 32
+TOPIC_KEY_ID_BYTES = 32
+MAX_GRANT_BYTES = 17_408
+# A key frame starts with its type byte, the origin's member key and the key ID.
+_ORIGIN_END = 17
+_KEY_ID_END = _ORIGIN_END + TOPIC_KEY_ID_BYTES
+
+
+def pack_grant(grant: Grant) -> bytes:
+    """Encode a grant."""
+    return pack((grant.secret, grant.topic, grant.audience.allow, grant.audience.deny))
+
+
+def read_grant(data: bytes) -> Grant:
+    """Decode a grant. Raises WireError."""
+    secret, topic, *pattern_lists = unpack_array(data, 4)[:4]
+    allow, deny = (
+        tuple(read_text(pattern, MAX_GRANT_BYTES) for pattern in read_array(patterns, MAX_ITEMS))
+        for patterns in pattern_lists
+    )
+    secret = read_bytes(secret, SECRET_BYTES, SECRET_BYTES)
+    return Grant(secret, read_text(topic, MAX_TOPIC_BYTES), Audience(allow, deny))
+
+
+def decode_key_request(body: bytes) -> KeyRequest:
+    """Decode a KeyRequest frame. Raises WireError."""
+    key_id = read_bytes(body[_ORIGIN_END:], TOPIC_KEY_ID_BYTES, TOPIC_KEY_ID_BYTES)
+    return KeyRequest(read_key(body[1:_ORIGIN_END]), key_id)
+
+
+def decode_key_reply(body: bytes) -> KeyReply:
+    """Decode a KeyReply frame, but not its grant. Raises WireError."""
+    request = decode_key_request(body[:_KEY_ID_END])
+    grant = read_bytes(body[_KEY_ID_END:], 0, MAX_GRANT_BYTES)
+    return KeyReply(request.origin, request.key_id, grant)

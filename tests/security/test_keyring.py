@@ -1,0 +1,70 @@
+"""Topic keys: what their IDs commit to, and the limits of the keyring."""
+
+from random import Random
+
+import pytest
+
+from plumtree_quic.errors import WireError
+from plumtree_quic.messages.keys import Audience, StoredKey
+from plumtree_quic.security import keyring
+from plumtree_quic.security.keyring import Keyring, TopicKey
+from tests.rigs.fuzz import mutate
+from tests.rigs.wire_examples import ALPHA, BETA, GRANT, TOPIC_KEY
+
+AUDIENCE = Audience(("/node/*",), ())
+
+
+def test_key_id_commits_to_the_origin_and_every_byte_of_the_grant():
+    assert TopicKey(BETA, GRANT).id != TOPIC_KEY.id
+    rng, parsed = Random(1), 0
+    for _ in range(1_000):
+        grant = bytearray(GRANT)
+        mutate(rng, grant, [GRANT])
+        try:
+            key = TopicKey(ALPHA, bytes(grant))
+        except WireError:
+            continue
+        parsed += 1
+        assert (key.id == TOPIC_KEY.id) == (grant == GRANT)
+    assert parsed > 100
+
+
+def test_keys_and_nonces_are_random():
+    first, second = (TopicKey.generate(ALPHA, "pay", AUDIENCE) for _ in range(2))
+    assert first.id != second.id
+    assert first.encrypt(b"", b"") != first.encrypt(b"", b"")
+
+
+@pytest.mark.parametrize("size", [0, 11, 12, 13, 28])
+def test_short_ciphertext_is_a_wire_error(size):
+    with pytest.raises(WireError):
+        TOPIC_KEY.decrypt(bytes(size), b"")
+
+
+def test_secret_is_not_in_a_repr():
+    assert "grant" not in repr(StoredKey(ALPHA, TOPIC_KEY.id, GRANT, 0)) + repr(TOPIC_KEY)
+
+
+def test_flooding_identity_loses_its_own_oldest_keys(monkeypatch):
+    monkeypatch.setattr(keyring, "MAX_KEYRING_BYTES", 5 * keyring.KEY_OVERHEAD_BYTES)
+    deleted = []
+    ring = Keyring(60.0, (), lambda _: None, deleted.append)
+    origins = [ALPHA, *(BETA.with_instance(str(number)) for number in range(10))]
+    keys = [TopicKey.generate(origin, "pay", AUDIENCE) for origin in origins]
+    for key in keys:
+        ring.add(key)
+    assert [key for key in keys if ring.get(key.ref)] == [keys[0], *keys[-3:]]
+    assert deleted == [key.id for key in keys[1:-3]]
+
+
+def test_restarts_do_not_extend_the_life_of_a_key():
+    saved, key = [], TopicKey.generate(ALPHA, "pay", AUDIENCE)
+    ring = Keyring(300.0, (), saved.append, lambda _: None)
+    ring.add(key)
+    for signed_at_ms in (1_000, 2_000, 601_000):
+        ring.use(key, signed_at_ms)
+    assert len(saved) == 1
+    for now_ms, count in ((961_000, 1), (961_001, 0)):
+        ring = Keyring(300.0, saved, saved.append, lambda _: None)
+        ring.expire(0.0, now_ms)
+        assert len(ring) == count
