@@ -28,6 +28,7 @@ from plumtree_quic import (
     MemberState,
     Message,
     Node,
+    NotAllowed,
     PlumtreeError,
     QuicConfig,
 )
@@ -50,6 +51,7 @@ NAMES = (SEED, PUBLISHER, *OTHERS)
 ORDERS = 500
 ORDERS_PER_S = 100
 ORDERS_BEFORE_KILL = 100
+MAX_KIOSK_STARTS = 20
 # A message that has not arrived this long after the last one was published counts as lost.
 DELIVERY_TIMEOUT_S = 10.0
 
@@ -85,6 +87,36 @@ async def _send_request(cluster: DemoCluster) -> None:
     _say('oslo sends "coffee" to the RPC handler "price" on any other node.')
     reply = await caller.client.request_any_reply(b"coffee", handler="price", among=others)
     _say(f'{reply.origin.name} replies "{reply.payload.decode()}".')
+
+
+async def _relay_private_message(cluster: DemoCluster) -> None:
+    card, topic, relay = b"card 4111", "payments.card", cluster.nodes["oslo"]
+    _say(
+        f"The policy makes {topic} private, and only paris may read it. A kiosk joins through "
+        f'oslo, and publishes "{card.decode()}" to it.'
+    )
+    issued = cluster.ca.issue("kiosk")
+    quic = QuicConfig(issued.cert_path, issued.key_path, cluster.ca.directory / "ca.crt")
+    options: dict[str, Any] = {"policy": cluster.policy, "seeds": [relay.address]}
+    async with cluster.nodes["paris"].client.subscribe(topic) as messages:
+        # Now and then, the kiosk connects to paris in time to send the message directly.
+        for _ in range(MAX_KIOSK_STARTS):
+            async with Node(quic, listen="127.0.0.1:0", **options) as kiosk:
+                await kiosk.broadcast(card, topic)
+                try:
+                    message = await asyncio.wait_for(anext(messages), DELIVERY_TIMEOUT_S)
+                except TimeoutError:
+                    raise DemoError("paris did not receive the private message")
+            if message.hops > 1:
+                break
+        else:
+            raise DemoError("the private message was never relayed")
+    _say(f'paris receives "{message.payload.decode()}" after {message.hops} hops.')
+    for name in set(NAMES) - {"paris"}:
+        with contextlib.suppress(NotAllowed):
+            async with cluster.nodes[name].client.subscribe(topic):
+                raise DemoError(f"{name} can subscribe to the private topic")
+    _say("The other nodes only relay its ciphertext, and cannot subscribe.", fg="green")
 
 
 async def _reject_foreign_node(cluster: DemoCluster) -> None:
@@ -145,6 +177,7 @@ STEPS: list[tuple[str, Callable[[DemoCluster], Awaitable[None]]]] = [
     ("Five nodes form a cluster", _form_cluster),
     ("A message reaches every subscriber", _publish_message),
     ("A request gets a reply", _send_request),
+    ("A relay forwards a private message that it cannot read", _relay_private_message),
     ("A foreign certificate is rejected", _reject_foreign_node),
     ("A node is killed while messages flow", _kill_node),
 ]

@@ -19,6 +19,18 @@ TRUST_DOMAIN = "shop"
 # Generous, because the machine may be busy. It only limits how long a failure takes.
 TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.05
+POLICY = """
+private_topics = ["payments.**"]
+
+[[allow]]
+identities = ["/node/*"]
+may = ["join", "relay", "publish"]
+
+[[allow]]
+identities = ["/node/paris"]
+may = ["read"]
+topics = ["payments.**"]
+"""
 
 
 class DemoError(PlumtreeError):
@@ -56,6 +68,8 @@ class DemoCluster:
     def __init__(self, directory: Path, cleanup: contextlib.AsyncExitStack) -> None:
         self.directory = directory
         self.ca = DevCa.create(directory / "certs", trust_domain=TRUST_DOMAIN)
+        self.policy = directory / "policy.toml"
+        self.policy.write_text(POLICY)
         self.nodes: dict[str, DemoNode] = {}
         self._cleanup = cleanup
 
@@ -75,6 +89,7 @@ class DemoCluster:
             "state_dir": str(state_dir),
             "listen": "127.0.0.1:0",
             "preset": "lan",
+            "policy": str(self.policy),
         }
         # The user's own settings must not connect the demo to a real cluster.
         env = {key: value for key, value in os.environ.items() if not key.startswith("PLUMTREE_")}

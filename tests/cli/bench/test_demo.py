@@ -95,6 +95,7 @@ def test_story_ends_with_its_verdict_and_ignores_the_users_settings(start):
     assert len(run.pids()) == 5
     assert run.output.count('received "2 coffees" from spiffe://shop/node/lisbon') == 4
     assert re.search(r'(berlin|lisbon|paris|rome) replies "coffee costs 4.20"', run.output)
+    assert re.search(r'paris receives "card 4111" after [2-5] hops', run.output)
     assert "berlin rejects it during the TLS handshake" in run.output
     story, _, suggestions = run.output.partition("PASSED: 100% delivered")
     assert max(map(len, story.splitlines())) < 80
