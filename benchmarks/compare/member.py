@@ -129,6 +129,9 @@ async def main(system: str, role: str, options: dict[str, str]) -> None:
             case "settle":
                 await member.settle(command["others"])
                 reply(settled=True)
+            case "topics":
+                member.alternate_between(command["topics"])
+                reply(topics=command["topics"])
             case "expect":
                 arrivals = Arrivals(command["count"])
                 times = arrivals.at

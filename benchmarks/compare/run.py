@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from typing import TypeVar
 
 import attrs
 
@@ -26,6 +27,8 @@ DELIVERY_TIMEOUT_S = 60.0
 REPLY_TIMEOUT_S = 180.0
 # Lets the previous system finish its acknowledgments before the next turn starts.
 PAUSE_S = 0.03
+
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -212,7 +215,7 @@ async def start_all(
 
 
 async def take_turns(
-    clusters: dict[str, Cluster], run: Callable[[Cluster], Awaitable[Result]], rounds: int
+    clusters: dict[str, T], run: Callable[[T], Awaitable[Result]], rounds: int
 ) -> Turns:
     """Run the systems in the order A B C, C B A, and so on, after one round of warm-up.
 

@@ -1,6 +1,7 @@
 """plumtree-quic: a mesh of nodes with mutual TLS, every message signed by its origin."""
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import attrs
@@ -33,7 +34,11 @@ class Member:
             for end in (f"/{options['name']}.crt", f"/{options['name']}.key", "/ca.crt")
         )
         config = protocol(options["engine"], linger=options.get("linger", 0.0))
-        self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0")
+        policy = None
+        if "policy" in options:
+            policy = Path(options["certs"], f"{options['name']}.toml")
+            policy.write_text(options["policy"])
+        self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0", policy=policy)
         self._on_message = on_message if role == "reader" else None
         if role == "worker":
 
@@ -74,6 +79,10 @@ class Member:
 
     async def send(self, payload):
         await self._node.broadcast(payload)
+
+    def alternate_between(self, topics):
+        cycle = itertools.cycle(topics)
+        self.send = lambda payload: self._node.broadcast(payload, next(cycle))
 
     async def send_many(self, payloads):
         await self._node.broadcast_many(payloads)
