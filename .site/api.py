@@ -26,10 +26,12 @@ GROUPS = {
     "Stores": "SqliteStore MemoryStore MessageStore",
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
-    "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError",
+    "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError "
+    "InvalidPayload",
 }
 # Names that are imported from submodules, each with the page that runs their examples.
 SUBMODULES = {
+    "plumtree_quic.typed": ("typed encode decode", "workers.md"),
     "plumtree_quic.admin.server": ("AdminServer", "embedding.md"),
     "plumtree_quic.admin.exits": ("exit_status", "embedding.md"),
     "plumtree_quic.admin.metrics": ("NodeMetrics", "monitoring.md"),
@@ -79,6 +81,7 @@ TYPES = {
     "Payload": "bytes",
     "Topics": "str | Topic | Collection[str]",
     "WhenFull": "Literal['wait', 'disconnect', 'drop_oldest', 'drop_newest']",
+    "KeyFunction": "Callable[[Message], str | bytes]",
     "OnGap": "Callable[[], object]",
     "_F": "Callable[[Request], bytes]",
     "_S": "Callable[[Message], object]",
@@ -101,6 +104,7 @@ modules are private, and can change in any release.
 | Module | Public names |
 | --- | --- |
 | `plumtree_quic`, `plumtree_quic.errors`, `plumtree_quic.testing` | Everything in `__all__` |
+| `plumtree_quic.typed` | Everything in `__all__` |
 | `plumtree_quic.store.contract` | Everything in `__all__`, for writing your own store |
 | `plumtree_quic.store.memory`, `plumtree_quic.store.sqlite` | Everything in `__all__` |
 | `plumtree_quic.admin.exits` | `exit_status` |

@@ -7,6 +7,7 @@ from prometheus_client.core import Metric
 
 from plumtree_quic.admin.metrics import _STATS_METRICS, NodeMetrics
 from plumtree_quic.messages.signed import MemberState
+from plumtree_quic.observe.application import DROP_REASONS
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 
 PAGE = Path(__file__).parents[1] / "docs" / "metrics.md"
@@ -45,6 +46,11 @@ GROUPS = (
         "miss messages. See [Backpressure](delivery.md#backpressure). Rely on the publisher's "
         "metrics: over a slow link, the lagging member may never be notified.",
         "members_behind members_left_behind members_caught_up fell_behind",
+    ),
+    (
+        "Subscribers and groups",
+        "See [Workers](workers.md). Each replica reports the backlog of the whole group.",
+        "subscriber_ payloads_ group_",
     ),
     (
         "RPC",
@@ -162,17 +168,20 @@ def _group(name: str) -> str:
 
 
 def _metric_row(name: str, family: Metric) -> tuple[str, ...]:
-    labels = [f"`{label}`: {_label_values(name)}" for label in family._labelnames]
-    return f"`{name}`", family.type, "".join(labels), f"{family.documentation}."
+    labels = [f"`{label}`: {_label_values(name, label)}" for label in family._labelnames]
+    return f"`{name}`", family.type, "; ".join(labels), f"{family.documentation}."
 
 
-def _label_values(name: str) -> str:
+def _label_values(name: str, label: str) -> str:
+    if label == "group":
+        return "its name"
     if name == "plumtree_losses_total":
         return "a [loss counter](#loss-counters)"
     if name == "plumtree_delays_total":
         return "a [delay counter](#delay-counters)"
     values = {metric.name: list(metric.source) for metric in _STATS_METRICS if metric.label}
     values["plumtree_members"] = [state.name.lower() for state in MemberState]
+    values["plumtree_group_dropped_total"] = list(DROP_REASONS)
     return ", ".join(f"`{value}`" for value in values[name])
 
 

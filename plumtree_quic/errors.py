@@ -7,6 +7,7 @@
         MessageTooLarge            the payload exceeds a size limit
         NodeClosed                 the node, subscription or client is not open
         NotAllowed                 this node or client lacks permission
+      InvalidPayload (ValueError)  a payload is not JSON of the expected type
       RemoteProtocolError          a peer violated the protocol
         WireError                  a peer sent malformed, oversized or unknown data
       IdentityError                this node rejected a peer's identity, or vice versa
@@ -46,6 +47,7 @@ __all__ = [
     "HandlerBusy",
     "IdentityConflict",
     "IdentityError",
+    "InvalidPayload",
     "JoinError",
     "LinkError",
     "LocalProtocolError",
@@ -164,6 +166,24 @@ class NotAllowed(LocalProtocolError):
     - Signing is enabled and the node's own certificate is invalid, for example expired.
     - The local user running a client lacks permission for the call.
     """
+
+
+class InvalidPayload(PlumtreeError, ValueError):
+    """A payload is not JSON of the expected type. The text names the field, but never a value.
+
+    Example::
+
+        from plumtree_quic.typed import decode
+
+        try:
+            decode(b"[]", dict[str, int])
+        except InvalidPayload as error:
+            print(error)
+    """
+
+
+class RejectedPayload(InvalidPayload):
+    """Internal: `typed` rejected a payload, so its function never ran and is not at fault."""
 
 
 class RemoteProtocolError(PlumtreeError):

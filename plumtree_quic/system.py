@@ -299,6 +299,7 @@ EXTRAS = {
     "sim": ("matplotlib>=3.9",),
     "tracing": ("opentelemetry-api>=1.30", "opentelemetry-sdk>=1.30"),
     "turbo": ("qh3==2.1.2",),
+    "typed": ("msgspec>=0.19",),
 }
 """The requirements of each extra, copied from pyproject.toml: a source tree has no metadata."""
 

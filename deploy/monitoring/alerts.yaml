@@ -100,6 +100,14 @@ groups:
           runbook: docs/monitoring.md#plumtreecannotdecrypt
           summary: "{{ $labels.instance }} cannot decrypt messages on a private topic"
           description: "Compare the policy digests in `plumtree-quic members`."
+      - alert: PlumtreeGroupBacklog
+        expr: plumtree_group_oldest_seconds > 60 and delta(plumtree_group_oldest_seconds[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreegroupbacklog
+          summary: "Group {{ $labels.group }} is falling behind"
+          description: "Add replicas, or raise the subscriber's concurrency."
       - alert: PlumtreeMemberBehind
         expr: plumtree_members_behind > 0
         for: 5m

@@ -43,6 +43,23 @@ tests:
               summary: "a cannot decrypt messages on a private topic"
               description: "Compare the policy digests in `plumtree-quic members`."
 
+  - name: PlumtreeGroupBacklog fires while a group falls behind, but not while it catches up
+    interval: 1m
+    input_series:
+      - series: 'plumtree_group_oldest_seconds{job="c", instance="a", group="billing"}'
+        values: "0+30x12"
+      - series: 'plumtree_group_oldest_seconds{job="c", instance="a", group="stock"}'
+        values: "900-30x12"
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: PlumtreeGroupBacklog
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreegroupbacklog
+              summary: "Group billing is falling behind"
+              description: "Add replicas, or raise the subscriber's concurrency."
+
   - name: PlumtreeSplit fires on lasting disagreement, but not during a join
     interval: 1m
     input_series:

@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import handler_stats_of, policy_of, subscriber_stats_of
+from plumtree_quic.node.node import group_stats_of, handler_stats_of, policy_of, subscriber_stats_of
 from plumtree_quic.observe.application import HandlerStats
 from plumtree_quic.observe.histogram import Histogram, quantile_bound
 
@@ -57,7 +57,7 @@ class ApplicationRecorder:
         self._intervals.append(_Interval(now, handler_stats_of(self._node), topics))
 
     def view(self, now: float) -> dict[str, Any]:
-        """Return the rows of the three panels, as JSON-serializable data."""
+        """Return the rows of the panels, as JSON-serializable data."""
         recent = list(self._intervals)[-RATE_INTERVALS - 1 :]  # the last one is incomplete
         elapsed_s = max(now - recent[0].started_at, 1.0)
         subscribers = subscriber_stats_of(self._node)
@@ -76,6 +76,7 @@ class ApplicationRecorder:
                 )
             ],
             "subscriber_count": len(subscribers),
+            "groups": [attrs.asdict(group) for group in group_stats_of(self._node)],
         }
 
     def _busiest_topics(self) -> list[str | None]:

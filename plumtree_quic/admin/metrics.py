@@ -9,7 +9,7 @@ docs/metrics.md is generated from the help texts. A bundle is a batch of message
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import attrs
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -28,6 +28,8 @@ from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.rejections import REJECTION_REASONS
 from plumtree_quic.node import HealthStatus, Node
+from plumtree_quic.node.node import group_stats_of
+from plumtree_quic.observe.application import GroupStats
 from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 from plumtree_quic.observe.measures import Measures
@@ -94,6 +96,27 @@ _STATS_METRICS = (
         "Events that cause retransmission or late delivery",
         {reason: reason for reason in DELAYS},
         "reason",
+    ),
+    # --- subscribers
+    _StatsMetric(
+        "plumtree_subscriber_failures_total",
+        "Failed calls of subscribers with `retries`, `dead_letter`, `concurrency` or `group`, by "
+        "what happened to the message",
+        {
+            "retried": "calls_retried",
+            "dead_lettered": "dead_letters_published",
+            "dead_letter_unsent": "dead_letters_unsent",
+            "given_up": "messages_given_up",
+        },
+        "outcome",
+    ),
+    _StatsMetric(
+        "plumtree_subscriber_key_errors_total", "Errors in a subscriber's `key`", "key_errors"
+    ),
+    _StatsMetric(
+        "plumtree_payloads_invalid_total",
+        "Messages and requests that `@typed` rejected",
+        "payloads_invalid",
     ),
     # --- requests
     _StatsMetric(
@@ -456,6 +479,32 @@ _HISTOGRAMS: dict[str, tuple[str, Callable[[Measures], Histogram]]] = {
 }
 
 
+# For each metric with one sample per group: its help text, and its `GroupStats` attribute.
+_GROUP_METRICS = {
+    "plumtree_group_replicas": ("Replicas of the group, including this one", "replicas"),
+    "plumtree_group_backlog": ("Messages that no replica has handled yet", "backlog"),
+    "plumtree_group_oldest_seconds": ("Age of the oldest message in the backlog", "oldest_s"),
+    "plumtree_group_handled_total": ("Messages handled by this replica", "handled"),
+    "plumtree_group_taken_over_total": ("Messages handled for a failed replica", "taken_over"),
+    "plumtree_group_dropped_total": ("Messages dropped; see the loss counters", "dropped"),
+}
+
+
+def _named_families(
+    metrics: Mapping[str, tuple[str, str]], label: str, items: Sequence[GroupStats], by_reason: str
+) -> Iterator[Metric]:
+    """Yield metrics with a sample for each item's name. The attribute `by_reason` is a dict."""
+    for name, (help_text, attribute) in metrics.items():
+        family_class = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        labels = [label, "reason"] if attribute == by_reason else [label]
+        family = family_class(name, help_text, labels=labels)
+        for item in items:
+            value = getattr(item, attribute)
+            for reason, count in value.items() if attribute == by_reason else [("", value)]:
+                family.add_metric((item.name, reason)[: len(labels)], count)
+        yield family
+
+
 class NodeMetrics(Collector):
     """A `prometheus_client` collector for one node. Register at most one per registry."""
 
@@ -464,7 +513,11 @@ class NodeMetrics(Collector):
 
     def describe(self) -> list[Metric]:
         """Return every metric family, without samples."""
-        return [_health_family(), *_families(None, None, None)]
+        return [
+            _health_family(),
+            *_families(None, None, None),
+            *_named_families(_GROUP_METRICS, "group", (), "dropped"),
+        ]
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics. A node that is not running reports only its health."""
@@ -478,6 +531,7 @@ class NodeMetrics(Collector):
         except PlumtreeError:
             return
         yield from _families(stats, measures, state_counts)
+        yield from _named_families(_GROUP_METRICS, "group", group_stats_of(node), "dropped")
 
 
 def _health_family() -> GaugeMetricFamily:

@@ -24,7 +24,9 @@ class Message:
         origin: the node that published it. Together with `epoch` and `seq`, this forms its `id`.
         hops: the number of links it crossed. In `Delegate.validate`, this is often 0 regardless.
         received_at: when it arrived or was read back from the store (`time.monotonic`).
-        redelivered: whether an earlier subscription may have received it without acknowledging it.
+        redelivered: whether an earlier subscription may have received it without acknowledging it,
+            or, in a group, whether it was taken over from a replica that failed.
+        attempt: 1 in the first call of a subscriber, and one more in each retry.
         trace: the W3C ``traceparent`` set by the origin, or None.
 
     Example::
@@ -48,6 +50,7 @@ class Message:
         default=None, eq=False, repr=False
     )
     _headers: bytes = attrs.field(default=b"", converter=_pack_headers, repr=False)
+    attempt: int = attrs.field(default=1, eq=False, repr=False)
 
     def ack(self) -> Awaitable[None]:
         """Acknowledge the message, so that later subscriptions with the same name skip it.
@@ -81,9 +84,9 @@ class Message:
 
     def __reduce__(self) -> tuple[type["Message"], tuple[object, ...]]:
         """Pickle the message. The unpickled copy cannot be acknowledged."""
-        *values, acknowledge, headers = (getattr(self, f.name) for f in attrs.fields(Message))
-        # Omit empty headers, so that release 0.1.0 can unpickle the message.
-        optional = (headers,) if headers else ()
+        *values, acknowledge, headers, attempt = attrs.astuple(self, recurse=False)
+        # Omit trailing defaults, so that earlier releases can unpickle the message.
+        optional = (headers, attempt) if attempt > 1 else (headers,) if headers else ()
         return Message, (*values, acknowledge and _acknowledge_elsewhere, *optional)
 
     def __copy__(self) -> "Message":
@@ -146,6 +149,7 @@ def decode_messages(
         draft.redelivered = False
         draft.trace = draft._acknowledge = None
         draft._headers = b""
+        draft.attempt = 1
         draft.__class__ = Message
         messages.append(draft)
     attach_traces_and_headers(messages, bundle, private_headers)
@@ -167,6 +171,7 @@ def with_ack(
     draft.redelivered = redelivered
     draft.trace = message.trace
     draft._headers = message._headers
+    draft.attempt = message.attempt
     draft._acknowledge = acknowledge
     draft.__class__ = Message
     result: Message = draft

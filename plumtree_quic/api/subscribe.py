@@ -4,7 +4,7 @@ import datetime
 import logging
 import time
 from collections.abc import Callable, Collection
-from typing import Literal, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 import attrs
 
@@ -52,6 +52,7 @@ class SubscribeOptions:
         reads_from_store: whether the subscription reads from the store.
         uid: the local user who owns `name`, or None for the node's own user.
         is_client: whether a local client reads the subscription.
+        factory: replaces the constructor of an ordered subscription.
     """
 
     topic: str | tuple[str, ...] | None
@@ -67,6 +68,7 @@ class SubscribeOptions:
     on_gap: OnGap | None = None
     uid: int | None = None
     is_client: bool = False
+    factory: Callable[..., Any] | None = None
 
     @classmethod
     def parse(

@@ -209,6 +209,12 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
         stats = response["stats"]
         counts = f"keys held: {stats['topic_keys']}, undecryptable: {stats['sealed_unreadable']}"
         console.print(Text(f"private topics: {escape_controls(', '.join(patterns))} ({counts})"))
+    for group in response.get("groups", ()):
+        line = (
+            "group {name}: replicas {replicas}, backlog {backlog:,} (oldest {oldest_s:.1f} s), "
+            "handled here {handled:,}, dropped {total:,}"
+        )
+        console.print(Text(line.format(**group, total=sum(group["dropped"].values()))))
     links = {entry["node_id"]: entry for entry in response["peers"]}
     shorten = name_shortener(entry["node_id"] for entry in response["members"])
     table = _table("member", "state", "zone", "address", "link", "rtt ms")

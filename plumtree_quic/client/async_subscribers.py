@@ -8,9 +8,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
 
+from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message, with_blocking_ack
+from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S
 from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
-from plumtree_quic.client import workers
+from plumtree_quic.client import calls, workers
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
@@ -32,7 +34,9 @@ class SubscriberTask(SubscriberRunner):
     """
 
     def __init__(self, subscriber: Subscriber, connect: Callable[[], Connection]) -> None:
-        super().__init__(subscriber.label, subscriber.function, subscriber.on_gap)
+        super().__init__(
+            subscriber.label, subscriber.function, subscriber.on_gap, subscriber.work, Failures()
+        )
         self._subscriber = subscriber
         self._connect = connect
         self._base_context = subscriber.context.copy()
@@ -44,10 +48,20 @@ class SubscriberTask(SubscriberRunner):
         self.task = asyncio.create_task(self._supervise(), context=self._base_context.copy())
 
     def stop(self) -> None:
-        """Stop calling the subscriber. `task` ends once the call in progress has returned."""
-        self.is_stopped = True
+        """Stop calling the subscriber. `task` ends once the calls in progress have returned."""
+        super().stop()
         if not self._is_dispatching:
             self.task.cancel()
+
+    @property
+    def base_context(self) -> contextvars.Context:
+        """The context in which the subscriber was registered."""
+        return self._base_context
+
+    async def publish(self, message: Message, topic: str, headers: dict[str, str]) -> None:
+        """See `retries.Caller`."""
+        operation = calls.broadcast(message.payload, topic, headers, message.trace)
+        await operation(self._connection, DEAD_LETTER_TIMEOUT_S)
 
     @property
     def is_caller(self) -> bool:
@@ -74,10 +88,16 @@ class SubscriberTask(SubscriberRunner):
                     logger.exception(text, self.label, extra={"event": "client.error"})
                 await asyncio.sleep(workers.RETRY_DELAY_S)
         finally:
-            self.is_stopped = True
-            self._connection.close_subscription(self._queue)
-            if self.thread is not None:
-                self.thread.shutdown()
+            super().stop()
+            try:
+                if self.pool is not None:
+                    await self.pool.join()  # acknowledgments need the subscription
+            finally:
+                for task in self.pool.tasks if self.pool else ():
+                    task.cancel()
+                self._connection.close_subscription(self._queue)
+                if self.thread is not None:
+                    self.thread.shutdown()
 
     async def _step(self) -> None:
         queue, batch = self._queue, self.batch
@@ -96,13 +116,13 @@ class SubscriberTask(SubscriberRunner):
         self._is_dispatching = True
         try:
             if batch:
-                await self.dispatch(self._base_context)
+                await self.dispatch()
             else:  # Retry `on_gap`: its thread failed to start last time.
-                await self.call_on_gap(self._base_context)
+                await self.call_on_gap()
         finally:
             self._is_dispatching = False
 
-    async def _finish_call(self, outcome: CallOutcome, topic: str | None) -> None:
+    async def _finish_call(self, outcome: CallOutcome, message: Message | None) -> None:
         """Await an async result in a new task, so that it cannot cancel the supervising task."""
         result, error = outcome
         if self.context is not None and is_awaitable(result):
@@ -114,4 +134,4 @@ class SubscriberTask(SubscriberRunner):
             finally:
                 task.cancel()
             error = asyncio.CancelledError() if task.cancelled() else task.result()[1]
-        await super()._finish_call((None, error), topic)
+        await super()._finish_call((None, error), message)

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
     from plumtree_quic.api.subscribe import WhenFull
+    from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.ids import NodeId
     from plumtree_quic.observe.health import Health
 
@@ -255,6 +256,11 @@ class AsyncClient:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> Callable[[_S], _S]: ...
 
     @overload
@@ -269,6 +275,11 @@ class AsyncClient:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> _S: ...
 
     def subscriber(
@@ -282,8 +293,13 @@ class AsyncClient:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> _S | Callable[[_S], _S]:
-        """Register a function to be called with each message on `topic`, one at a time.
+        """Register a function to be called with each message on `topic`.
 
         ::
 
@@ -301,13 +317,21 @@ class AsyncClient:
 
         `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
         `on_gap` is also called once at the start. If the node rejects the subscription, the client
-        logs the reason and retries.
+        logs the reason and retries. For `concurrency`, `key`, `retries` and `dead_letter`, see
+        `Node.subscriber`. A client cannot join a `group`.
         """
         check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
+        work = {
+            "concurrency": concurrency,
+            "key": key,
+            "retries": retries,
+            "dead_letter": dead_letter,
+            "group": group,
+        }
 
         def register(function: _S) -> _S:
-            self._subscribers.append(Subscriber(topic, function, on_gap, **options))
+            self._subscribers.append(Subscriber(topic, function, on_gap, options, work))
             if self._is_connection_current():
                 self._get_connection()
                 self._start_subscribers()

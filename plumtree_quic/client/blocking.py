@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
     from plumtree_quic.api.subscribe import WhenFull
+    from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.client.calls import Operation, ReplyStream
     from plumtree_quic.client.receipts import BlockingClientReceipt
     from plumtree_quic.client.subscribers import Subscriber
@@ -247,6 +248,11 @@ class Client:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: Callable[[], object] | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> Callable[[_S], _S]: ...
 
     @overload
@@ -261,6 +267,11 @@ class Client:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: Callable[[], object] | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> _S: ...
 
     def subscriber(
@@ -274,6 +285,11 @@ class Client:
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: Callable[[], object] | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: None = None,
     ) -> _S | Callable[[_S], _S]:
         """Register a function to be called with each message on `topic` until `close`.
 
@@ -285,7 +301,7 @@ class Client:
 
         To register a method, call `client.subscriber("prices.*", self.invalidate)`.
 
-        The function runs in its own background thread and receives one message at a time.
+        The function runs in its own background thread, or in `concurrency` of them.
         Exceptions are logged, and processing continues with the next message. Each call gets its
         own copy of the context variables, captured at registration.
 
@@ -295,16 +311,24 @@ class Client:
 
         `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
         `on_gap` is also called once at the start. If the node rejects the subscription, the client
-        logs the reason and retries.
+        logs the reason and retries. For `concurrency`, `key`, `retries` and `dead_letter`, see
+        `Node.subscriber`. A client cannot join a `group`.
         """
         from plumtree_quic.client.subscribers import Subscriber
         from plumtree_quic.concurrency.user_code import check_subscriber_decorator
 
         check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
+        work = {
+            "concurrency": concurrency,
+            "key": key,
+            "retries": retries,
+            "dead_letter": dead_letter,
+            "group": group,
+        }
 
         def register(function: _S) -> _S:
-            subscriber = Subscriber(topic, function, on_gap, **options)
+            subscriber = Subscriber(topic, function, on_gap, options, work)
             workers.check_thread_support()
             # Do not start a durable subscription in gunicorn's master. Only one process can have it
             # open, so gunicorn's workers would be locked out. Under gevent, the master would not

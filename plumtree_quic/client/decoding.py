@@ -31,6 +31,7 @@ def decode_message(
     headers = fields.get("headers")
     draft._headers = wire.pack_headers(headers) if headers else b""
     draft._acknowledge = acknowledge
+    draft.attempt = 1
     draft.__class__ = Message
     message: Message = draft
     return message

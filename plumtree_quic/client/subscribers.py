@@ -9,9 +9,10 @@ from typing import Any
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.client.subscription_queue import OnGap, SubscriptionQueue
 from plumtree_quic.concurrency.user_code import check_subscriber, name_of
-from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.errors import ConfigError, PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -25,8 +26,18 @@ class Subscriber:
     Each call runs in a copy of `context`. The constructor raises ConfigError for invalid arguments.
     """
 
-    def __init__(self, topic: object, function: Any, on_gap: OnGap | None, **options: Any) -> None:
+    def __init__(
+        self,
+        topic: object,
+        function: Any,
+        on_gap: OnGap | None,
+        options: dict[str, Any],
+        work: dict[str, Any],
+    ) -> None:
+        if work["group"] is not None:
+            raise ConfigError("a client cannot join a group: register the subscriber on a Node")
         self._options = SubscribeOptions.parse(topic=topic, **options)
+        self.work = WorkOptions.parse(self._options, **work)
         check_subscriber(function, on_gap)
         self.label = name_of(function)
         self.context = contextvars.copy_context()

@@ -1,94 +1,181 @@
-"""Runs the subscribers of a blocking `Client`, each in its own thread."""
+"""Runs the subscribers of a blocking `Client`, each in its own threads."""
 
+import contextlib
 import contextvars
 import math
 import sys
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import cast
 
+from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
-from plumtree_quic.client import workers
+from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S, Retrier
+from plumtree_quic.client import calls, workers
+from plumtree_quic.client.session import WaiterSet, wake
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.client.thread_driver import Interrupted
 from plumtree_quic.client.workers import Worker
+from plumtree_quic.concurrency.keyed_queue import KeyedQueue
 from plumtree_quic.concurrency.user_code import is_awaitable, log_subscriber_error
 from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.observe.callback_health import CallbackMonitor
+
+_GAP = None  # the key and the item that stand for a call of `on_gap`
 
 
 class SubscriberThread:
-    """Runs one subscriber in a dedicated thread."""
+    """Runs one subscriber in `concurrency` threads, which take turns reading its subscription.
+
+    The threads share their state only inside coroutines, which the driver runs under its lock.
+    """
 
     def __init__(self, connection: ThreadConnection, subscriber: Subscriber) -> None:
         self._connection = connection
         self._subscriber = subscriber
         self._retry_at = -math.inf
         self._queue = subscriber.new_queue()
-        name = f"subscriber {subscriber.label}"
-        self._worker = Worker(name, self._step, connection.driver.wake_all)
-        self._context = subscriber.context.copy()
-        self._context.run(workers.current_worker.set, self._worker)
+        self._keyed: KeyedQueue[Message | None] = KeyedQueue()
+        self._keys_in_use: dict[Worker, Hashable] = {}
+        self._waiters: WaiterSet = set()
+        self._is_reading = self._has_gap = False
+        self._failures, label = Failures(), subscriber.label
+        self._retrier = Retrier(
+            label, subscriber.work, self, self._failures, CallbackMonitor(label)
+        )
+        self._contexts: dict[Worker, contextvars.Context] = {}
+        for _ in range(subscriber.work.concurrency):
+            worker = Worker(f"subscriber {label}", self._step, connection.driver.wake_all)
+            self._contexts[worker] = subscriber.context.copy()
+            self._contexts[worker].run(workers.current_worker.set, worker)
 
     def start(self, *, can_raise: bool) -> None:
-        """Start the thread, unless this subscriber already has one.
+        """Start the threads, unless this subscriber already has some.
 
         If no thread can be created, raise RuntimeError if `can_raise`. Otherwise, retry later.
         """
-        connection, worker = self._connection, self._worker
-        if connection.subscriber_workers.setdefault(self._subscriber, worker) is not worker:
-            worker.stop()
+        connection, (first, *others) = self._connection, self._contexts
+        if connection.subscriber_workers.setdefault(self._subscriber, first) is not first:
+            self._stop()
             return
+        connection.subscriber_workers.update({worker: worker for worker in others})
         # Subscribe now, so that the node sees the subscription before the client's next call.
         connection.driver.call_soon(partial(connection.add_subscription, self._queue))
         try:
             if can_raise:
-                worker.start()
+                first.start()
             else:
-                worker.start_or_defer()
+                first.start_or_defer()
         except RuntimeError:
-            worker.stop()
+            self._stop()
             connection.close_subscription_soon(self._queue)
             raise
+        for worker in others:
+            worker.start_or_defer()
         connection.start_reader()
+
+    def _stop(self) -> None:
+        for worker in self._contexts:
+            worker.stop()
 
     def _step(self, worker: Worker) -> None:
         try:
-            messages = self._connection.driver.run(self._next(), worker.is_interrupted)
+            item = self._connection.driver.run(self._next(worker), worker.is_interrupted)
         except Interrupted:
             return
         except PlumtreeError as error:
             if not worker.is_interrupted():
                 self._subscriber.log_subscription_error(error)
-                self._queue = self._subscriber.new_queue()
-                self._retry_at = time.monotonic() + workers.RETRY_DELAY_S
             return
-        if messages is not None:
-            self._context.copy().run(self._call, messages[0] if messages else None)
-        else:
-            worker.stop()
+        if item is None:
+            self._stop()
+        elif (message := item[1]) is not _GAP:
+            with contextlib.suppress(StopIteration):  # the coroutine never suspends
+                self._retrier.process(message).send(None)
+        elif (on_gap := self._subscriber.on_gap) and (failure := self._call(on_gap)) is not None:
+            log_subscriber_error(self._subscriber.label, None, failure)
 
-    async def _next(self) -> list[Message] | None:
-        while time.monotonic() < self._retry_at:
-            await self._connection.driver.wait(set(), self._retry_at)
-        self._connection.add_subscription(self._queue)
-        return await self._connection.next_messages(self._queue, 1, math.inf)
+    async def _next(self, worker: Worker) -> tuple[Hashable, Message | None] | None:
+        """Return the worker's next key and item, or None once the subscription is closed."""
+        if worker in self._keys_in_use:
+            self._keyed.release(key := self._keys_in_use.pop(worker))
+            self._has_gap &= key is not _GAP
+            wake(self._waiters)
+        while (item := self._keyed.take()) is None:
+            is_full = len(self._keyed) >= self._subscriber.work.read_ahead
+            if self._has_gap and self._keyed.is_idle:
+                self._keyed.add(_GAP, _GAP)
+            elif self._has_gap or self._is_reading or is_full:
+                await self._connection.driver.wait(self._waiters, math.inf)
+            elif not await self._read():
+                return None
+        self._keys_in_use[worker] = item[0]
+        return item
 
-    def _call(self, message: Message | None) -> None:
-        """Call the subscriber, or `on_gap` if `message` is None (a gap), and log any error."""
-        subscriber, error = self._subscriber, None
+    async def _read(self) -> bool:
+        """Queue the subscription's next item. Return False if it is closed."""
+        connection, self._is_reading = self._connection, True
         try:
-            if message is not None:
-                result = subscriber.function(message)
-            else:
-                result = subscriber.on_gap() if subscriber.on_gap is not None else None
+            while time.monotonic() < self._retry_at:
+                await connection.driver.wait(set(), self._retry_at)
+            connection.add_subscription(self._queue)
+            messages = await connection.next_messages(self._queue, 1, math.inf)
+        except PlumtreeError:
+            self._queue = self._subscriber.new_queue()
+            self._retry_at = time.monotonic() + workers.RETRY_DELAY_S
+            raise
+        finally:
+            self._is_reading = False
+            wake(self._waiters)
+        if messages:
+            key, error = self._subscriber.work.key_of(messages[0])
+            if error is not None:
+                label = self._subscriber.label
+                connection.driver.log(partial(self._failures.on_key_error, label, error))
+            self._keyed.add(key, messages[0])
+        self._has_gap = messages == []
+        return messages is not None
+
+    def _call(self, function: Callable[..., object], *arguments: object) -> BaseException | None:
+        """Call `function` in a new context, and return what it raised."""
+        context = self._contexts[_current_worker()].copy()
+        try:
+            result = context.run(function, *arguments)
             if is_awaitable(result):
-                error = _run_async(cast("Awaitable[object]", result))
-        except BaseException as raised:
-            error = raised
-        if error is not None:
-            log_subscriber_error(subscriber.label, message.topic if message else None, error)
+                return context.run(_run_async, cast("Awaitable[object]", result))
+        except BaseException as error:
+            return error
+        return None
+
+    async def attempt(self, message: Message) -> BaseException | None:
+        """See `retries.Caller`."""
+        return self._call(self._subscriber.function, message)
+
+    async def pause(self, seconds: float) -> bool:
+        """See `retries.Caller`."""
+        driver, until = self._connection.driver, time.monotonic() + seconds
+
+        async def sleep() -> bool:
+            while time.monotonic() < until:
+                await driver.wait(set(), until)
+            return True
+
+        with contextlib.suppress(Interrupted):
+            return driver.run(sleep(), _current_worker().is_stopped)
+        return False
+
+    async def publish(self, message: Message, topic: str, headers: dict[str, str]) -> None:
+        """See `retries.Caller`."""
+        operation = calls.broadcast(message.payload, topic, headers, message.trace)
+        self._connection.driver.run(operation(self._connection, DEAD_LETTER_TIMEOUT_S))
+
+
+def _current_worker() -> Worker:
+    worker = workers.current_worker.get()
+    assert worker is not None
+    return worker
 
 
 def _run_async(awaitable: Awaitable[object]) -> BaseException | None:

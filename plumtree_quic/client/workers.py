@@ -81,6 +81,10 @@ class Worker:
         """Return whether the thread must exit."""
         return bool(_pause_requesters) or self not in _workers
 
+    def is_stopped(self) -> bool:
+        """Return whether the thread must exit for good, rather than for a fork."""
+        return self not in _workers
+
     def start(self) -> None:
         """Start the thread if it is not running. Raises RuntimeError at the thread limit."""
         if self.is_interrupted() or is_uwsgi_loading():

@@ -70,11 +70,11 @@ from plumtree_quic.messages.broadcast import (
     IHave,
     Repair,
 )
-from plumtree_quic.messages.direct import Direct, DirectKind, Piece
+from plumtree_quic.messages.direct import MAX_BUILTIN_BYTES, Direct, DirectKind, Piece
 from plumtree_quic.messages.keys import KeyReply, KeyRequest
 from plumtree_quic.messages.link import Feature, Hello, Lane, Undialable
 from plumtree_quic.messages.membership import Ack
-from plumtree_quic.messages.signed import Bundle, Record
+from plumtree_quic.messages.signed import MAX_PARTIALS_PER_LINK, Bundle, Record
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.interface import (
     DatagramReceived,
@@ -279,7 +279,9 @@ class Driver:
         self.direct = DirectChannel(self)
         self.piece_sender = PieceSender(self)
         self.piece_receiver = PieceReceiver(
-            self._config.max_message_size, self._request_pieces, self.counters
+            max(self._config.max_message_size, MAX_BUILTIN_BYTES // MAX_PARTIALS_PER_LINK),
+            self._request_pieces,
+            self.counters,
         )
         self.leases = LinkLeases(self)
         self.reachability = Reachability(self, self.signer.address)

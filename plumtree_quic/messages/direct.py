@@ -4,6 +4,10 @@ from enum import IntEnum
 
 import attrs
 
+MAX_BUILTIN_BYTES = 160_000
+"""The largest call to a built-in handler, whatever `max_message_size` is."""
+BUILTINS_SINCE = (1, 3)
+
 
 class DirectKind(IntEnum):
     """The purpose of a direct message."""

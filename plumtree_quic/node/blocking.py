@@ -531,6 +531,7 @@ class BlockingNode(NotPicklable):
         return self._node.engine
 
     members = _wrap_read_only(Node.members)
+    owner = _wrap_read_only(Node.owner)
     peers = _wrap_read_only(Node.peers)
     tree = _wrap_read_only(Node.tree)
     peer_count = _wrap_read_only(Node.peer_count)

@@ -13,9 +13,10 @@ from contextvars import Context
 from types import CodeType, FunctionType
 
 from plumtree_quic.api.delegate import Delegate
+from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message, decode_messages
 from plumtree_quic.config.arguments import check_bytes
-from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError, quote
+from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, WireError, quote
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import DirectKind
 from plumtree_quic.messages.signed import Bundle
@@ -39,6 +40,7 @@ class Callbacks:
     Attributes:
         context: the `contextvars` context. Each callback runs in a copy of it.
         errors: the number of callbacks that raised or returned the wrong type.
+        failures: counts retries, dead letters and invalid payloads.
         has_on_deliver, has_on_request, has_validate: whether the delegate overrides that method.
 
     Raises:
@@ -51,6 +53,7 @@ class Callbacks:
         self._delegate = delegate
         self.context = Context()
         self.errors = 0
+        self.failures = Failures()
         self.has_on_deliver = _overrides(delegate, "on_deliver")
         self.has_on_request = _overrides(delegate, "on_request")
         self.has_validate = _overrides(delegate, "validate")
@@ -240,4 +243,5 @@ def encode_failure(error: BaseException) -> bytes:
         text = str(error)
     except Exception:
         text = "<exception str() failed>"
-    return pack_failure(type(error).__name__, text)
+    kind = "InvalidPayload" if isinstance(error, RejectedPayload) else type(error).__name__
+    return pack_failure(kind, text)

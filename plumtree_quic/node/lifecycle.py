@@ -18,6 +18,7 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction, check_store
+from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.fork import OpenResource, disown, register_fork_hook
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.concurrency.user_code import current_call
@@ -25,7 +26,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.driver.auth.keys import CertificateKeys
 from plumtree_quic.driver.driver import Driver, Machine, make_driver
-from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
+from plumtree_quic.errors import ConfigError, IdentityConflict, LocalProtocolError, NodeClosed
 from plumtree_quic.ids import NodeId, instance_from_address, member_key
 from plumtree_quic.messages.direct import Direct
 from plumtree_quic.messages.signed import Bundle
@@ -33,14 +34,21 @@ from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.events import Events
+from plumtree_quic.node.groups.group import Group
+from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.join import Joiner
 from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S, AbsenceDetector
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
-from plumtree_quic.node.pubsub.encryption import check_can_hold_keys, check_may_read
+from plumtree_quic.node.pubsub.encryption import (
+    check_can_hold_keys,
+    check_dead_letter,
+    check_may_read,
+)
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
+from plumtree_quic.node.pubsub.subscriber import NodeSubscriber
 from plumtree_quic.node.pubsub.subscribers import Subscribers
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.node.reload import Reloader, SecurityEvent
@@ -58,6 +66,7 @@ from plumtree_quic.proto.effects import (
     MemberFailed,
     MemberJoined,
     MemberLeft,
+    MemberUpdated,
     OriginExpired,
     Superseded,
 )
@@ -158,6 +167,7 @@ class Lifecycle:
         )
         absence = AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2))
         self.subscribers = Subscribers(self.subscribe, self._callbacks, self._signal_gap, absence)
+        self.groups = Groups(self.rpc.handlers)
         register_fork_hook(self, self._after_fork)
 
     def set_instance(self, instance: str | None) -> None:
@@ -214,7 +224,8 @@ class Lifecycle:
         self.context = self._callbacks.context = self.rpc.handlers.context = copy_context()
         self.context.run(current_call.set, None)
         try:
-            if self.instance is not None:
+            # A simulated driver needs no port.
+            if self.instance is not None and make_driver.get() is Driver:
                 state.slot = InstanceSlot.acquire(self._listen, self._advertise, self._state_dir)
             recovered = await self._open_store()
             try:
@@ -287,6 +298,7 @@ class Lifecycle:
             self._reloader,
             state.store,
             self._health_issues,
+            lambda: self._callbacks.failures.stats() | self.groups.stats(),
         )
         joiner = Joiner(state, status, self.seeds, self.auto_join)
         self.rpc.start(asyncio.get_running_loop(), driver.rng.getrandbits(64))
@@ -295,6 +307,7 @@ class Lifecycle:
             state,
             self.rpc,
             self.subscribers,
+            self.groups,
             self.broadcaster,
             self.events,
             driver,
@@ -304,6 +317,7 @@ class Lifecycle:
         )
         parts = self.parts = Parts(driver, delivery, status, joiner, shutdown)
         state.started_driver, state.phase = driver, "running"
+        self.groups.start(partial(self._attach_group, parts))
         if (state_dir := state.slot.state_dir) is not None:
             driver.dialer.dial_remembered(state_dir.read_peers())
             save_peers = partial(
@@ -317,11 +331,16 @@ class Lifecycle:
             state.tasks.append(SupervisedTask("join", partial(self._join, joiner, join_buffer)))
         self._emit_security_events(self._reloader.start(driver))
         self._update_certificate_error()
-        self.subscribers.start(delivery.resume)
+        self.subscribers.start(delivery.resume, driver.rng)
         address, engine = driver.signer.address, driver.engine
         logger.info("node %s listens on %s", node_id, address, extra={"event": "node.started"})
         extra = {"event": "node.engine", "engine": engine.name}
         logger.info("using packet engine %s: %s", engine.name, engine.reason, extra=extra)
+
+    def _attach_group(self, parts: Parts, group: Group) -> None:
+        max_age_s = max_message_age_s(self._config, self.state.store)
+        driver, delivery, requests = parts.driver, parts.delivery, self.rpc.requests
+        group.attach(driver, delivery, requests, lambda: not parts.status.readiness(), max_age_s)
 
     def _make_driver(self, recovered: Recovered) -> Driver:
         config, store = self._config, self.state.store
@@ -383,6 +402,7 @@ class Lifecycle:
             for check in (
                 delivery.retry_store_reads,
                 delivery.expire_chunks,
+                delivery.check_acknowledgments,
                 lambda: self.subscribers.on_losses(status.report_losses()),
                 status.log_partition_changes,
                 status.sample,
@@ -408,6 +428,8 @@ class Lifecycle:
         self._emit_security_events(self._reloader.poll(self.state.driver()))
         if self._reloader.policy is not policy:
             self.running().delivery.on_policy_changed()
+            for group in self.groups:
+                group.on_policy_changed()
         self._update_certificate_error()
 
     def _update_certificate_error(self) -> None:
@@ -432,9 +454,9 @@ class Lifecycle:
             return (str(state.conflict),)
         if state.phase != "running":
             return (f"the node is {'not started' if state.phase == 'new' else state.phase}",)
-        return (
-            (_LOOP_CLOSED_REASON,) if state.is_loop_closed() else self.running().status.readiness()
-        )
+        if state.is_loop_closed():
+            return (_LOOP_CLOSED_REASON,)
+        return self.running().status.readiness() or self.groups.readiness()
 
     def subscribe(self, options: SubscribeOptions) -> AnySubscription:
         """See `Node.subscribe`."""
@@ -454,12 +476,27 @@ class Lifecycle:
             self.parts.delivery.subscriptions.signal_gap()
 
     def add_subscriber(
-        self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
+        self,
+        options: SubscribeOptions,
+        work: WorkOptions,
+        function: SubscriberFunction,
+        on_gap: OnGap | None,
     ) -> None:
         """See `Node.subscriber`."""
         check_store(options, has_store=self.state.store is not None or self._config.storage.enabled)
         check_may_read(self._reloader.policy, self.state.node_id, options.topic)
-        self.subscribers.add(options, function, on_gap)
+        if work.dead_letter is not None:
+            for topic in (
+                (options.topic,) if isinstance(options.topic, str) else options.topic or ()
+            ):
+                check_dead_letter(self._reloader.policy, topic, work.dead_letter, ConfigError)
+        arguments = (options, work, function, on_gap, self._callbacks, self.broadcaster)
+        subscriber = NodeSubscriber(*arguments) if work.group is None else Group(*arguments)
+        if isinstance(subscriber, Group):
+            if self.state.phase == "draining":
+                raise NodeClosed("the node is draining, so it cannot join a group")
+            self.groups.add(subscriber)
+        self.subscribers.add(subscriber)
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""
@@ -504,6 +541,9 @@ class Lifecycle:
         self.events.emit_effect(effect, self.parts.driver.core.node_id_of)
         if isinstance(effect, MemberJoined | MemberLeft | MemberFailed):
             self.state.peer_waiters.wake()
+        if isinstance(effect, MemberJoined | MemberUpdated | MemberLeft | MemberFailed):
+            for group in self.groups:
+                group.on_members_changed()
         if isinstance(effect, MemberFailed):
             self.rpc.pending.fail_peer(effect.node_id)
 

@@ -57,7 +57,7 @@ class Metadata:
     def update(self, **changes: Any) -> None:
         """Update the `meta` or `handlers` field, and schedule a new record if the node is running.
 
-        Withdrawing all handlers is exempt from the rate limit. Raises ConfigError, and changes
+        Withdrawing handlers is exempt from the rate limit. Raises ConfigError, and changes
         nothing, if the record would be too large.
         """
         updated = attrs.evolve(self.current, **changes)
@@ -67,7 +67,7 @@ class Metadata:
             self.current = updated  # The node's first record will include the change.
             return
         signer.build_record_with(updated)  # raises if the record would be too large
-        is_withdrawal = bool(self.current.handlers) and not updated.handlers
+        is_withdrawal = len(updated.handlers) < len(self.current.handlers)
         self._changed_fields.update(
             name for name in changes if changes[name] != getattr(self.current, name)
         )

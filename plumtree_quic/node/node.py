@@ -35,6 +35,7 @@ from plumtree_quic.api.subscribe import (
     Topics,
     WhenFull,
 )
+from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.fork import (
     NotPicklable,
     OpenResource,
@@ -75,6 +76,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import NodeId, check_instance_name
 from plumtree_quic.messages.direct import DirectKind
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.pubsub.receipt import Receipt
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
 from plumtree_quic.node.rpc.handlers import DEFAULT_CONCURRENCY, HandlerFunction
@@ -86,13 +88,14 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
     from plumtree_quic.api.subscribe import SubscriberFunction
+    from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.net.engine.selection import EngineChoice
     from plumtree_quic.node.blocking import BlockingNode
     from plumtree_quic.node.lifecycle import Lifecycle
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
     from plumtree_quic.node.pubsub.delivery import TopicListener
-    from plumtree_quic.observe.application import HandlerStats, SubscriberStats
+    from plumtree_quic.observe.application import GroupStats, HandlerStats, SubscriberStats
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
@@ -686,6 +689,12 @@ class Node(NotPicklable):
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: str | None = None,
+        replicas: str | Collection[str] | None = None,
     ) -> Callable[[_S], _S]: ...
 
     @overload
@@ -700,6 +709,12 @@ class Node(NotPicklable):
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: str | None = None,
+        replicas: str | Collection[str] | None = None,
     ) -> _S: ...
 
     def subscriber(
@@ -713,6 +728,12 @@ class Node(NotPicklable):
         ack: Literal["auto", "manual"] = "auto",
         name: str = "default",
         on_gap: OnGap | None = None,
+        concurrency: int = 1,
+        key: "KeyFunction | None" = None,
+        retries: int = 0,
+        dead_letter: str | None = None,
+        group: str | None = None,
+        replicas: str | Collection[str] | None = None,
     ) -> _S | Callable[[_S], _S]:
         """Register a function to call for each message on `topic`.
 
@@ -725,7 +746,7 @@ class Node(NotPicklable):
 
             await other.broadcast(b"coffee", "prices.new")
 
-        To register a method, write `node.subscriber("prices.*", self.invalidate)`. The function
+        To register a method, write `node.subscriber("prices.*", self.invalidate)`. By default, it
         receives one message at a time. An `async def` runs on the node's event loop. A `def` runs
         in a thread, and if it returns an awaitable, that is awaited on the loop. Each call runs in
         a copy of the `contextvars` context of `start`. Exceptions are logged and counted in
@@ -733,10 +754,24 @@ class Node(NotPicklable):
 
         `on_gap` is called when messages may have been missed; with order="fifo", it is called
         instead of delivering a `Gap`. If it is a `def`, it runs wherever the subscriber does: on
-        the loop or in the subscriber's thread. See `subscribe` for the other arguments.
+        the loop or in the subscriber's thread. See `subscribe` for the arguments before it.
+
+        Args:
+            concurrency: the maximum number of simultaneous calls, up to 1,000.
+            key: returns a message's key, as `str` or `bytes`. Calls for one key stay in order and
+                never overlap, also across a group. It must be quick, and the same on all replicas.
+            retries: how often to call the function again if it raises, up to 100. The delay starts
+                at 0.5 s and doubles up to 30 s, less jitter. See `Message.attempt`.
+            dead_letter: the topic to which a message is published after its last attempt, or if its
+                payload is invalid. With ack="manual", the message is then acknowledged.
+            group: the name of a queue group. Each message, including this node's own, goes to only
+                one of the replicas with this group and these topics.
+            replicas: identity patterns, such as "/billing/*", for members that may be replicas
+                besides the instances of this node's identity.
 
         Raises:
-            ConfigError: the function cannot be called with a message. See also `subscribe`.
+            ConfigError: the function cannot be called with a message, an argument is out of range,
+                or `group` is combined with `since` or ack="manual". See also `subscribe`.
             LocalProtocolError, StoreError: see `subscribe`. Raised only if the node is running.
             NodeClosed: the node has been shut down.
         """
@@ -745,10 +780,20 @@ class Node(NotPicklable):
             topic=topic, own=own, order=order, since=since, ack=ack, name=name
         )
 
+        work = WorkOptions.parse(
+            options,
+            concurrency=concurrency,
+            key=key,
+            retries=retries,
+            dead_letter=dead_letter,
+            group=group,
+            replicas=replicas,
+        )
+
         def add(function: _S) -> _S:
-            key = (name_of(function), options.topic)
             self._lifecycle.register(
-                key, lambda target: target.add_subscriber(options, function, on_gap)
+                (name_of(function), options.topic),
+                lambda target: target.add_subscriber(options, work, function, on_gap),
             )
             return function
 
@@ -1039,6 +1084,31 @@ class Node(NotPicklable):
         target = check_node_id("identity", identity).identity
         return [member for member in members if member.node_id.identity == target]
 
+    def owner(
+        self, key: str | bytes, *, among: Iterable[Member | NodeId | str] | None = None
+    ) -> NodeId | None:
+        """Return the live member that owns `key`, chosen by rendezvous hashing.
+
+        Nodes with the same member list agree, and a join or leave moves only that member's keys.
+        This is not a lock: a key has no working owner until a crash is detected, and two owners
+        during a partition. Returns None while this node is not ready, or if there is no candidate.
+
+        Args:
+            among: the candidates. Defaults to the instances of this node's identity.
+        """
+        from plumtree_quic.proto.groups.ownership import owner_of
+
+        encoded = (
+            key.encode(errors="surrogatepass") if isinstance(key, str) else check_bytes("key", key)
+        )
+        candidates = check_among(among)
+        if self.readiness():
+            return None
+        members = self.members(identity=self.id if candidates is None else None)
+        live_states = (MemberState.ALIVE, MemberState.SUSPECT)
+        live = {member.node_id for member in members if member.state in live_states}
+        return owner_of(encoded, live if candidates is None else live.intersection(candidates))
+
     def peers(self) -> list[Peer]:
         """Return the node's links to other members."""
         return self._lifecycle.running().status.peers()
@@ -1183,6 +1253,11 @@ def subscriber_stats_of(node: Node) -> "list[SubscriberStats]":
     return delivery.subscriptions.subscriber_stats(
         callbacks.by_subscription(), delivery.live_offset
     )
+
+
+def group_stats_of(node: Node) -> "list[GroupStats]":
+    """Return the state of the running node's queue groups."""
+    return [group.stats() for group in node._lifecycle.groups]
 
 
 def set_test_hooks(

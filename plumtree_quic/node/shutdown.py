@@ -1,7 +1,7 @@
 """Graceful shutdown. docs/embedding.md lists the same steps.
 
 1. Stop accepting new work, and notify peers.
-2. Let handlers finish and subscribers process their backlog.
+2. Let handlers finish, subscribers process their backlog, and groups hand over.
 3. Reject new broadcasts, and flush the accepted ones.
 4. Leave the cluster.
 5. Close.
@@ -27,6 +27,7 @@ from plumtree_quic.concurrency.user_code import CallOutcome, UserCall, blocked_c
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import NodeClosed
 from plumtree_quic.node.events import Events
+from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.join import Joiner
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
@@ -71,6 +72,7 @@ class Shutdown:
     _state: NodeState
     _rpc: RpcService
     _subscribers: Subscribers
+    _groups: Groups
     _broadcaster: Broadcaster
     _events: Events
     _driver: Driver
@@ -104,7 +106,9 @@ class Shutdown:
             self._stop_accepting_work()
             try:
                 deadline = started_at + MAX_HANDLERS_WAIT * self._timeout_s
-                await self._wait_while(self._has_busy_handlers, deadline)
+                await self._wait_while(
+                    lambda: self._has_busy_handlers() or self._is_handing_over(), deadline
+                )
                 self._rpc.handlers.log_unanswered(self._should_wait_for)
             finally:
                 self._state.accepts_broadcasts = False
@@ -204,6 +208,8 @@ class Shutdown:
             self._state.phase = "draining"
             self._rpc.handlers.withdraw()
             self._subscribers.prepare_shutdown()
+            for group in self._groups:
+                group.leave()
             if self._rpc.handlers.names:
                 self._rpc.goaway.announce()
 
@@ -260,6 +266,8 @@ class Shutdown:
         callers = [call for call, _ in self._waiting_calls]
         self._rpc.handlers.close(callers)
         self._subscribers.cancel(callers)
+        for group in self._groups:
+            group.close()
         for task in state.tasks:
             task.cancel()
         deadline = max(
@@ -323,6 +331,10 @@ class Shutdown:
 
     def _has_busy_handlers(self) -> bool:
         return any(map(self._should_wait_for, self._rpc.handlers.calls()))
+
+    def _is_handing_over(self) -> bool:
+        busy = (group.calls().values() or (None,) for group in self._groups if group.is_busy)
+        return any(self._should_wait_for(call) for calls in busy for call in calls)
 
     def _is_main_busy(self) -> bool:
         main = self.main

@@ -43,6 +43,7 @@ class NodeStatus:
         driver: the node's driver, already started.
         store: the open store, or None.
         health_issues: returns the current problems with handlers, subscribers and background tasks.
+        subscriber_stats: returns the counters of subscribers and groups.
 
     Attributes:
         has_join_started: whether a join has started. It stays set afterward.
@@ -57,6 +58,7 @@ class NodeStatus:
     _reloader: Reloader
     _store: MessageStore | None
     _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
+    _subscriber_stats: Callable[[], dict[str, int]]
     has_join_started: bool = False
     has_join_finished: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
@@ -315,6 +317,7 @@ class NodeStatus:
             cache_ttl_s=self._config.message_cache_ttl,
             has_store=self._store is not None,
             unread=self._delivery.subscriptions.lagging(now - UNREAD_S),
+            unacked=self._delivery.subscriptions.unacked(),
             store_error=self._store.failing if self._store is not None else "",
             store_write_errors=deltas["store_write_errors"],
             store_read_errors=deltas["store_read_errors"],
@@ -390,6 +393,7 @@ class NodeStatus:
             **driver.counters.as_dict(),
             **driver.core.broadcasts.stats(),
             **self._delivery.stats(),
+            **self._subscriber_stats(),
             # Bundles dropped because they arrived before their publisher's membership record.
             "parked_refused": driver.core.bundles_unknown_origin,
             **driver.admission.stats(),

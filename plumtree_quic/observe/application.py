@@ -50,3 +50,25 @@ class SubscriberStats:
     backlog: int
     unread_in_store: int
     dropped: int
+
+
+DROP_REASONS = ("overflow", "poison", "abandoned")
+
+
+@attrs.frozen
+class GroupStats:
+    """One queue group, as this replica sees it.
+
+    Attributes:
+        backlog, oldest_s: the messages that no replica has handled, and the age of the oldest.
+        handled, taken_over: the messages handled here, and those of them whose owner had failed.
+        dropped: the messages that were given up, by reason.
+    """
+
+    name: str
+    replicas: int
+    backlog: int
+    oldest_s: float
+    handled: int
+    taken_over: int
+    dropped: dict[str, int]

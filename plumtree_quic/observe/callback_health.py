@@ -24,6 +24,7 @@ class CallbackIssue:
         is_stuck: whether a call has been running for too long.
         concurrency: the maximum number of concurrent calls.
         queued_requests: the number of requests queued because that maximum is reached.
+        dead_letter_error: why a subscriber recently failed to publish a dead letter.
     """
 
     label: str
@@ -32,6 +33,7 @@ class CallbackIssue:
     is_stuck: bool = False
     concurrency: int = 0
     queued_requests: int = 0
+    dead_letter_error: str = ""
 
 
 @attrs.define(eq=False)
@@ -48,6 +50,8 @@ class CallbackMonitor:
     _raised_at: float = 0.0
     _blocked_s: float = 0.0
     _blocked_at: float = float("-inf")
+    _dead_letter_error: str = ""
+    _dead_letter_failed_at: float = float("-inf")
 
     def record_success(self) -> None:
         """Record a successful call."""
@@ -57,6 +61,10 @@ class CallbackMonitor:
         """Record a call that raised or returned an invalid result."""
         self._consecutive_errors += 1
         self._error_type, self._raised_at = type(error).__name__, now
+
+    def record_dead_letter_error(self, error: BaseException, now: float) -> None:
+        """Record that a dead letter could not be published."""
+        self._dead_letter_error, self._dead_letter_failed_at = str(error), now
 
     def record_blocked(self, duration_s: float, now: float) -> None:
         """Record a call that blocked the event loop."""
@@ -76,11 +84,13 @@ class CallbackMonitor:
         blocked_recently = now - self._blocked_at <= WINDOW_S
         started_at = self.started_at
         is_slow = has_backlog and started_at is not None and now - started_at > STUCK_S
-        if not (is_failing or blocked_recently or is_slow or is_overdue):
+        lost_dead_letter = now - self._dead_letter_failed_at <= WINDOW_S
+        if not (is_failing or blocked_recently or is_slow or is_overdue or lost_dead_letter):
             return None
         return CallbackIssue(
             self.label,
             self._error_type if is_failing else "",
             self._blocked_s if blocked_recently else 0.0,
             is_slow or is_overdue,
+            dead_letter_error=self._dead_letter_error if lost_dead_letter else "",
         )

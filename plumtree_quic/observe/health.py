@@ -34,6 +34,8 @@ LIFETIME_DIVISOR_UNHEALTHY = 20
 # old. This warns well before an overflow but ignores short bursts. Neither value is tuned.
 UNREAD_FRACTION_DEGRADED = 0.05
 UNREAD_S = 2.0
+# Report an unacknowledged message once it has used this fraction of its time in the store.
+UNACKED_FRACTION_DEGRADED = 1 / 3
 # Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
 # backpressure.
 STALLED_S = 3.0
@@ -101,6 +103,8 @@ class NodeSnapshot:
         files_error: why the current version of a watched file cannot be loaded.
         unread: the description and buffer utilization (0 to 1) of each subscription whose oldest
             message is at least UNREAD_S old.
+        unacked: the name of each durable subscription, and how close the store is (0 to 1) to
+            evicting its oldest delivered but unacknowledged message.
         callback_issues: problems with the application's handlers and subscribers.
         pause_s: the longest event loop stall in the last minute.
         local_health: the current Lifeguard local health score.
@@ -150,6 +154,7 @@ class NodeSnapshot:
     false_claims: int = 0
     files_error: str = ""
     unread: tuple[tuple[str, float], ...] = ()
+    unacked: tuple[tuple[str, float], ...] = ()
     callback_issues: tuple[CallbackIssue, ...] = ()
     pause_s: float = 0.0
     local_health: int = 0
@@ -374,6 +379,16 @@ def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_F
         )
 
 
+def _acknowledgments(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+    name, fraction = max(snapshot.unacked, key=itemgetter(1), default=("", 0.0))
+    if fraction >= UNACKED_FRACTION_DEGRADED:
+        yield _degraded(
+            f"durable subscription {name!r} has not acknowledged a message that is {fraction:.0%} "
+            "of the way to eviction from the store: fix the subscriber and restart it, or set "
+            "retries and dead_letter"
+        )
+
+
 def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     for issue in snapshot.callback_issues:
         if issue.error_type:
@@ -386,6 +401,8 @@ def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Findi
                 f"{issue.label} blocked the event loop for {issue.blocked_s:.1f} s in the last "
                 "minute: declare it with plain `def`, so that it runs in a thread"
             )
+        if issue.dead_letter_error:
+            yield _degraded(f"{issue.label} cannot publish dead letters: {issue.dead_letter_error}")
         if issue.is_stuck:
             yield _degraded(f"{issue.label} is stuck: add a timeout to whatever it is waiting for")
         if issue.queued_requests:
@@ -464,6 +481,7 @@ _RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] =
     _cache,
     _anti_entropy,
     _subscriptions,
+    _acknowledgments,
     _callbacks,
     _event_loop,
     _clock,

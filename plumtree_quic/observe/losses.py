@@ -21,6 +21,13 @@ LOSSES: dict[str, str] = {
     ),
     "order_gaps": "an ordered subscription reported a gap; raise gap_timeout or the buffer size",
     "order_late": "messages arrived after their gap was reported; raise gap_timeout",
+    "group_dropped_overflow": "a group's backlog was full; add replicas, or raise concurrency",
+    "group_dropped_poison": (
+        "two replicas of a group failed on the same messages; find out what stops the process"
+    ),
+    "group_dropped_abandoned": (
+        "the last replica of a group stopped with a backlog, or messages waited for a day"
+    ),
     "messages_oversized": "messages exceeded max_message_size; use the same value on all nodes",
     "messages_revoked": "stored messages were not delivered, because their signer is now rejected",
     "chunks_dropped_memory": "too many large messages were incomplete; send fewer at a time",

@@ -408,10 +408,10 @@ class CertificateCache:
 
     # --- signature checks -------------------------------------------------------------------------
 
-    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:
-        """Check that a bundle was signed by its origin, within the retention window."""
-        kind = SignatureKind.BUNDLE
-        return self._count(self._check(bundle, kind, bundle.origin, self._retention_ms, now))
+    def check_bundle(self, bundle: Bundle, now: float, max_age_ms: int = 0) -> SignatureVerdict:
+        """Check that a bundle was signed by its origin, by default within the retention window."""
+        kind, max_age_ms = SignatureKind.BUNDLE, max_age_ms or self._retention_ms
+        return self._count(self._check(bundle, kind, bundle.origin, max_age_ms, now))
 
     def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
         """Check that a state update was signed by its declared signer, within LIFETIME_MS."""

@@ -99,7 +99,8 @@ class _Harness:
         existing = self.nodes.get(name)
         if existing is not None and loop_of(existing) is not None:
             raise ConfigError(f"{name!r} is already running: crash it first or use another name")
-        cert, key = self._ca.issue_pem(name)
+        identity, _, instance = name.partition("#")
+        cert, key = self._ca.issue_pem(identity)
         addresses, seeds = self._allocate_addresses(name)
         node = self.nodes[name] = Node(
             QuicConfig.from_pem(cert=cert, key=key, ca=self._ca.pem),
@@ -110,12 +111,14 @@ class _Harness:
             delegate=delegate,
             store=store,
             policy=self._policy if policy is None else policy,
+            instance=instance or None,
         )
         return node
 
     def make_env(self, name: str) -> dict[str, str]:
         """Return the environment variables for a service that creates its own node."""
-        cert, key = self._ca.issue_pem(name)
+        identity, _, instance = name.partition("#")
+        cert, key = self._ca.issue_pem(identity)
         if self._temp_dir is None:
             self._temp_dir = TemporaryDirectory(prefix="plumtree-quic-")
         files = {
@@ -123,7 +126,7 @@ class _Harness:
             "KEY": (f"{name}.key", key),
             "CA": ("ca", self._ca.pem),
         }
-        environ = {}
+        environ = {"PLUMTREE_INSTANCE": instance} if instance else {}
         for variable, (file, content) in files.items():
             path = Path(self._temp_dir.name, file)
             path.touch(mode=0o600)
@@ -248,7 +251,11 @@ class _Net(Sequence[_N], Generic[_N]):
         store: MessageStore | None = None,
         policy: _PolicyRef = None,
     ) -> _N:
-        """Create another member without starting it: ``async with net.node("d") as d``."""
+        """Create another member without starting it: ``async with net.node("d") as d``.
+
+        Names such as "worker#1" and "worker#2" create instances of one identity, which can be the
+        replicas of a group. `env` accepts them too.
+        """
         node = self._harness.call_on_loop(
             lambda: self._harness.make_node(name, config, delegate, store, policy)
         )

@@ -207,8 +207,8 @@ def run_in_virtual_time(
     times) in node IDs, and the interleaving of concurrent threads.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
-    a `BlockingNode` cannot join. A node with `instance` set still binds a real port, so it needs
-    its own `listen` address. The simulation ignores certificates and cluster names.
+    a `BlockingNode` cannot join. Instances of one identity each need their own `listen` address.
+    The simulation ignores certificates and cluster names.
 
     `time.monotonic()`, `time.time()` and `time.sleep()` use virtual time. `datetime.now()`, names
     already imported from `time`, and your own `threading.Thread`s do not. The loop does not wait

@@ -27,6 +27,8 @@ PIECE_BYTES = 32_768
 """The size of each piece of a large call or reply. The last piece may be shorter."""
 
 _is_name = lru_cache(maxsize=1_024)(re.compile(r"[A-Za-z0-9._-]{1,63}\Z").match)
+# A built-in handler's name has colons. Since version 1.3.
+_is_wire_name = lru_cache(maxsize=1_024)(re.compile(r"[A-Za-z0-9._:-]{1,63}\Z").match)
 _MAX_TIMEOUT_MS = 1000 * MAX_CALL_SECONDS
 _KINDS = tuple(DirectKind)  # indexed by value
 _CALL, _REPLY = DirectKind.CALL, DirectKind.REPLY
@@ -41,6 +43,11 @@ def check_handler_name(name: object) -> str:
             "from A-Z, a-z, 0-9, '.', '_' and '-'"
         )
     return text
+
+
+def is_builtin_name(name: str) -> bool:
+    """Whether a handler belongs to the library. `check_handler_name` rejects such names."""
+    return ":" in name
 
 
 def pack_call(call: CallPayload) -> bytes:
@@ -67,7 +74,7 @@ def read_call(data: bytes) -> CallPayload:
     payload_start = headers_start + headers_bytes
     if (
         not 1 <= timeout_ms <= _MAX_TIMEOUT_MS
-        or not _is_name(name)
+        or not _is_wire_name(name)
         or headers_bytes > MAX_HEADERS_BYTES
         or payload_start > len(data)
     ):

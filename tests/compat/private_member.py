@@ -6,6 +6,7 @@ It prints its address, and the origin, hop count, size and start of every stored
 message. Everything that arrives on its streams is copied to NAME/frames. Commands on stdin:
 
     publish TOPIC SIZE WORD   broadcast the word, repeated, with the word as a header too
+    say TOPIC WORD            broadcast the word, as 0.1.0 can
     ignore NAME               ignore the bundles that this peer sends or announces
     stats NAME...             print these counters
 """
@@ -70,6 +71,8 @@ async def main(name: str, policy: str, *seeds: str) -> None:
                 _, topic, size, word = line
                 payload = (word.encode() * int(size))[: int(size)]
                 await node.broadcast(payload, topic, headers={"word": word})
+            elif line[0] == "say":
+                await node.broadcast(line[2].encode(), line[1])
             elif line[0] == "ignore":
                 ignore(node, line[1])
             else:

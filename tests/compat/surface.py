@@ -39,6 +39,7 @@ MODULES = {
     "plumtree_quic.store.memory": (),
     "plumtree_quic.store.sqlite": (),
     "plumtree_quic.testing": (),
+    "plumtree_quic.typed": (),
     "plumtree_quic.admin.exits": ("exit_status",),
     "plumtree_quic.admin.metrics": ("NodeMetrics", "render"),
     "plumtree_quic.admin.server": ("AdminServer",),

@@ -301,7 +301,7 @@ ALSO = (
     (_VERIFIER, "        self._verified_updates.clear()", "        pass"),
     (_POLICY, '(False, "deny", self.deny)', '(False, "deny", ())'),
     (_POLICY, " and not self.is_private(name):", ":"),
-    (_AUTHORIZATION, "if policy.private_handlers and not policy.may_serve(", "if False and not ("),
+    (_AUTHORIZATION, "if policy.private_handlers and not (", "if False and not ("),
     (_AUTHORIZATION, "if not policy.may_call(caller, handler):", "if False:"),
     (
         _AUTHORIZATION,

@@ -22,6 +22,7 @@ class Member:
         self._address = options["server"]
         self._on_message = on_message if role != "publisher" else None
         self._is_worker = role == "worker"
+        self._replica_options = options if role == "replica" else None
         self._tasks = set()
 
     async def start(self):
@@ -32,6 +33,11 @@ class Member:
             await self._client.subscribe("return", GROUP, cb=self._reply)
             await self._client.subscribe("await", GROUP, cb=self._start_task)
             await self._client.flush()
+        elif self._replica_options is not None:
+            # nats-py runs a subscription's callbacks one at a time.
+            for _ in range(self._replica_options["concurrency"]):
+                await self._client.subscribe(SUBJECT, GROUP, cb=self._work)
+            await self._client.flush()
         elif self._on_message is not None:
             limits = {"pending_msgs_limit": UNLIMITED, "pending_bytes_limit": UNLIMITED}
             await self._client.subscribe(SUBJECT, cb=self._read, **limits)
@@ -39,6 +45,10 @@ class Member:
         return self._address
 
     async def _read(self, message):
+        self._on_message(message.data)
+
+    async def _work(self, message):
+        await asyncio.sleep(self._replica_options["work_s"])
         self._on_message(message.data)
 
     async def _reply(self, request):

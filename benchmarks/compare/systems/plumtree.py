@@ -53,6 +53,14 @@ class Member:
                 await asyncio.sleep(0)
                 return request.payload
 
+        if role == "replica":
+            group = {"group": "workers", "replicas": "/node/replica*"}
+
+            @self._node.subscriber(concurrency=options["concurrency"], **group)
+            async def work(message):
+                await asyncio.sleep(options["work_s"])
+                on_message(message.payload)
+
         self._seed = options.get("address")
         self._is_batched = options.get("batch", False)
 

@@ -228,6 +228,17 @@ function subscriberRow(subscriber) {
     numberCell(number(subscriber.backlog)));
 }
 
+function groupRow(group) {
+  const dropped = Object.values(group.dropped).reduce((sum, count) => sum + count);
+  const oldest = group.backlog ? ` · oldest ${number(group.oldest_s, 1)} s` : "";
+  return element("tr", {},
+    element("td", {}, "group ", userText(group.name),
+      element("span", { class: "muted note" },
+        `replicas: ${number(group.replicas)} · ${number(group.handled)} handled here${oldest}`),
+      warningNote(dropped, `${number(dropped)} dropped`)),
+    numberCell(number(group.backlog)));
+}
+
 function drawPanel(id, rows, caption, emptyText) {
   patchChildren(byId(id), rows);
   byId(id).closest(".scroll").hidden = !rows.length;
@@ -235,12 +246,12 @@ function drawPanel(id, rows, caption, emptyText) {
 }
 
 function drawApplication() {
-  const { topics, handlers, subscribers, subscriber_count: count } = view;
+  const { topics, handlers, subscribers, groups, subscriber_count: count } = view;
   drawPanel("topics", topics.map(topicRow), "Messages per second on this node.",
     "No messages in the last minute.");
   drawPanel("handlers", handlers.map(handlerRow), "Latency and errors in the last minute.",
     "This node has no RPC handlers. Add one with @node.handler.");
-  drawPanel("subscribers", subscribers.map(subscriberRow),
+  drawPanel("subscribers", [...groups.map(groupRow), ...subscribers.map(subscriberRow)],
     count > subscribers.length
       ? `The ${subscribers.length} largest backlogs of ${number(count)} subscribers.`
       : "Messages waiting in this node.",

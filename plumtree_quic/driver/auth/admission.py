@@ -193,6 +193,12 @@ class Admission:
     def may_forward(self, bundle: Bundle) -> bool:
         """Return whether a new bundle may be forwarded. Called once per bundle."""
         origin = self._driver.core.node_id_of(bundle.origin)
+        return self.is_authorized(bundle, origin) and (
+            self._validate is None or self._validate(bundle)
+        )
+
+    def is_authorized(self, bundle: Bundle, origin: NodeId | None) -> bool:
+        """Return whether the policy allows this bundle, and report it if not."""
         policy = self.policy
         # A relay with a different policy may forward bundles from an origin that is denied here.
         if origin is not None and not (
@@ -207,7 +213,7 @@ class Admission:
                 if not key_id and policy.is_private_topic(topic):
                     self._penalties.on_plaintext(origin, topic)
                     return False
-        return self._validate is None or self._validate(bundle)
+        return True
 
     def on_equivocation(self, effect: Equivocated, now: float) -> None:
         """Penalize an origin that signed two bundles with the same sequence number."""

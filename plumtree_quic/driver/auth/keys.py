@@ -10,7 +10,7 @@ from cryptography import x509
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import Bundle, SignatureAlgorithm
-from plumtree_quic.security.cert_cache import CertificateCache
+from plumtree_quic.security.cert_cache import CertificateCache, SignatureVerdict
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.identity import CheckFailed, parse_certificates
 from plumtree_quic.security.issuers import complete_path
@@ -91,6 +91,10 @@ class Keys:
         """Check whether the signer of a previously accepted bundle is still trusted."""
         return _GOOD
 
+    def is_authentic(self, bundle: Bundle, now: float, max_age_s: float) -> bool:  # noqa: ARG002
+        """Verify a bundle that may be older than the retention window."""
+        return self.verifier.check_bundle(bundle, now) is SignatureVerdict.GOOD
+
     def own_rejection_reason(self) -> str:
         """Return why this node's own certificate is rejected and how to fix it, or "" if valid."""
         return ""
@@ -162,6 +166,12 @@ class CertificateKeys(Keys):
             result = self._check_stored_signer(bundle.key_id, origin)
             self._signer_results[bundle.key_id, origin] = result
         return result
+
+    def is_authentic(self, bundle: Bundle, now: float, max_age_s: float) -> bool:
+        """Verify a bundle that may be older than the retention window."""
+        if self._cache is None:
+            return super().is_authentic(bundle, now, max_age_s)
+        return self._cache.check_bundle(bundle, now, int(1000 * max_age_s)) is SignatureVerdict.GOOD
 
     def _check_stored_signer(self, key_id: bytes, origin: NodeId) -> RevocationResult:
         path = self._cache.path_of(key_id) if self._cache is not None else ()

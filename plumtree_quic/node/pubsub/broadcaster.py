@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.api.dead_letters import SOURCE_TOPIC_HEADER
 from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut
+from plumtree_quic.node.pubsub.encryption import check_dead_letter
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt
 from plumtree_quic.node.state import NodeState
@@ -91,6 +93,11 @@ class Broadcaster:
         timeout_s = None if timeout is None else check_timeout(timeout)
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
+        if packed_headers and SOURCE_TOPIC_HEADER.encode() in packed_headers:
+            source_topic = wire.read_headers(packed_headers).get(SOURCE_TOPIC_HEADER, topic)
+            check_dead_letter(
+                self._state.driver().admission.policy, source_topic, topic, NotAllowed
+            )
         send = self._send if self._spans is None else self._send_traced
         return send(payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced)
 

@@ -22,6 +22,7 @@ from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.stored_signers import StoredSignerValidator
 from plumtree_quic.node.pubsub.subscription import AnySubscription
+from plumtree_quic.node.pubsub.unacked import Unacked, used_capacity
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
 
 # How much to read from the store at a time.
@@ -106,6 +107,7 @@ class CatchUp:
     _signer_validator: StoredSignerValidator
     _decrypter: Decrypter
     next_offset: int = attrs.field(init=False)
+    unacked: Unacked = attrs.field(init=False)
     _reports_gaps: bool = attrs.field(init=False)
     _last_consumed_offset: int = 0
     _is_reading: bool = False
@@ -115,7 +117,7 @@ class CatchUp:
 
     def __attrs_post_init__(self) -> None:
         cursor = self._cursor
-        self.next_offset = cursor.next_offset
+        self.next_offset, self.unacked = cursor.next_offset, Unacked(self._store)
         # When replaying from `since_ms`, offsets missing before the first message are not a loss.
         self._reports_gaps = (
             cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
@@ -149,17 +151,10 @@ class CatchUp:
         if not is_blocked and self._lagging_since >= cutoff - LAG_THRESHOLD_S:
             return 0.0
         store, unread_count = self._store, self._source.live_offset - self.next_offset
-        ratios = [0.0]
-        if is_blocked:
-            ratios.append((self._source.now() - self._blocked_since) / max(store.retention_s, 1.0))
-        # A custom store may not define these limits.
-        if max_messages := getattr(store, "messages_max", 0):
-            ratios.append(unread_count / max_messages)
-        if max_bytes := getattr(store, "bytes_max", 0):
-            stats = store.stats()
-            mean_bytes = stats["store_bytes"] / max(1, stats["store_messages"])
-            ratios.append(unread_count * mean_bytes / max_bytes)
-        return min(1.0, max(ratios))
+        blocked_s = self._source.now() - self._blocked_since if is_blocked else 0.0
+        return min(
+            1.0, max(blocked_s / max(store.retention_s, 1.0), used_capacity(store, unread_count))
+        )
 
     def offer(self, stored: StoredBundle) -> None:
         """Pass a newly delivered bundle to the subscription, or catch up if it is lagging."""
@@ -367,6 +362,7 @@ class CatchUp:
             self._acknowledge_chunks(complete.chunks)
         elif self.name:
             redelivered = max(chunk.at for chunk in complete.chunks) < cursor.redelivered_below
+            self.unacked.delivered_at[complete.chunks[0].at] = now
             acknowledge = partial(self._acknowledge_large_message, complete.chunks)
             messages = [
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
@@ -377,6 +373,7 @@ class CatchUp:
 
     def _acknowledge_large_message(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
         self._source.check_running()
+        self.unacked.delivered_at.pop(chunks[0].at, None)
         return self._acknowledge_chunks(chunks)
 
     def _acknowledge_chunks(self, chunks: Sequence[StoredBundle]) -> Awaitable[None]:
@@ -447,6 +444,7 @@ class CatchUp:
                 continue
             if self.subscription.matches(message.topic):
                 skipped.remove(offset, offset)
+                self.unacked.delivered_at[offset] = message.received_at
                 redelivered = offset < cursor.redelivered_below
                 acknowledge = partial(self._acknowledge, offset)
                 result.append(with_ack(message, acknowledge, redelivered=redelivered))
@@ -457,4 +455,5 @@ class CatchUp:
 
     def _acknowledge(self, offset: int) -> Awaitable[None]:
         self._source.check_running()
+        self.unacked.delivered_at.pop(offset, None)
         return self._source.when_durable(self._store.acknowledge(self.name, offset, offset))

@@ -282,7 +282,7 @@ class Delivery:
 
     def _new_ordered(self, options: SubscribeOptions) -> OrderedSubscription:
         config, gap_timeout_s = self._config, options.gap_timeout_s
-        ordered = OrderedSubscription(
+        ordered: OrderedSubscription = (options.factory or OrderedSubscription)(
             self.subscriptions.remove,
             options.topic,
             options.own,
@@ -394,6 +394,15 @@ class Delivery:
         self.schedule_release()  # restarts the timer if `release_ordered` raised
         for catch_up in self.subscriptions.catch_ups:
             catch_up.pull()
+
+    def check_acknowledgments(self) -> None:
+        """Update what health reports about unacknowledged messages."""
+        for catch_up in self.subscriptions.catch_ups:
+            catch_up.unacked.update(self.live_offset, time.monotonic())
+
+    def new_chunk_buffer(self) -> ChunkBuffer[StoredBundle]:
+        """Return a buffer for large messages whose chunks do not arrive by gossip."""
+        return self._reassembler.new_buffer()
 
     def expire_chunks(self) -> None:
         """Drop large messages that can no longer complete."""

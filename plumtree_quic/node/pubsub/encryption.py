@@ -48,6 +48,17 @@ def check_may_read(policy: Policy, node_id: NodeId, topics: str | Iterable[str] 
             )
 
 
+def check_dead_letter(policy: Policy, source: str, target: str, error: type[Exception]) -> None:
+    """Raise `error` if a dead letter on `target` would change the readers of a private message."""
+    if policy.is_private_topic(source) and not (
+        policy.is_private_topic(target) and policy.audience(target) == policy.audience(source)
+    ):
+        raise error(
+            f"{source!r} is private, so its dead-letter topic {target!r} must be private too, with "
+            f"the same read rules in {policy.name}"
+        )
+
+
 @attrs.frozen
 class Decrypter:
     """Opens sealed bundles. `validate` is the delegate's check, if it has one."""

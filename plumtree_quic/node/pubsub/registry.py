@@ -206,6 +206,11 @@ class SubscriptionRegistry:
                 lagging.append((describe_topics(subscription.topic), risk))
         return tuple(lagging)
 
+    def unacked(self) -> tuple[tuple[str, float], ...]:
+        """Return each durable subscription's name, and its `Unacked.risk`."""
+        at_risk = (each for each in self.catch_ups if each.unacked.risk)
+        return tuple((split_key(each.name)[1], each.unacked.risk) for each in at_risk)
+
     def subscriber_stats(
         self, callbacks: Mapping[AnySubscription, tuple[str, int]], live_offset: int
     ) -> list[SubscriberStats]:

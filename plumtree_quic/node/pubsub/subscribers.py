@@ -1,28 +1,27 @@
 """Runs subscribers: the callbacks registered with `Node.subscriber`.
 
-Each subscriber has its own subscription and receives one message at a time. Its `on_gap` callback
-is called when messages may have been missed (a "gap"). `SubscriberRunner` makes the actual calls. A
-subscription is durable, meaning that the store keeps its position, if its options have a `name`.
+Each subscriber has its own subscription. Its `on_gap` callback is called when messages may have
+been missed (a "gap"). `SubscriberRunner` makes the actual calls. A subscription is durable, meaning
+that the store keeps its position, if its options have a `name`.
 """
 
 import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from random import Random
 
 import attrs
 
-from plumtree_quic.api.message import AlreadyDone, Message
-from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction
-from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner
-from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.user_code import UserCall, current_call, name_of
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.api.subscriber_runner import MAX_BATCH
+from plumtree_quic.concurrency.user_code import UserCall, name_of
 from plumtree_quic.errors import IdentityConflict, NodeClosed, PlumtreeError
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import AbsenceDetector
-from plumtree_quic.node.pubsub.registry import describe_topics
+from plumtree_quic.node.pubsub.subscriber import NodeSubscriber
 from plumtree_quic.node.pubsub.subscription import AnySubscription, close_durable
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
@@ -49,66 +48,6 @@ GAP_REASONS = frozenset(
 )
 
 
-class _Subscriber(SubscriberRunner):
-    """One registered callback and its subscription.
-
-    Attributes:
-        subscription: None until the node starts.
-        tasks: one task that reads messages, plus one that calls `on_gap` if that is set.
-    """
-
-    def __init__(
-        self,
-        options: SubscribeOptions,
-        function: SubscriberFunction,
-        on_gap: OnGap | None,
-        callbacks: Callbacks,
-    ) -> None:
-        label = f"{name_of(function)} ({describe_topics(options.topic)})"
-        super().__init__(label, function, on_gap)
-        self.options = options
-        self.subscription: AnySubscription | None = None
-        self.tasks: list[SupervisedTask] = []
-        self._callbacks = callbacks
-
-    @property
-    def backlog(self) -> int:
-        """The number of messages waiting to be processed."""
-        return len(self.batch) + (0 if self.subscription is None else self.subscription.pending)
-
-    @property
-    def call(self) -> UserCall | None:
-        """The call in progress, if any."""
-        context = self.context
-        return None if context is None else context[current_call]
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether a call is in progress or waiting to be made."""
-        if self.lock.locked() or self.context is not None:
-            return True
-        is_gap_pending = self.on_gap is not None and self.gap_pending.is_set()
-        return not self.is_stopped and (self.backlog > 0 or is_gap_pending)
-
-    async def watch_gaps(self) -> None:
-        """Call `on_gap` even when no messages are arriving."""
-        while not self.is_stopped:
-            await self.gap_pending.wait()
-            await self.call_on_gap(self._callbacks.context)
-
-    def on_error(self) -> None:
-        self._callbacks.errors += 1
-
-    def with_thread_ack(self, message: Message, loop: asyncio.AbstractEventLoop) -> Message:
-        def acknowledge() -> Awaitable[None]:
-            if running_loop() is loop:
-                return message.ack()  # called from a coroutine that the subscriber returned
-            loop.call_soon_threadsafe(message.ack)
-            return AlreadyDone()
-
-        return attrs.evolve(message, acknowledge=acknowledge) if self.options.name else message
-
-
 @attrs.define(eq=False)
 class Subscribers:
     """Runs one node's subscribers.
@@ -124,17 +63,15 @@ class Subscribers:
     _callbacks: Callbacks
     _on_gap: Callable[[], None] = lambda: None
     _absence: AbsenceDetector = attrs.field(factory=AbsenceDetector)
-    _subscribers: list[_Subscriber] = attrs.field(factory=list)
+    _subscribers: list[NodeSubscriber] = attrs.field(factory=list)
     _is_open: bool = False
+    _rng: Random = attrs.field(init=False)
 
     def __len__(self) -> int:
         return len(self._subscribers)
 
-    def add(
-        self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
-    ) -> None:
-        """Register a subscriber. See `Node.subscriber` for when this raises ConfigError."""
-        subscriber = _Subscriber(options, function, on_gap, self._callbacks)
+    def add(self, subscriber: NodeSubscriber) -> None:
+        """Register a subscriber. See `Node.subscriber` for what this raises."""
         if self._is_open:
             self._start_subscriber(subscriber, self._subscribe)
         self._subscribers.append(subscriber)
@@ -159,16 +96,16 @@ class Subscribers:
             issues += [task.health_issue(now) for task in subscriber.tasks]
         return [issue for issue in issues if issue is not None]
 
-    def start(self, resume: Callable[[SubscribeOptions], AnySubscription] | None = None) -> None:
-        """Open every subscriber's subscription at startup, using `resume` if it is given."""
-        self._is_open = True
+    def start(self, resume: Callable[[SubscribeOptions], AnySubscription], rng: Random) -> None:
+        """Open every subscriber's subscription at startup. `rng` adds jitter to retries."""
+        self._is_open, self._rng = True, rng
         for subscriber in self._subscribers:
-            self._start_subscriber(subscriber, resume or self._subscribe)
+            self._start_subscriber(subscriber, resume)
 
     def _start_subscriber(
-        self, subscriber: _Subscriber, subscribe: Callable[[SubscribeOptions], AnySubscription]
+        self, subscriber: NodeSubscriber, subscribe: Callable[[SubscribeOptions], AnySubscription]
     ) -> None:
-        subscriber.subscription = subscribe(subscriber.options)
+        subscriber.subscription, subscriber.retrier.rng = subscribe(subscriber.options), self._rng
         task_name, context = f"subscriber {subscriber.label}", self._callbacks.context
         subscriber.tasks.append(SupervisedTask(task_name, partial(self._run, subscriber), context))
         if subscriber.on_gap is not None:
@@ -200,8 +137,10 @@ class Subscribers:
                 subscriber.subscription.close()
 
     def calls(self) -> Iterator[UserCall | None]:
-        """Yield each busy subscriber's current call, or None if it is between calls."""
-        return (subscriber.call for subscriber in self._subscribers if subscriber.is_busy)
+        """Yield each busy subscriber's current calls, or None if it is between calls."""
+        for subscriber in self._subscribers:
+            if subscriber.is_busy:
+                yield from subscriber.calls().values() or (None,)
 
     def stop(self) -> None:
         """Stop calling the subscribers, and warn about any unprocessed messages."""
@@ -216,7 +155,7 @@ class Subscribers:
                     "they stay in the store" if subscriber.options.name else "they are dropped",
                     extra={"event": "subscriber.unfinished"},
                 )
-            subscriber.is_stopped = True
+            subscriber.stop()
 
     def cancel(self, exempt: Collection[UserCall] = ()) -> None:
         """Cancel all running calls except `exempt`, and stop the tasks and threads."""
@@ -225,11 +164,14 @@ class Subscribers:
             subscriber.gap_pending.set()  # lets `watch_gaps` exit
             if subscriber.thread is not None:
                 subscriber.thread.shutdown()
-            if (call := subscriber.call) in exempt:
-                continue
-            for task in subscriber.tasks:
+            calls = subscriber.calls()
+            unfinished = [task for task, call in calls.items() if call not in exempt]
+            if calls.get(None) not in exempt:
+                for reader in subscriber.tasks:
+                    reader.cancel()
+            for task in filter(None, unfinished):
                 task.cancel()
-            if call is not None:
+            if unfinished:
                 logger.warning(
                     "subscriber %s had not finished when the node closed",
                     subscriber.label,
@@ -238,7 +180,7 @@ class Subscribers:
 
     # --- messages -------------------------------------------------------------------------------
 
-    async def _run(self, subscriber: _Subscriber) -> None:
+    async def _run(self, subscriber: NodeSubscriber) -> None:
         """Process messages until the node stops, reopening the subscription if it fails."""
         with contextlib.suppress(NodeClosed, IdentityConflict):
             while True:
@@ -269,7 +211,7 @@ class Subscribers:
                 await asyncio.sleep(RETRY_DELAY_S)
         raise NodeClosed("the node is stopping")
 
-    async def _consume(self, subscriber: _Subscriber) -> None:
+    async def _consume(self, subscriber: NodeSubscriber) -> None:
         """Process messages until the subscription ends."""
         subscription, batch = subscriber.subscription, subscriber.batch
         assert subscription is not None
@@ -283,7 +225,7 @@ class Subscribers:
                 batch_size = 1 if subscriber.thread is None else MAX_BATCH
                 while subscription.pending and len(batch) < batch_size:
                     batch.append(await anext(subscription))
-            await subscriber.dispatch(self._callbacks.context)
+            await subscriber.dispatch()
             if time.monotonic() >= yield_at:
                 await asyncio.sleep(0)
                 yield_at = time.monotonic() + YIELD_INTERVAL_S

@@ -418,6 +418,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
         gaps: the number of gaps so far.
     """
 
+    _item_size = staticmethod(_size_of)
+
     def __init__(
         self,
         end: Callable[[object], None],
@@ -441,7 +443,7 @@ class OrderedSubscription(_Reader[Message | Gap]):
             quiet_s=quiet_s,
             max_items=buffer,
             max_bytes=buffer_bytes,
-            size_of=_size_of,
+            size_of=self._item_size,
         )
         self._node_ids: dict[MemberKey, NodeId] = {}
         self.gaps = 0
@@ -483,15 +485,25 @@ class OrderedSubscription(_Reader[Message | Gap]):
         is its last sequence number. Each `unreadable` range of sequence numbers becomes a gap.
         """
         bundle = stored.bundle
-        self._now = now
-        self._node_ids[bundle.origin] = stored.origin
-        last = max(last, bundle.last)
         matching: Sequence[Message | MissingRange] = self._filter(messages)
         if unreadable:
             gaps = [MissingRange(bundle.origin, bundle.epoch, *seqs) for seqs in unreadable]
             matching = sorted([*matching, *gaps], key=_first_seq)
+        self._put_in_order(stored, last, matching, now)
+
+    def _put_in_order(
+        self, stored: StoredBundle, last: int, items: Sequence[Message | MissingRange], now: float
+    ) -> None:
+        bundle, self._now = stored.bundle, now
+        self._node_ids[bundle.origin] = stored.origin
         in_order = self._hold_back.put(
-            bundle.origin, bundle.epoch, bundle.first, last, matching, now, bundle.previous
+            bundle.origin,
+            bundle.epoch,
+            bundle.first,
+            max(last, bundle.last),
+            items,
+            now,
+            bundle.previous,
         )
         self._enqueue(in_order)
 

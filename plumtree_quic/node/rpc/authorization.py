@@ -14,6 +14,7 @@ from plumtree_quic.messages.direct import RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.wire.calls import is_builtin_name
 
 DELEGATE = ""
 """The handler name that the policy uses for `Node.send` and for `Delegate.on_request`."""
@@ -34,7 +35,9 @@ class Authorization:
     def check_may_serve(self, member: NodeId, handler: str) -> None:
         """Raise NotAllowed unless the policy allows `member` to serve `handler`."""
         policy = self._reloader.policy
-        if policy.private_handlers and not policy.may_serve(member, handler):
+        if policy.private_handlers and not (
+            is_builtin_name(handler) or policy.may_serve(member, handler)
+        ):
             service = (
                 f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
             )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.api.failures import Failures
 from plumtree_quic.concurrency.expiry import ExpiryTimer
 from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.threads import DaemonThreadPool
@@ -34,14 +35,16 @@ from plumtree_quic.concurrency.user_code import (
     name_of,
 )
 from plumtree_quic.config.arguments import check_count
-from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
+from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError, RejectedPayload
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
+from plumtree_quic.node.rpc.builtins import Builtin, Builtins
 from plumtree_quic.observe.application import HandlerStats
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
+from plumtree_quic.wire.calls import is_builtin_name
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
@@ -218,6 +221,7 @@ class Handlers:
     _transport: "RpcTransport"
     _authorization: "Authorization"
     _advertise: Callable[[tuple[str, ...]], None]
+    _failures: Failures
     context: Context = attrs.field(factory=Context)
     _is_leaving: bool = False
     _is_closed: bool = False
@@ -226,9 +230,10 @@ class Handlers:
     _jobs: dict[tuple[NodeId, int], _Job] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
     _timer: ExpiryTimer = attrs.field(init=False)
+    _builtins: Builtins = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._timer = ExpiryTimer(self._expire)
+        self._timer, self._builtins = ExpiryTimer(self._expire), Builtins(self._transport)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -243,18 +248,27 @@ class Handlers:
         if name in self._handlers:
             label = self._handlers[name].label
             raise ConfigError(f"handler {name!r} is already registered: {label}")
-        if len(" ".join((*self._handlers, name))) > wire.MAX_HANDLER_LIST_BYTES:
+        self._advertise_with(name)
+        threads = None if is_async else DaemonThreadPool(concurrency, f"handler {name}")
+        label = f"{name!r} ({name_of(function)})"
+        health = CallbackMonitor(f"handler {label}")
+        self._handlers[name] = _Handler(label, function, concurrency, threads, health)
+
+    def add_builtin(self, name: str, builtin: Builtin) -> None:
+        """Register a built-in handler. Raises ConfigError if its name does not fit."""
+        self._advertise_with(name)
+        self._builtins.by_name[name] = builtin
+
+    def _advertise_with(self, name: str) -> None:
+        names = (*self._handlers, *self._builtins.by_name, name)
+        if len(" ".join(names)) > wire.MAX_HANDLER_LIST_BYTES:
             raise ConfigError(
                 f"handler {name!r}: a node's handler names are limited to "
                 f"{wire.MAX_HANDLER_LIST_BYTES} bytes in total; use shorter names, or one handler "
                 "that dispatches on request.headers"
             )
         if not self._is_leaving:
-            self._advertise((*self._handlers, name))
-        threads = None if is_async else DaemonThreadPool(concurrency, f"handler {name}")
-        label = f"{name!r} ({name_of(function)})"
-        health = CallbackMonitor(f"handler {label}")
-        self._handlers[name] = _Handler(label, function, concurrency, threads, health)
+            self._advertise(names)
 
     def stats(self) -> dict[str, int]:
         """Return counters since startup, and the number of running and queued requests."""
@@ -287,7 +301,9 @@ class Handlers:
             announced_size, encoded_call = wire.read_large_announcement(message.payload)
             call = wire.read_call(encoded_call)
         handler = self._handlers.get(call.name)
-        if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
+        if handler is None and is_builtin_name(call.name):
+            self._builtins.on_call(peer, message.seq, call, announced_size)
+        elif (reason := self._authorization.reject_reason(peer, call.name)) is not None:
             self._send_rejection(peer, message.seq, reason)
         elif self._is_leaving and not self._is_nested_call(peer):
             self._send_rejection(peer, message.seq, RejectReason.LEAVING)
@@ -499,6 +515,10 @@ class Handlers:
         self._counters.requests_answered += 1
 
     def _record_error(self, job: _Job, error: BaseException) -> None:
+        if isinstance(error, RejectedPayload):
+            label = f"handler {job.handler.label}"
+            self._failures.on_invalid_payload(label, job.request.origin, error)
+            return
         self._counters.handler_errors += 1
         job.handler.stats.errors += 1
         job.handler.health.record_error(error, time.monotonic())
@@ -566,7 +586,7 @@ class Handlers:
         """Reject new requests, and stop advertising the handlers."""
         self._is_leaving = True
         if self._handlers:
-            self._advertise(())
+            self._advertise(tuple(self._builtins.by_name))
 
     def calls(self) -> Iterator[UserCall | None]:
         """Yield the unfinished calls, and None for each large request still being received.

@@ -29,12 +29,19 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MIN_VERSION
-from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
+from plumtree_quic.messages.direct import (
+    BUILTINS_SINCE,
+    CallPayload,
+    Direct,
+    DirectKind,
+    RejectReason,
+)
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
 from plumtree_quic.node.rpc.pending import PendingReplies, Response, fail
 from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.wire.calls import is_builtin_name
 
 _LEAVING_REFUSAL = wire.pack_refusal(RejectReason.LEAVING)
 _VALID_TIMEOUTS = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
@@ -105,9 +112,11 @@ class Requests:
             link = transport.link(target)
             if link is None:
                 raise LinkError(f"{_label(target, handler)} was not called: the link closed")
-        if link.version < _CALLS_SINCE:
+        if link.version < BUILTINS_SINCE and (
+            link.version < _CALLS_SINCE or is_builtin_name(handler)
+        ):
             raise NoHandler(f"{target} runs an older version, which does not support handlers")
-        if self._goaway.is_draining(target):
+        if self._goaway.is_draining(target) and not is_builtin_name(handler):
             raise _rejection_error(RejectReason.LEAVING, _label(target, handler), 0)
         remaining_s = deadline - loop.time()
         if remaining_s <= 0:

@@ -46,7 +46,11 @@ class RpcService:
         self.pending = PendingReplies()
         self.goaway = goaway.GoAway(state)
         self.handlers = handlers.Handlers(
-            max_bytes, transport, auth, lambda names: metadata.update(handlers=names)
+            max_bytes,
+            transport,
+            auth,
+            lambda names: metadata.update(handlers=names),
+            callbacks.failures,
         )
         self.requests = Requests(max_bytes, transport, auth, self.goaway, self.pending)
         self.router = Router(state, self.handlers, self.requests, transport, auth)

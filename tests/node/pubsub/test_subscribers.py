@@ -3,15 +3,18 @@
 import asyncio
 import threading
 import time
+from random import Random
 
 import pytest
 
 from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, NodeId, testing
 from plumtree_quic.api.message import AlreadyDone
 from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S
+from plumtree_quic.node.pubsub.subscriber import NodeSubscriber
 from plumtree_quic.node.pubsub.subscribers import YIELD_INTERVAL_S, Subscribers
 from plumtree_quic.node.pubsub.subscription import Subscription
 from plumtree_quic.observe.losses import Loss
@@ -72,7 +75,14 @@ def callbacks():
 
 @pytest.fixture
 def subscribers(source, callbacks):
-    return Subscribers(source.subscribe, callbacks)
+    class Harness(Subscribers):
+        def add(self, options, function, on_gap):
+            super().add(NodeSubscriber(options, WorkOptions(), function, on_gap, callbacks, None))
+
+        def start(self):
+            super().start(source.subscribe, Random(0))
+
+    return Harness(source.subscribe, callbacks)
 
 
 def options(**changes):

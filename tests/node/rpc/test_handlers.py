@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from plumtree_quic import ConfigError, NodeId, Request, wire
+from plumtree_quic.api.failures import Failures
 from plumtree_quic.concurrency import stepping
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.node.rpc.handlers import MAX_WAITING, OVERDUE_S, Handlers
@@ -59,7 +60,7 @@ def transport():
 
 @pytest.fixture
 def handlers(transport):
-    return Handlers(100_000, transport, ALLOW_ALL, lambda _names: None)
+    return Handlers(100_000, transport, ALLOW_ALL, lambda _names: None, Failures())
 
 
 def call(seq, payload=b"", name="price", remaining_s=10.0):
@@ -426,7 +427,7 @@ def test_large_request_takes_no_slot_until_fully_received(handlers, transport):
 
 def test_single_frame_request_above_max_message_size_is_rejected(transport):
     async def main():
-        handlers = Handlers(10, transport, ALLOW_ALL, lambda _names: None)
+        handlers = Handlers(10, transport, ALLOW_ALL, lambda _names: None, Failures())
         handlers.add("price", lambda request: request.payload, 1)
         send_calls(handlers, bytes(11))
         assert transport.sent() == [refusal(1, RejectReason.TOO_LARGE)]

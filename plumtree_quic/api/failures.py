@@ -1,0 +1,58 @@
+"""Counts the failed calls of subscribers, and the payloads that `typed` has rejected."""
+
+import logging
+import math
+import time
+
+import attrs
+
+from plumtree_quic.errors import RejectedPayload
+from plumtree_quic.ids import NodeId
+
+logger = logging.getLogger("plumtree_quic")
+
+# Any member can send invalid payloads, so they are logged at most this often.
+LOG_INTERVAL_S = 10.0
+
+
+@attrs.define(eq=False)
+class Failures:
+    """The counters of one node or client subscriber. Their names are keys of `Node.stats`."""
+
+    payloads_invalid: int = 0
+    key_errors: int = 0
+    calls_retried: int = 0
+    dead_letters_published: int = 0
+    dead_letters_unsent: int = 0
+    messages_given_up: int = 0
+    _logged_at: dict[str, float] = attrs.field(factory=dict)
+
+    def stats(self) -> dict[str, int]:
+        """Return the counters."""
+        return attrs.asdict(self, filter=lambda field, _: not field.name.startswith("_"))
+
+    def should_log(self, subject: str) -> bool:
+        """Return True for each `subject` at most once per LOG_INTERVAL_S."""
+        now = time.monotonic()
+        if now < self._logged_at.get(subject, -math.inf) + LOG_INTERVAL_S:
+            return False
+        self._logged_at[subject] = now
+        return True
+
+    def on_invalid_payload(self, label: str, origin: NodeId, error: RejectedPayload) -> None:
+        """Count a payload that the subscriber or handler `label` never saw."""
+        self.payloads_invalid += 1
+        if self.should_log(f"payload for {label}"):
+            extra = {"event": "payload.invalid", "peer": origin}
+            logger.warning("%s rejected a payload from %s: %s", label, origin, error, extra=extra)
+
+    def on_key_error(self, label: str, error: BaseException) -> None:
+        """Count an error in a subscriber's `key`. Its text may quote the payload."""
+        self.key_errors += 1
+        if self.should_log(f"key of {label}"):
+            logger.warning(
+                "the key function of subscriber %s raised %s; using the message ID as the key",
+                label,
+                type(error).__name__,
+                extra={"event": "subscriber.key_error"},
+            )

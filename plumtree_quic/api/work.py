@@ -1,0 +1,115 @@
+"""The options of `subscriber` that control its calls: concurrency, retries and groups."""
+
+import re
+from collections.abc import Callable, Collection
+from typing import cast
+
+import attrs
+
+from plumtree_quic.api.message import Message
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.concurrency.user_code import check_function
+from plumtree_quic.config.arguments import check_count, check_string, check_topic, invalid_argument
+from plumtree_quic.config.patterns import Topic
+from plumtree_quic.errors import ConfigError
+from plumtree_quic.messages.groups import MAX_CONCURRENCY
+
+MAX_RETRIES = 100
+# With `key`, how many messages are read ahead in search of a key that is not busy.
+MAX_READ_AHEAD = 1_024
+_GROUP_NAME = re.compile(r"[A-Za-z0-9._-]{1,48}")
+
+KeyFunction = Callable[[Message], str | bytes]
+"""Returns a message's ordering key; see `Node.subscriber`."""
+
+
+@attrs.frozen
+class WorkOptions:
+    """The validated arguments of `Node.subscriber` that `Node.subscribe` lacks."""
+
+    concurrency: int = 1
+    key: KeyFunction | None = None
+    retries: int = 0
+    dead_letter: str | None = None
+    group: str | None = None
+    replicas: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(
+        cls,
+        options: SubscribeOptions,
+        *,
+        concurrency: object,
+        key: object,
+        retries: object,
+        dead_letter: object,
+        group: object,
+        replicas: object = None,
+    ) -> "WorkOptions":
+        """Validate the arguments, and their combination with `options`. Raises ConfigError."""
+        if key is not None and check_function("key", key, "message"):
+            raise ConfigError("key is an `async def`: it must be a plain function")
+        work = cls(
+            _check_range("concurrency", concurrency, 1, MAX_CONCURRENCY, "call"),
+            cast("KeyFunction | None", key),
+            _check_range("retries", retries, 0, MAX_RETRIES, "retries"),
+            None if dead_letter is None else _check_dead_letter(dead_letter),
+            None if group is None else check_string("group", group),
+            () if replicas is None else _check_replicas(replicas),
+        )
+        if work.group is None:
+            if work.replicas:
+                raise ConfigError("replicas requires group")
+        elif not _GROUP_NAME.fullmatch(work.group):
+            raise invalid_argument("group", group, "1 to 48 letters, digits, '.', '_' or '-'")
+        elif options.reads_from_store:
+            raise ConfigError(
+                'group cannot be combined with since or ack="manual": its backlog is in memory'
+            )
+        if options.is_ordered and key is None and (work.group or work.concurrency > 1):
+            raise ConfigError(
+                'order="fifo" with group or concurrency requires key, because only messages with '
+                "the same key stay in order; for one order, use key=lambda message: message.origin"
+            )
+        return work
+
+    @property
+    def read_ahead(self) -> int:
+        """How many messages may wait for a call, outside the subscription's buffer."""
+        return 1 if self.key is None else MAX_READ_AHEAD
+
+    def key_of(self, message: Message) -> tuple[bytes, BaseException | None]:
+        """Return a message's key, and any error from `key`. The default key is the message ID."""
+        error: BaseException | None = None
+        if self.key is not None:
+            try:
+                key: object = self.key(message)
+                if isinstance(key, str):
+                    return key.encode(), None
+                if isinstance(key, bytes):
+                    return key, None
+                error = TypeError(f"key returned {type(key).__name__}, not str or bytes")
+            except BaseException as raised:
+                error = raised
+        return f"{message.origin}/{message.epoch}/{message.seq}".encode(), error
+
+
+def _check_range(name: str, value: object, minimum: int, maximum: int, unit: str) -> int:
+    if (number := check_count(name, value, minimum, unit)) > maximum:
+        raise invalid_argument(name, value, f"at most {maximum:,}")
+    return number
+
+
+def _check_dead_letter(value: object) -> str:
+    topic = check_topic(check_string("dead_letter", value))
+    if not topic or ("*" in topic and not isinstance(value, Topic)):
+        raise invalid_argument("dead_letter", value, "a topic, without wildcards")
+    return topic
+
+
+def _check_replicas(value: object) -> tuple[str, ...]:
+    is_list = isinstance(value, Collection) and not isinstance(value, str)
+    patterns = tuple(cast("Collection[object]", value)) if is_list else (value,)
+    if not patterns or not all(isinstance(each, str) and each[:1] == "/" for each in patterns):
+        raise invalid_argument("replicas", value, 'identity patterns, such as "/billing/*"')
+    return cast("tuple[str, ...]", patterns)

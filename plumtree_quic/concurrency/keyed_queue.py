@@ -1,0 +1,51 @@
+"""A queue for concurrent workers that keeps the items of each key in order."""
+
+from collections import deque
+from collections.abc import Hashable, Iterable
+from typing import Generic, TypeVar
+
+_T = TypeVar("_T")
+
+
+class KeyedQueue(Generic[_T]):
+    """Hands out one item per key at a time. `taken_keys` start out as if they had been taken."""
+
+    def __init__(self, taken_keys: Iterable[Hashable] = ()) -> None:
+        self._ready: deque[tuple[Hashable, _T]] = deque()
+        # For each key that is ready or taken, the items that follow, if there are any.
+        self._waiting: dict[Hashable, deque[_T] | None] = dict.fromkeys(taken_keys)
+        self._length = 0
+
+    def __len__(self) -> int:
+        """Return the number of items that have not been taken."""
+        return self._length
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every item has been taken, and its key released."""
+        return not self._waiting
+
+    def add(self, key: Hashable, item: _T) -> None:
+        """Append an item."""
+        self._length += 1
+        if key not in self._waiting:
+            self._waiting[key] = None
+            self._ready.append((key, item))
+        elif (followers := self._waiting[key]) is None:
+            self._waiting[key] = deque([item])
+        else:
+            followers.append(item)
+
+    def take(self) -> tuple[Hashable, _T] | None:
+        """Return the next key and item. The key is then blocked until `release`."""
+        if not self._ready:
+            return None
+        self._length -= 1
+        return self._ready.popleft()
+
+    def release(self, key: Hashable) -> None:
+        """Make the next item of this key available."""
+        if followers := self._waiting[key]:
+            self._ready.append((key, followers.popleft()))
+        else:
+            del self._waiting[key]

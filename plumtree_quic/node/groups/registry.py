@@ -1,0 +1,55 @@
+"""A node's queue groups."""
+
+from collections.abc import Callable, Iterator
+
+import attrs
+
+from plumtree_quic.errors import ConfigError
+from plumtree_quic.node.groups.group import Group
+from plumtree_quic.node.rpc.handlers import Handlers
+from plumtree_quic.observe.application import DROP_REASONS
+
+
+@attrs.define(eq=False)
+class Groups:
+    """Registers groups. Iterating yields them once the node is running."""
+
+    _handlers: Handlers
+    _by_name: dict[str, Group] = attrs.field(factory=dict)
+    _attach: Callable[[Group], None] | None = None
+
+    def __iter__(self) -> Iterator[Group]:
+        return iter(list(self._by_name.values()) if self._attach is not None else ())
+
+    def add(self, group: Group) -> None:
+        """Register a group. Raises ConfigError if the node already has one with its name."""
+        if (other := self._by_name.get(group.name)) is not None:
+            raise ConfigError(
+                f"group {group.name!r} already has subscriber {other.label}; give one subscriber "
+                "a list of topics, or use another group name"
+            )
+        self._handlers.add_builtin(group.handler, group.builtin)
+        if self._attach is not None:
+            self._attach(group)
+        self._by_name[group.name] = group
+
+    def start(self, attach: Callable[[Group], None]) -> None:
+        """Call `attach` for each group, now and when one is added."""
+        for group in self._by_name.values():
+            attach(group)
+        self._attach = attach
+
+    def readiness(self) -> tuple[str, ...]:
+        """Return why the groups are not ready."""
+        return tuple(
+            f"group {group.name!r} has not heard from all of its replicas yet"
+            for group in self
+            if not (group.replica.is_ready or group.replica.is_standby)
+        )
+
+    def stats(self) -> dict[str, int]:
+        """Return the loss counters of all groups together."""
+        return {
+            f"group_dropped_{reason}": sum(group.replica.counts[reason] for group in self)
+            for reason in DROP_REASONS
+        }

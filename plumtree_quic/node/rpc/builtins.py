@@ -1,0 +1,75 @@
+"""Built-in handlers: the requests that queue groups and shared maps send to their peers.
+
+Applications can neither register nor call them, because their names contain a colon. They run
+inline, do their own authorization, and keep working while the node drains.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import attrs
+
+from plumtree_quic import wire
+from plumtree_quic.errors import WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.direct import MAX_BUILTIN_BYTES, Direct, DirectKind, RejectReason
+
+if TYPE_CHECKING:
+    from plumtree_quic.node.rpc.transport import RpcTransport
+
+
+@attrs.frozen
+class Builtin:
+    """A built-in handler.
+
+    Attributes:
+        allows: whether a member may call it. This is checked before a large payload is accepted.
+        respond: returns a reply that fits in one frame, or None to make the caller retry later.
+            It raises WireError if the request is malformed.
+    """
+
+    allows: Callable[[NodeId], bool]
+    respond: Callable[[NodeId, bytes], bytes | None]
+
+
+@attrs.define(eq=False)
+class Builtins:
+    """A node's built-in handlers, by name."""
+
+    _transport: "RpcTransport"
+    by_name: dict[str, Builtin] = attrs.field(factory=dict)
+
+    def on_call(self, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int) -> None:
+        """Answer a call. `announced_size` is 0 unless its payload comes in pieces."""
+        builtin, transport = self.by_name.get(call.name), self._transport
+        if builtin is None:
+            self._reject(peer, seq, RejectReason.NO_HANDLER)
+        elif not builtin.allows(peer):
+            self._reject(peer, seq, RejectReason.NOT_ALLOWED)
+        elif announced_size > MAX_BUILTIN_BYTES:
+            self._reject(peer, seq, RejectReason.TOO_LARGE)
+        elif not announced_size:
+            self._respond(builtin, peer, seq, call.payload)
+        elif (transfer := transport.receive_large(peer, False, seq, announced_size)) is not None:
+
+            def on_payload(future: "asyncio.Future[bytes | None]") -> None:
+                transport.release(transfer)
+                if (payload := future.result()) is not None and transport.link(peer) is not None:
+                    self._respond(builtin, peer, seq, payload)
+
+            transfer.payload.add_done_callback(on_payload)
+
+    def _respond(self, builtin: Builtin, peer: NodeId, seq: int, payload: bytes) -> None:
+        try:
+            # A caller that does not read its replies must not be able to fill the send buffer.
+            reply = builtin.respond(peer, payload) if self._transport.is_writable(peer) else None
+        except WireError:
+            reply = None
+        if reply is None:
+            self._reject(peer, seq, RejectReason.BUSY)
+        else:
+            self._transport.try_send(peer, Direct(DirectKind.REPLY, seq, reply))
+
+    def _reject(self, peer: NodeId, seq: int, reason: RejectReason) -> None:
+        self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))

@@ -1,0 +1,1 @@
+"""Queue groups: replicas of a subscriber that divide its messages among themselves."""

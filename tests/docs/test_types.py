@@ -1,0 +1,22 @@
+"""The programs on the Workers page pass `mypy --strict`."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.rigs.pages import ROOT, blocks
+
+
+@pytest.mark.slow
+def test_workers_page_is_strictly_typed_and_needs_its_decorators(tmp_path):
+    for block in blocks(ROOT / "docs" / "workers.md"):
+        if name := re.match(r"# (\w+\.py)\n", block.text):
+            (tmp_path / name[1]).write_text(block.text)
+    worker = (tmp_path / "worker.py").read_text()
+    (tmp_path / "forgot.py").write_text(worker.replace("@typed\n", ""))
+    command = [sys.executable, "-m", "mypy", "--strict", *tmp_path.glob("*.py")]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+    errors = re.findall(r"(\w+\.py):\d+: error", output)
+    assert errors == ["forgot.py"] * worker.count("@typed\n"), output
