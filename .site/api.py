@@ -18,6 +18,7 @@ GROUPS = {
     "A node": "Node Delegate",
     "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage",
     "Requests": "Request Reply",
+    "Shared maps": "SharedMap",
     "The cluster": "NodeId Member MemberState Peer Branch Health HealthStatus ClusterEvent Loss",
     "Without asyncio": "BlockingNode BlockingSubscription BlockingReceipt",
     "From other processes": "Client AsyncClient",
@@ -27,7 +28,7 @@ GROUPS = {
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
     "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError "
-    "InvalidPayload",
+    "InvalidPayload MapNotReady MapFull",
 }
 # Names that are imported from submodules, each with the page that runs their examples.
 SUBMODULES = {
@@ -40,7 +41,7 @@ SUBMODULES = {
 # The members to document for classes whose other members are internal.
 MEMBERS = {
     "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
-    "request_any_reply request_all members health",
+    "request_any_reply request_all shared_map members health",
     "MemoryStore": "",
     "Net": "partition lose delay crash node env converged",
     "NodeMetrics": "",

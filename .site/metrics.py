@@ -7,7 +7,7 @@ from prometheus_client.core import Metric
 
 from plumtree_quic.admin.metrics import _STATS_METRICS, NodeMetrics
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.observe.application import DROP_REASONS
+from plumtree_quic.observe.application import DROP_REASONS, REFUSAL_REASONS
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 
 PAGE = Path(__file__).parents[1] / "docs" / "metrics.md"
@@ -52,6 +52,7 @@ GROUPS = (
         "See [Workers](workers.md). Each replica reports the backlog of the whole group.",
         "subscriber_ payloads_ group_",
     ),
+    ("Shared maps", "See [Shared maps](maps.md).", "map_"),
     (
         "RPC",
         "If requests keep queuing, raise the handler's `concurrency` or add members.",
@@ -173,7 +174,7 @@ def _metric_row(name: str, family: Metric) -> tuple[str, ...]:
 
 
 def _label_values(name: str, label: str) -> str:
-    if label == "group":
+    if label in ("group", "map"):
         return "its name"
     if name == "plumtree_losses_total":
         return "a [loss counter](#loss-counters)"
@@ -182,6 +183,7 @@ def _label_values(name: str, label: str) -> str:
     values = {metric.name: list(metric.source) for metric in _STATS_METRICS if metric.label}
     values["plumtree_members"] = [state.name.lower() for state in MemberState]
     values["plumtree_group_dropped_total"] = list(DROP_REASONS)
+    values["plumtree_map_refused_total"] = list(REFUSAL_REASONS)
     return ", ".join(f"`{value}`" for value in values[name])
 
 

@@ -19,6 +19,8 @@ from plumtree_quic.errors import (
     JoinError,
     LinkError,
     LocalProtocolError,
+    MapFull,
+    MapNotReady,
     MessageTooLarge,
     NodeClosed,
     NoHandler,
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
     from plumtree_quic.ids import MessageId, NodeId
     from plumtree_quic.messages.signed import MemberState
     from plumtree_quic.node.blocking import BlockingNode, BlockingReceipt, BlockingSubscription
+    from plumtree_quic.node.maps.handles import SharedMap
     from plumtree_quic.node.node import Node
     from plumtree_quic.node.pubsub.receipt import Receipt
     from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
@@ -90,6 +93,8 @@ __all__ = [
     "LinkError",
     "LocalProtocolError",
     "Loss",
+    "MapFull",
+    "MapNotReady",
     "Member",
     "MemberState",
     "MemoryStore",
@@ -115,6 +120,7 @@ __all__ = [
     "Reply",
     "ReplyLost",
     "Request",
+    "SharedMap",
     "SqliteStore",
     "StorageConfig",
     "StoreError",
@@ -144,6 +150,7 @@ _NAMES_BY_MODULE = {
     "ids": ("MessageId", "NodeId"),
     "messages.signed": ("MemberState",),
     "node.blocking": ("BlockingNode", "BlockingReceipt", "BlockingSubscription"),
+    "node.maps.handles": ("SharedMap",),
     "node.node": ("Node",),
     "node.pubsub.receipt": ("Receipt",),
     "node.pubsub.subscription": ("OrderedSubscription", "Subscription"),

@@ -8,6 +8,8 @@
         NodeClosed                 the node, subscription or client is not open
         NotAllowed                 this node or client lacks permission
       InvalidPayload (ValueError)  a payload is not JSON of the expected type
+      MapNotReady                  a shared map has not been loaded yet
+      MapFull                      a shared map would exceed its size limit
       RemoteProtocolError          a peer violated the protocol
         WireError                  a peer sent malformed, oversized or unknown data
       IdentityError                this node rejected a peer's identity, or vice versa
@@ -51,6 +53,8 @@ __all__ = [
     "JoinError",
     "LinkError",
     "LocalProtocolError",
+    "MapFull",
+    "MapNotReady",
     "MessageTooLarge",
     "NoHandler",
     "NodeClosed",
@@ -184,6 +188,31 @@ class InvalidPayload(PlumtreeError, ValueError):
 
 class RejectedPayload(InvalidPayload):
     """Internal: `typed` rejected a payload, so its function never ran and is not at fault."""
+
+
+class MapNotReady(PlumtreeError):
+    """A shared map has not been loaded yet, so it cannot tell whether a key is set.
+
+    Example::
+
+        limits = node.shared_map("limits")
+        try:
+            print(limits.get("speed"))
+        except MapNotReady:
+            await limits.ready()
+    """
+
+
+class MapFull(PlumtreeError):
+    """The change would make a shared map larger than 4 MiB. Nothing was changed.
+
+    Example::
+
+        try:
+            await limits.put_many({str(number): bytes(30_000) for number in range(200)})
+        except MapFull as error:
+            print(error)
+    """
 
 
 class RemoteProtocolError(PlumtreeError):

@@ -13,7 +13,13 @@ from typing import Any
 import attrs
 
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import group_stats_of, handler_stats_of, policy_of, subscriber_stats_of
+from plumtree_quic.node.node import (
+    group_stats_of,
+    handler_stats_of,
+    map_stats_of,
+    policy_of,
+    subscriber_stats_of,
+)
 from plumtree_quic.observe.application import HandlerStats
 from plumtree_quic.observe.histogram import Histogram, quantile_bound
 
@@ -77,6 +83,7 @@ class ApplicationRecorder:
             ],
             "subscriber_count": len(subscribers),
             "groups": [attrs.asdict(group) for group in group_stats_of(self._node)],
+            "maps": [attrs.asdict(each) for each in map_stats_of(self._node)],
         }
 
     def _busiest_topics(self) -> list[str | None]:

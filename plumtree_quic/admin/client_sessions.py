@@ -20,6 +20,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic.admin import client_maps
 from plumtree_quic.admin.client_feed import Forwarder, parse_window
 from plumtree_quic.admin.client_quota import MemoryBudget, ReplyBacklog, upload_timeout
 from plumtree_quic.admin.permissions import AccessControl, Permissions
@@ -214,6 +215,9 @@ class _ClientSession:
             "request_all": self._request_all,
             "members": self._members,
             "health": self._health,
+            "map_get": partial(client_maps.get, node),
+            "map_changes": partial(client_maps.changes, node),
+            "map_write": partial(client_maps.write, node),
         }
 
     async def run(self) -> None:

@@ -28,8 +28,8 @@ from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.rejections import REJECTION_REASONS
 from plumtree_quic.node import HealthStatus, Node
-from plumtree_quic.node.node import group_stats_of
-from plumtree_quic.observe.application import GroupStats
+from plumtree_quic.node.node import group_stats_of, map_stats_of
+from plumtree_quic.observe.application import GroupStats, MapStats
 from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 from plumtree_quic.observe.measures import Measures
@@ -490,8 +490,29 @@ _GROUP_METRICS = {
 }
 
 
+_MAP_METRICS = {
+    "plumtree_map_keys": ("Keys in the map", "keys"),
+    "plumtree_map_bytes": ("Bytes counted toward the map's limit of 4 MiB", "bytes"),
+    "plumtree_map_ready": ("1 once the map is loaded", "is_ready"),
+    "plumtree_map_writers": ("Live members that have the map and may change it", "writers"),
+    "plumtree_map_last_comparison_seconds": (
+        "Time since the copy was last compared with another writer's",
+        "last_comparison_s",
+    ),
+    "plumtree_map_repaired_total": ("Entries fetched by comparisons", "repaired"),
+    "plumtree_map_refused_total": (
+        "Entries not applied: `ahead` is a clock difference of over a minute, and `invalid` is a "
+        "value of the wrong type that a watcher skipped",
+        "refused",
+    ),
+}
+
+
 def _named_families(
-    metrics: Mapping[str, tuple[str, str]], label: str, items: Sequence[GroupStats], by_reason: str
+    metrics: Mapping[str, tuple[str, str]],
+    label: str,
+    items: Sequence[GroupStats | MapStats],
+    by_reason: str,
 ) -> Iterator[Metric]:
     """Yield metrics with a sample for each item's name. The attribute `by_reason` is a dict."""
     for name, (help_text, attribute) in metrics.items():
@@ -517,6 +538,7 @@ class NodeMetrics(Collector):
             _health_family(),
             *_families(None, None, None),
             *_named_families(_GROUP_METRICS, "group", (), "dropped"),
+            *_named_families(_MAP_METRICS, "map", (), "refused"),
         ]
 
     def collect(self) -> Iterator[Metric]:
@@ -532,6 +554,7 @@ class NodeMetrics(Collector):
             return
         yield from _families(stats, measures, state_counts)
         yield from _named_families(_GROUP_METRICS, "group", group_stats_of(node), "dropped")
+        yield from _named_families(_MAP_METRICS, "map", map_stats_of(node), "refused")
 
 
 def _health_family() -> GaugeMetricFamily:

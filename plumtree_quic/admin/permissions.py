@@ -35,6 +35,9 @@ _REQUIRED_PERMISSION = {
     "covered": "publish",  # asks which members have received a broadcast
     "subscribe": "subscribe",
     "ack": "subscribe",
+    "map_get": "subscribe",
+    "map_changes": "subscribe",
+    "map_write": "publish",
     "request": "request",
     "request_any": "request",
     "request_any_reply": "request",  # like request_any, but also reports which member replied

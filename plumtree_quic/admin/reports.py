@@ -9,15 +9,18 @@ import attrs
 from plumtree_quic.admin.control_client import check_condition
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import HealthStatus, Node, Peer
-from plumtree_quic.node.node import group_stats_of, policy_of
+from plumtree_quic.node.node import group_stats_of, map_stats_of, policy_of
 from plumtree_quic.observe.losses import DELAYS, LOSSES
 
 
 def status(node: Node) -> dict[str, Any]:
-    """Return the node's health, members, links, private topics, groups and counters."""
+    """Return the node's health, members, links, private topics, groups, maps and counters."""
     report = {**_summary(node), **members(node), **peers(node), "stats": node.stats()}
-    groups = [attrs.asdict(group) for group in group_stats_of(node)]
-    return report | {"private_topics": list(policy_of(node).private_topics), "groups": groups}
+    return report | {
+        "private_topics": list(policy_of(node).private_topics),
+        "groups": [attrs.asdict(group) for group in group_stats_of(node)],
+        "maps": [attrs.asdict(each) for each in map_stats_of(node)],
+    }
 
 
 def members(node: Node) -> dict[str, Any]:

@@ -27,6 +27,23 @@ plumtree-quic config check --config node.toml""",
 plumtree-quic config show --preset lan --set linger=2ms""",
     "connect": """\
 plumtree-quic connect 10.0.0.5:7946 --cert a.crt --key a.key --ca ca.crt""",
+    "map": """\
+plumtree-quic map put --state-dir state flags checkout.v2 on
+plumtree-quic map list --state-dir state flags""",
+    "map delete": """\
+plumtree-quic map delete --state-dir state flags checkout.v2""",
+    "map export": """\
+plumtree-quic map export --state-dir state flags""",
+    "map get": """\
+plumtree-quic map get --state-dir state flags checkout.v2""",
+    "map import": """\
+plumtree-quic map import --state-dir state flags flags.toml""",
+    "map list": """\
+plumtree-quic map list --state-dir state flags""",
+    "map put": """\
+plumtree-quic map put --state-dir state flags checkout.v2 on""",
+    "map watch": """\
+plumtree-quic map watch --state-dir state flags 'checkout.*'""",
     "describe": """\
 plumtree-quic describe --state-dir state version=1.4 role=primary
 plumtree-quic describe --state-dir state role=""",

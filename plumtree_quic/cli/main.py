@@ -28,6 +28,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "publish": ("plumtree_quic.cli.control:publish", "Publish a message through a running node."),
     "subscribe": ("plumtree_quic.cli.control:subscribe", "Print the messages a node receives."),
     "request": ("plumtree_quic.cli.request:request", "Send an RPC request through a running node."),
+    "map": ("plumtree_quic.cli.map:map_group", "Read and change a shared map."),
     "status": ("plumtree_quic.cli.status:status", "Show a node's health, members and links."),
     "top": ("plumtree_quic.cli.top:top", "Monitor health, rates and latencies live."),
     "members": ("plumtree_quic.cli.status:members", "List cluster members."),
@@ -49,7 +50,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 SECTIONS = {
     # Scripts find the list of commands by this heading.
-    "Commands": ("node", "publish", "subscribe", "request"),
+    "Commands": ("node", "publish", "subscribe", "request", "map"),
     "Monitor and troubleshoot": ("status", "top", "members", "peers", "tree", "config", "connect"),
     "Manage a running node": ("wait", "describe", "reload", "drain", "leave"),
     "Certificates and authorization": ("certs", "policy"),

@@ -58,8 +58,16 @@ class _StdioOptions(NamedTuple):
 @click.option("--print", "print_messages", is_flag=True, help="Print each delivered message.")
 @click.option("--stdin", "read_stdin", is_flag=True, help="Publish each line of standard input.")
 @click.option("--topic", metavar="TOPIC", default="", help="Topic for lines from standard input.")
+@click.option("--map", "maps", metavar="NAME", multiple=True, help="Open a shared map. Repeatable.")
 @click.option("-v", "--verbose", is_flag=True, help="Same as --log-level=info.")
-def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **flags: Any) -> int:
+def node(
+    print_messages: bool,
+    read_stdin: bool,
+    topic: str,
+    maps: tuple[str, ...],
+    verbose: bool,
+    **flags: Any,
+) -> int:
     """Run a standalone node, which other commands and local clients reach through --state-dir.
 
     Settings come from these options, PLUMTREE_* environment variables and the configuration file,
@@ -85,7 +93,9 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
         return _report_failure(error)
     _configure_logging(settings.node.log_format, verbose or settings.node.log_level == "info")
     try:
-        _serve(settings, _StdioOptions(print_messages, read_stdin or sys.stdin.isatty(), topic))
+        _serve(
+            settings, _StdioOptions(print_messages, read_stdin or sys.stdin.isatty(), topic), maps
+        )
     except (PlumtreeError, OSError) as error:
         # Re-raise usage errors, so that they are printed as for any other command. Log the rest.
         is_usage_error = isinstance(error, ConfigError) and exit_status(error) == MISCONFIGURED
@@ -96,7 +106,7 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
     return 0
 
 
-def _serve(settings: Settings, stdio: _StdioOptions) -> None:
+def _serve(settings: Settings, stdio: _StdioOptions, maps: tuple[str, ...]) -> None:
     if len(stdio.topic.encode("utf-8", "surrogateescape")) > MAX_TOPIC_BYTES:
         topic = quote(stdio.topic)
         raise ConfigError(f"--topic {topic} is too long: the limit is {MAX_TOPIC_BYTES} bytes")
@@ -104,7 +114,7 @@ def _serve(settings: Settings, stdio: _StdioOptions) -> None:
     try:
         tracer = provider.get_tracer("plumtree_quic") if provider is not None else None
         with SignalHandler() as signals:
-            asyncio.run(_run(settings, signals, tracer, stdio))
+            asyncio.run(_run(settings, signals, tracer, stdio, maps))
     finally:
         if provider is not None:
             from plumtree_quic.node.tracing import flush
@@ -171,9 +181,15 @@ class _ReloadLogger(Delegate):
 
 
 async def _run(
-    settings: Settings, signals: SignalHandler, tracer: "Tracer | None", stdio: _StdioOptions
+    settings: Settings,
+    signals: SignalHandler,
+    tracer: "Tracer | None",
+    stdio: _StdioOptions,
+    maps: tuple[str, ...],
 ) -> None:
     node = Node.from_settings(settings, join=True, delegate=_ReloadLogger(), tracer=tracer)
+    for name in maps:
+        node.shared_map(name)
     seeds = settings.node.seeds
     admin = AdminServer(node, settings)
     stop_event = admin.leave_asked  # set by `plumtree-quic leave`

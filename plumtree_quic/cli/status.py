@@ -215,6 +215,9 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
             "handled here {handled:,}, dropped {total:,}"
         )
         console.print(Text(line.format(**group, total=sum(group["dropped"].values()))))
+    for shared in response.get("maps", ()):
+        line = "map {name}: keys {keys:,}, bytes {bytes:,}, writers {writers}".format(**shared)
+        console.print(Text(line if shared["is_ready"] else f"{line} (not loaded yet)"))
     links = {entry["node_id"]: entry for entry in response["peers"]}
     shorten = name_shortener(entry["node_id"] for entry in response["members"])
     table = _table("member", "state", "zone", "address", "link", "rtt ms")

@@ -8,7 +8,7 @@ import logging
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client import (
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.results import Reply
     from plumtree_quic.api.subscribe import WhenFull
     from plumtree_quic.api.work import KeyFunction
+    from plumtree_quic.client.maps import AsyncClientMap
     from plumtree_quic.ids import NodeId
     from plumtree_quic.observe.health import Health
 
@@ -338,6 +339,22 @@ class AsyncClient:
             return function
 
         return register if function is None else register(function)
+
+    @overload
+    def shared_map(self, name: str) -> "AsyncClientMap[bytes]": ...
+
+    @overload
+    def shared_map(self, name: str, kind: type[_T]) -> "AsyncClientMap[_T]": ...
+
+    def shared_map(self, name: str, kind: object = bytes) -> "AsyncClientMap[Any]":
+        """Return a map that the node has opened; see `Node.shared_map`.
+
+        Every read is a call to the node, so it has `get` and `snapshot` instead of being a
+        `Mapping`. Its other methods are those of `SharedMap`.
+        """
+        from plumtree_quic.client.maps import AsyncClientMap
+
+        return AsyncClientMap(name, kind, self._run)
 
     # --- requests and queries -------------------------------------------------------------------
 

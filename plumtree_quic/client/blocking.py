@@ -7,7 +7,7 @@ import os
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from plumtree_quic.client import DEFAULT_BUFFER, DEFAULT_BUFFER_BYTES, resolve_state_dir, workers
 from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.subscribe import WhenFull
     from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.client.calls import Operation, ReplyStream
+    from plumtree_quic.client.maps import ClientMap
     from plumtree_quic.client.receipts import BlockingClientReceipt
     from plumtree_quic.client.subscribers import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
@@ -351,6 +352,22 @@ class Client:
         connection = self._get_connection()
         if not workers.is_uwsgi_loading() and subscriber not in connection.subscriber_workers:
             SubscriberThread(connection, subscriber).start(can_raise=can_raise)
+
+    @overload
+    def shared_map(self, name: str) -> "ClientMap[bytes]": ...
+
+    @overload
+    def shared_map(self, name: str, kind: type[_T]) -> "ClientMap[_T]": ...
+
+    def shared_map(self, name: str, kind: object = bytes) -> "ClientMap[Any]":
+        """Return a map that the node has opened; see `Node.shared_map`.
+
+        Every read is a call to the node, so it has `get` and `snapshot` instead of being a
+        `Mapping`. Its other methods are those of `SharedMap`.
+        """
+        from plumtree_quic.client.maps import ClientMap
+
+        return ClientMap(name, kind, self._run)
 
     # --- requests and queries -------------------------------------------------------------------
 

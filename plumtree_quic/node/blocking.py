@@ -24,6 +24,7 @@ from typing import (
     Self,
     TypeVar,
     cast,
+    overload,
 )
 
 import attrs
@@ -39,6 +40,7 @@ from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import ConfigError, LocalProtocolError, NodeClosed, TimedOut
 from plumtree_quic.ids import MessageId, NodeId
+from plumtree_quic.node.maps.handles import BlockingSharedMap
 from plumtree_quic.node.node import Node, loop_of
 from plumtree_quic.node.pubsub.receipt import Receipt
 from plumtree_quic.node.pubsub.subscription import GapReached, raise_on_gap
@@ -507,6 +509,17 @@ class BlockingNode(NotPicklable):
     request_all = _wrap_iterator(Node.request_all)
     handler = _wrap_decorator(Node.handler)
     describe = _wrap_async(Node.describe)
+
+    @overload
+    def shared_map(self, name: str) -> BlockingSharedMap[bytes]: ...
+
+    @overload
+    def shared_map(self, name: str, kind: type[_T]) -> BlockingSharedMap[_T]: ...
+
+    def shared_map(self, name: str, kind: Any = bytes) -> BlockingSharedMap[Any]:
+        """Open a shared map whose methods block. See `Node.shared_map`."""
+        shared = self._wait(_call(lambda: self._node.shared_map(name, kind)))
+        return BlockingSharedMap(shared, self._wait)
 
     # --- queries --------------------------------------------------------------------------------
 

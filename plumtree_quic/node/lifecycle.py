@@ -38,6 +38,7 @@ from plumtree_quic.node.groups.group import Group
 from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.join import Joiner
+from plumtree_quic.node.maps.registry import Maps, subscription_for
 from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S, AbsenceDetector
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
@@ -168,6 +169,7 @@ class Lifecycle:
         absence = AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2))
         self.subscribers = Subscribers(self.subscribe, self._callbacks, self._signal_gap, absence)
         self.groups = Groups(self.rpc.handlers)
+        self.maps = Maps(state, self.rpc, self.broadcaster, max_bytes)
         register_fork_hook(self, self._after_fork)
 
     def set_instance(self, instance: str | None) -> None:
@@ -308,6 +310,7 @@ class Lifecycle:
             self.rpc,
             self.subscribers,
             self.groups,
+            self.maps,
             self.broadcaster,
             self.events,
             driver,
@@ -331,6 +334,10 @@ class Lifecycle:
             state.tasks.append(SupervisedTask("join", partial(self._join, joiner, join_buffer)))
         self._emit_security_events(self._reloader.start(driver))
         self._update_certificate_error()
+        self.maps.start(
+            lambda: not status.readiness(),
+            lambda: joiner.never_connected and not driver.dialer.self_seeds,
+        )
         self.subscribers.start(delivery.resume, driver.rng)
         address, engine = driver.signer.address, driver.engine
         logger.info("node %s listens on %s", node_id, address, extra={"event": "node.started"})
@@ -403,6 +410,7 @@ class Lifecycle:
                 delivery.retry_store_reads,
                 delivery.expire_chunks,
                 delivery.check_acknowledgments,
+                self.maps.save,
                 lambda: self.subscribers.on_losses(status.report_losses()),
                 status.log_partition_changes,
                 status.sample,
@@ -456,7 +464,7 @@ class Lifecycle:
             return (f"the node is {'not started' if state.phase == 'new' else state.phase}",)
         if state.is_loop_closed():
             return (_LOOP_CLOSED_REASON,)
-        return self.running().status.readiness() or self.groups.readiness()
+        return self.running().status.readiness() or self.groups.readiness() + self.maps.readiness()
 
     def subscribe(self, options: SubscribeOptions) -> AnySubscription:
         """See `Node.subscribe`."""
@@ -468,6 +476,7 @@ class Lifecycle:
         return (
             *self.rpc.handlers.health_issues(now),
             *self.subscribers.health_issues(now),
+            *self.maps.health_issues(now),
             *crashes,
         )
 
@@ -497,6 +506,15 @@ class Lifecycle:
                 raise NodeClosed("the node is draining, so it cannot join a group")
             self.groups.add(subscriber)
         self.subscribers.add(subscriber)
+
+    def open_map(self, name: str) -> None:
+        """See `Node.shared_map`."""
+        if name not in self.maps.by_name:
+            check_may_read(self._reloader.policy, self.state.node_id, name)
+            sync = self.maps.add(name)
+            self.add_subscriber(
+                subscription_for(name), WorkOptions(), sync.copy.on_message, sync.hurry
+            )
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""

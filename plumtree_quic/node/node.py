@@ -68,6 +68,7 @@ from plumtree_quic.config.arguments import (
 )
 from plumtree_quic.errors import (
     ConfigError,
+    MapNotReady,
     NoHandler,
     PlumtreeError,
     RemoteError,
@@ -93,9 +94,16 @@ if TYPE_CHECKING:
     from plumtree_quic.net.engine.selection import EngineChoice
     from plumtree_quic.node.blocking import BlockingNode
     from plumtree_quic.node.lifecycle import Lifecycle
+    from plumtree_quic.node.maps.copy import MapCopy
+    from plumtree_quic.node.maps.handles import SharedMap
     from plumtree_quic.node.pubsub.broadcaster import OnSequenced
     from plumtree_quic.node.pubsub.delivery import TopicListener
-    from plumtree_quic.observe.application import GroupStats, HandlerStats, SubscriberStats
+    from plumtree_quic.observe.application import (
+        GroupStats,
+        HandlerStats,
+        MapStats,
+        SubscriberStats,
+    )
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
@@ -103,6 +111,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 _F = TypeVar("_F", bound=HandlerFunction)
+_T = TypeVar("_T")
 _S = TypeVar("_S", bound="SubscriberFunction")
 
 # Not every readiness change triggers a wakeup, so `ready` also polls.
@@ -799,6 +808,39 @@ class Node(NotPicklable):
 
         return add if function is None else add(function)
 
+    @overload
+    def shared_map(self, name: str) -> "SharedMap[bytes]": ...
+
+    @overload
+    def shared_map(self, name: str, kind: type[_T]) -> "SharedMap[_T]": ...
+
+    def shared_map(self, name: str, kind: object = bytes) -> "SharedMap[Any]":
+        """Open the shared map `name`, before or after the node starts, and keep a copy of it.
+
+        Changes are broadcasts on the topic `name`, so the policy decides who may write, and a
+        private topic makes the map private. The node is not ready until the map is loaded, unless
+        no writer is alive. With a state directory, the copy survives a restart.
+
+        Args:
+            kind: the type of the values. Anything but `bytes` is stored as JSON, as with `typed`.
+
+        Raises:
+            ConfigError: the name or type is invalid, or `max_message_size` is below 65,536.
+            NotAllowed: the topic is private, and this node may not read it.
+        """
+        from plumtree_quic.api.maps import Values, check_map_name
+        from plumtree_quic.node.maps.handles import SharedMap
+
+        name, values = check_map_name(name), Values(kind)
+        self._lifecycle.register(("map", name), lambda target: target.open_map(name))
+
+        def get_copy() -> "MapCopy":
+            if (copy := map_copies_of(self).get(name)) is None:
+                raise MapNotReady(f"map {name!r} is not open until the node starts again")
+            return copy
+
+        return SharedMap(name, get_copy, values)
+
     def forget_reader(self, name: str, *, uid: int | None = None) -> None:
         """Delete the state of the durable subscription `name`. Its next use starts from scratch.
 
@@ -1258,6 +1300,16 @@ def subscriber_stats_of(node: Node) -> "list[SubscriberStats]":
 def group_stats_of(node: Node) -> "list[GroupStats]":
     """Return the state of the running node's queue groups."""
     return [group.stats() for group in node._lifecycle.groups]
+
+
+def map_copies_of(node: Node) -> "dict[str, MapCopy]":
+    """Return the node's copy of each shared map, by name."""
+    return {name: sync.copy for name, sync in list(node._lifecycle.maps.by_name.items())}
+
+
+def map_stats_of(node: Node) -> "list[MapStats]":
+    """Return the state of the running node's shared maps."""
+    return node._lifecycle.maps.stats()
 
 
 def set_test_hooks(

@@ -29,6 +29,7 @@ from plumtree_quic.errors import NodeClosed
 from plumtree_quic.node.events import Events
 from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.join import Joiner
+from plumtree_quic.node.maps.registry import Maps
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
@@ -73,6 +74,7 @@ class Shutdown:
     _rpc: RpcService
     _subscribers: Subscribers
     _groups: Groups
+    _maps: Maps
     _broadcaster: Broadcaster
     _events: Events
     _driver: Driver
@@ -285,6 +287,7 @@ class Shutdown:
                 self._fail_pending_calls()
                 state.links_closed.set()
                 try:
+                    await self._maps.close(deadline - time.monotonic())
                     # Let cancelled callbacks clean up, and let threads (not cancellable) finish.
                     if not self._is_interrupted:
                         await _poll(self._has_running_work, deadline)

@@ -146,7 +146,7 @@ class StateDir:
         if saved_epoch is not None and saved_epoch <= epoch + MAX_EPOCH_SKEW_MS:
             epoch = max(epoch, saved_epoch + 1)
         try:
-            _write_atomically(self._epoch_path, str(epoch).encode())
+            write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
             raise self._unusable_error(error)
         return epoch
@@ -154,7 +154,7 @@ class StateDir:
     def save_epoch(self, epoch: int) -> None:
         """Save a higher epoch while the node is running. Errors are logged, not raised."""
         try:
-            _write_atomically(self._epoch_path, str(epoch).encode())
+            write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
             extra = {"event": "node.epoch_not_kept"}  # "not_kept" means not saved
             logger.warning("could not save the start epoch in state_dir: %s", error, extra=extra)
@@ -183,7 +183,7 @@ class StateDir:
     def read_peers(self) -> list[KnownPeer]:
         """Return the known peers, or log a warning and return [] if the file is unusable."""
         try:
-            self._saved_peers = self._parse(_read(self._peers_path, MAX_FILE_BYTES))
+            self._saved_peers = self._parse(read_file(self._peers_path, MAX_FILE_BYTES))
             return self._saved_peers
         except FileNotFoundError:
             return []
@@ -207,7 +207,7 @@ class StateDir:
         value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
         checksum = hashlib.sha256(body).hexdigest().encode()
-        _write_atomically(self._peers_path, _FORMAT + b" " + checksum + b"\n" + body)
+        write_atomically(self._peers_path, _FORMAT + b" " + checksum + b"\n" + body)
 
     def _parse(self, content: bytes) -> list[KnownPeer]:
         header, _, body = content.partition(b"\n")
@@ -247,7 +247,7 @@ def read_epoch(directory: Path) -> int | None:
     """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
     path, fix = directory / "epoch", "check the system clock, then delete the file"
     try:
-        text = _read(path, MAX_EPOCH_BYTES).strip()
+        text = read_file(path, MAX_EPOCH_BYTES).strip()
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -259,7 +259,7 @@ def read_epoch(directory: Path) -> int | None:
     return int(text)
 
 
-def _read(path: Path, max_bytes: int) -> bytes:
+def read_file(path: Path, max_bytes: int) -> bytes:
     """Return the content of a regular file of at most `max_bytes` bytes. Raises OSError."""
     # Without O_NONBLOCK, opening a FIFO would block until it has a writer.
     extra_flags = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
@@ -272,7 +272,7 @@ def _read(path: Path, max_bytes: int) -> bytes:
     return content
 
 
-def _write_atomically(path: Path, content: bytes) -> None:
+def write_atomically(path: Path, content: bytes) -> None:
     """Atomically replace `path` with `content`, with mode 0600. Raises OSError."""
     temp_path = path.with_name(path.name + ".new")
     # The file may be left over from a crash, or be a symlink planted to redirect the write.

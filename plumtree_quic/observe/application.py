@@ -72,3 +72,27 @@ class GroupStats:
     handled: int
     taken_over: int
     dropped: dict[str, int]
+
+
+REFUSAL_REASONS = ("malformed", "ahead", "full", "invalid")
+
+
+@attrs.frozen
+class MapStats:
+    """One shared map, without its keys and values.
+
+    Attributes:
+        writers: the live members that have the map and may change it, including this node.
+        last_comparison_s: the time since the last complete comparison with a writer.
+        repaired: the entries that comparisons have supplied.
+        refused: the entries that were not applied or not shown to a watcher, by reason.
+    """
+
+    name: str
+    keys: int
+    bytes: int
+    is_ready: bool
+    writers: int
+    last_comparison_s: float
+    repaired: int
+    refused: dict[str, int]

@@ -25,6 +25,7 @@ class CallbackIssue:
         concurrency: the maximum number of concurrent calls.
         queued_requests: the number of requests queued because that maximum is reached.
         dead_letter_error: why a subscriber recently failed to publish a dead letter.
+        problem: any other problem, as the rest of a sentence that starts with `label`.
     """
 
     label: str
@@ -34,6 +35,7 @@ class CallbackIssue:
     concurrency: int = 0
     queued_requests: int = 0
     dead_letter_error: str = ""
+    problem: str = ""
 
 
 @attrs.define(eq=False)

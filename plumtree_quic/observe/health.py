@@ -403,6 +403,8 @@ def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Findi
             )
         if issue.dead_letter_error:
             yield _degraded(f"{issue.label} cannot publish dead letters: {issue.dead_letter_error}")
+        if issue.problem:
+            yield _degraded(f"{issue.label} {issue.problem}")
         if issue.is_stuck:
             yield _degraded(f"{issue.label} is stuck: add a timeout to whatever it is waiting for")
         if issue.queued_requests:

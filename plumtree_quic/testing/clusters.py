@@ -28,6 +28,7 @@ from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.testing.convergence import (
+    map_differences,
     membership_differences,
     message_differences,
     metadata_differences,
@@ -178,6 +179,7 @@ class _Harness:
             membership_differences(nodes, self.relay.crashed())
             or metadata_differences(nodes)
             or message_differences(nodes)
+            or map_differences(nodes)
         )
 
     async def close(self) -> None:
@@ -281,7 +283,8 @@ class Net(_Net[Node]):
 
         - agree on which members are alive, and know each other's handlers;
         - have every message sent since they became ready, unless no node retains it anymore;
-        - have no subscriber (`Node.subscriber`) with work left to do.
+        - have no subscriber (`Node.subscriber`) with work left to do;
+        - have equal copies of each shared map that has a live writer.
 
         This does not wait for history that a subscriber reads from a store, or for messages held
         back by `order="fifo"`. Nodes created through `env` are not checked.

@@ -8,6 +8,8 @@ from plumtree_quic.node.node import (
     busy_subscribers,
     driver_of,
     has_buffered_broadcasts,
+    map_copies_of,
+    map_stats_of,
     unsettled_reasons,
 )
 
@@ -54,6 +56,18 @@ def metadata_differences(nodes: Collection[Node]) -> list[str]:
         if (app_data := app_data_by_id.get(member.node_id)) is not None
         and (member.meta, member.handlers) != (app_data.meta, app_data.handlers)
     ]
+
+
+def map_differences(nodes: Collection[Node]) -> list[str]:
+    """List the shared maps whose copies are not loaded or differ, although a writer is alive."""
+    roots: dict[str, set[int | None]] = {}
+    for node in nodes:
+        for stats in map_stats_of(node):
+            if stats.writers:
+                root = map_copies_of(node)[stats.name].state.root if stats.is_ready else None
+                roots.setdefault(stats.name, set()).add(root)
+    unsettled = [name for name, each in roots.items() if len(each) > 1 or None in each]
+    return [f"the copies of map {name!r} are not all loaded and equal" for name in unsettled]
 
 
 def message_differences(nodes: Collection[Node]) -> list[str]:

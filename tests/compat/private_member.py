@@ -8,6 +8,7 @@ message. Everything that arrives on its streams is copied to NAME/frames. Comman
     publish TOPIC SIZE WORD   broadcast the word, repeated, with the word as a header too
     say TOPIC WORD            broadcast the word, as 0.1.0 can
     ignore NAME               ignore the bundles that this peer sends or announces
+    health                    print the health status
     stats NAME...             print these counters
 """
 
@@ -73,6 +74,8 @@ async def main(name: str, policy: str, *seeds: str) -> None:
                 await node.broadcast(payload, topic, headers={"word": word})
             elif line[0] == "say":
                 await node.broadcast(line[2].encode(), line[1])
+            elif line[0] == "health":
+                emit("health", node.health().status.value)
             elif line[0] == "ignore":
                 ignore(node, line[1])
             else:

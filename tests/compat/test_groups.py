@@ -1,4 +1,4 @@
-"""Released nodes feed a queue group, and are not disturbed by its records."""
+"""Released nodes feed a queue group, and are not disturbed by groups or shared maps."""
 
 import asyncio
 import contextlib
@@ -39,3 +39,21 @@ async def test_released_publisher_feeds_a_group(start, released, tmp_path):  # n
         assert await publisher.stats("strikes", "links_down_protocol_error", "errors") == [0, 0, 0]
     assert sorted(number for number, _ in handled) == list(range(40))
     assert {name for _, name in handled} == {"b", "late"}
+
+
+async def test_released_seed_relays_a_shared_map_and_stays_healthy(start, released, tmp_path):  # noqa: F811
+    seed = await start("relay", environ=released)
+
+    def node_of(name):
+        quic = QuicConfig(tmp_path / f"{name}.crt", tmp_path / f"{name}.key", tmp_path / "ca.crt")
+        return Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", seeds=[seed.address])
+
+    async with node_of("a") as a:
+        await a.shared_map("flags").put("old", b"1")
+        async with node_of("b") as b:
+            await b.shared_map("flags").put("new", b"2")
+            assert b.shared_map("flags") == {"old": b"1", "new": b"2"}
+            await until(lambda: len(a.shared_map("flags")) == 2)
+            assert await seed.stats("strikes", "links_down_protocol_error", "errors") == [0, 0, 0]
+            seed.send("health")
+            assert await seed.expect("health") == [["healthy"]]

@@ -239,6 +239,13 @@ function groupRow(group) {
     numberCell(number(group.backlog)));
 }
 
+function mapRow(map) {
+  return element("tr", {},
+    element("td", {}, userText(map.name), warningNote(!map.is_ready, "not loaded yet")),
+    numberCell(number(map.keys)), numberCell(number(map.bytes)),
+    numberCell(number(map.writers), !map.writers));
+}
+
 function drawPanel(id, rows, caption, emptyText) {
   patchChildren(byId(id), rows);
   byId(id).closest(".scroll").hidden = !rows.length;
@@ -251,6 +258,8 @@ function drawApplication() {
     "No messages in the last minute.");
   drawPanel("handlers", handlers.map(handlerRow), "Latency and errors in the last minute.",
     "This node has no RPC handlers. Add one with @node.handler.");
+  patchChildren(byId("maps"), view.maps.map(mapRow));
+  byId("maps").closest("section").hidden = !view.maps.length;
   drawPanel("subscribers", [...groups.map(groupRow), ...subscribers.map(subscriberRow)],
     count > subscribers.length
       ? `The ${subscribers.length} largest backlogs of ${number(count)} subscribers.`

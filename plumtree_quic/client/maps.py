@@ -1,0 +1,158 @@
+"""The objects that `shared_map` returns on the clients. They use the local node's copy."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, Generic, TypeVar
+
+from plumtree_quic.api.maps import Changes, Values, Watch, check_key, check_map_name
+from plumtree_quic.client.calls import Operation
+from plumtree_quic.client.connection import Connection
+from plumtree_quic.errors import LinkError, MapFull, NodeClosed, TimedOut
+from plumtree_quic.messages.maps import MAX_MAP_BYTES, MapEntry, first_page, size_of
+from plumtree_quic.wire.maps import pack_items, read_items
+
+_T = TypeVar("_T")
+# How long a watch waits before it tries again, for example while the node restarts.
+RETRY_DELAY_S = 0.5
+
+
+class _MapCalls:
+    """Builds the operations on one map."""
+
+    def __init__(self, name: str, kind: object) -> None:
+        self.name, self.values = check_map_name(name), Values(kind)
+
+    async def _call(
+        self, connection: Connection, timeout_s: float, op: str, payload: bytes = b"", **fields: Any
+    ) -> tuple[dict[str, Any], bytes]:
+        call = await connection.call({"op": op, "name": self.name, **fields}, payload, timeout_s)
+        return call.response
+
+    async def ready(self, connection: Connection, timeout_s: float) -> None:
+        # The node's own timeout comes first, because its error says what is missing.
+        await self._call(connection, timeout_s, "map_get", key="", wait=0.9 * timeout_s)
+
+    def get(self, key: str) -> Operation[tuple[bool, bytes]]:
+        async def operation(connection: Connection, timeout_s: float) -> tuple[bool, bytes]:
+            result, value = await self._call(connection, timeout_s, "map_get", key=check_key(key))
+            return result["found"], value
+
+        return operation
+
+    async def _changes(self, connection: Connection, timeout_s: float, **fields: Any) -> Changes:
+        result, body = await self._call(connection, timeout_s, "map_changes", **fields)
+        return Changes(read_items(body), result["cursor"], result["reset"], result["more"])
+
+    async def snapshot(self, connection: Connection, timeout_s: float) -> dict[str, bytes]:
+        values: dict[str, bytes | None] = {}
+        watch, changes = Watch("**", Values(bytes)), None
+        while changes is None or changes.has_more:
+            changes = await self._changes(connection, timeout_s, cursor=watch.cursor)
+            values.update(watch.updates(changes))
+        return {key: value for key in sorted(values) if (value := values[key]) is not None}
+
+    def next_changes(self, watch: Watch) -> Operation[Changes]:
+        async def operation(connection: Connection, timeout_s: float) -> Changes:
+            while True:
+                try:
+                    wait_s = timeout_s / 2
+                    return await self._changes(
+                        connection, timeout_s, cursor=watch.cursor, wait=wait_s
+                    )
+                except (LinkError, NodeClosed, TimedOut):
+                    if not connection.is_open:
+                        raise
+                await connection.driver.wait(set(), connection.driver.now() + RETRY_DELAY_S)
+
+        return operation
+
+    def write(self, values: dict[str, bytes | None]) -> Operation[None]:
+        items = [(key, MapEntry(0, each is None, each or b"")) for key, each in values.items()]
+        if sum(size_of(*item) for item in items) > MAX_MAP_BYTES:
+            raise MapFull(f"these values exceed the limit of {MAX_MAP_BYTES:,} bytes for a map")
+
+        async def operation(connection: Connection, timeout_s: float) -> None:
+            remaining = items
+            while page := first_page(remaining)[0]:
+                await self._call(connection, timeout_s, "map_write", pack_items(page))
+                remaining = remaining[len(page) :]
+
+        return operation
+
+
+class AsyncClientMap(Generic[_T]):
+    """A map that the local node has opened. Each method is a call; see `SharedMap` for errors."""
+
+    def __init__(self, name: str, kind: object, run: Callable[..., Awaitable[Any]]) -> None:
+        self._calls, self._run = _MapCalls(name, kind), run
+
+    async def ready(self, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
+        """Wait until the node has loaded the map."""
+        await self._run(self._calls.ready, timeout)
+
+    async def get(self, key: str, default: _T | None = None) -> _T | None:
+        """Return a key's value, or `default` if it is not set. Raises MapNotReady."""
+        is_set, value = await self._run(self._calls.get(key))
+        return self._calls.values.decode(value) if is_set else default
+
+    async def snapshot(self) -> dict[str, _T]:
+        """Return all keys and values. Raises MapNotReady."""
+        values = await self._run(self._calls.snapshot)
+        return {key: self._calls.values.decode(value) for key, value in values.items()}
+
+    async def put(self, key: str, value: _T, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Set a key."""
+        await self.put_many({check_key(key): value}, timeout=timeout)
+
+    async def put_many(self, values: Mapping[str, _T], *, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Validate several values, and set them in batches. A full map can reject a later batch."""
+        await self._run(self._calls.write(self._calls.values.encode_all(values)), timeout)
+
+    async def delete(self, key: str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Delete a key."""
+        await self._run(self._calls.write({check_key(key): None}), timeout)
+
+    async def watch(self, pattern: str = "**") -> AsyncIterator[tuple[str, _T | None]]:
+        """Like `SharedMap.watch`, but continue across restarts of the node."""
+        watch = Watch(pattern, self._calls.values)
+        while True:
+            for update in watch.updates(await self._run(self._calls.next_changes(watch))):
+                yield update
+
+
+class ClientMap(Generic[_T]):
+    """The blocking counterpart of `AsyncClientMap`."""
+
+    def __init__(self, name: str, kind: object, run: Callable[..., Any]) -> None:
+        self._calls, self._run = _MapCalls(name, kind), run
+
+    def ready(self, timeout: float | None = 30.0) -> None:
+        """See `AsyncClientMap.ready`."""
+        self._run(self._calls.ready, timeout)
+
+    def get(self, key: str, default: _T | None = None) -> _T | None:
+        """See `AsyncClientMap.get`."""
+        is_set, value = self._run(self._calls.get(key))
+        return self._calls.values.decode(value) if is_set else default
+
+    def snapshot(self) -> dict[str, _T]:
+        """See `AsyncClientMap.snapshot`."""
+        values = self._run(self._calls.snapshot)
+        return {key: self._calls.values.decode(value) for key, value in values.items()}
+
+    def put(self, key: str, value: _T, *, timeout: float | None = None) -> None:
+        """See `AsyncClientMap.put`."""
+        self.put_many({check_key(key): value}, timeout=timeout)
+
+    def put_many(self, values: Mapping[str, _T], *, timeout: float | None = None) -> None:
+        """See `AsyncClientMap.put_many`."""
+        self._run(self._calls.write(self._calls.values.encode_all(values)), timeout)
+
+    def delete(self, key: str, *, timeout: float | None = None) -> None:
+        """See `AsyncClientMap.delete`."""
+        self._run(self._calls.write({check_key(key): None}), timeout)
+
+    def watch(self, pattern: str = "**") -> Iterator[tuple[str, _T | None]]:
+        """See `AsyncClientMap.watch`."""
+        watch = Watch(pattern, self._calls.values)
+        while True:
+            yield from watch.updates(self._run(self._calls.next_changes(watch)))

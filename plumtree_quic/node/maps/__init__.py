@@ -1,0 +1,1 @@
+"""Connects shared maps (proto/maps/) to a node's broadcasts, RPC and state directory."""

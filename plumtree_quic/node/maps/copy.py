@@ -1,0 +1,140 @@
+"""A node's copy of one shared map: applies changes, and tells watchers about them."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+
+import attrs
+
+from plumtree_quic.api.maps import Changes
+from plumtree_quic.api.message import Message
+from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.config.arguments import check_timeout
+from plumtree_quic.errors import MapFull, MapNotReady, NotAllowed, TimedOut, WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.maps import MAX_MAP_BYTES, MapItems
+from plumtree_quic.node.maps.file import MapFile
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
+from plumtree_quic.node.state import NodeState
+from plumtree_quic.proto.maps.state import MapState
+from plumtree_quic.wire.maps import change_headers, read_change
+
+
+@attrs.define(eq=False, repr=False)
+class MapCopy:
+    """One copy.
+
+    Attributes:
+        file: None until the node has started, and if it has no state directory.
+        refused: the entries that were not applied, by reason.
+        changed: woken by each change, when the copy becomes ready, and when the node closes.
+    """
+
+    name: str
+    node: NodeState
+    _broadcaster: Broadcaster
+    state: MapState = attrs.field(factory=MapState)
+    file: MapFile | None = None
+    is_ready: bool = False
+    refused: Counter[str] = attrs.field(factory=Counter)
+    was_full_at: float = float("-inf")
+    changed: Waiters = attrs.field(factory=Waiters)
+    wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
+
+    def may_read(self, member: NodeId) -> bool:
+        """Whether the policy allows the member to have a copy."""
+        policy = self.node.driver().admission.policy
+        return policy.may_join(member) and policy.may_read(member, self.name)
+
+    def may_write(self, member: NodeId) -> bool:
+        """Whether the member is a writer. A copy accepts entries from nobody else."""
+        policy = self.node.driver().admission.policy
+        return self.may_read(member) and policy.may_publish(member, (self.name,))
+
+    def values(self) -> dict[str, bytes]:
+        """Return the live values. Thread-safe. Raises MapNotReady."""
+        if not self.is_ready:
+            raise MapNotReady(f"map {self.name!r} has not been loaded yet: wait for its ready()")
+        return self.state.values
+
+    async def wait_ready(self, timeout_s: float | None) -> None:
+        """Wait until the copy is complete. Raises TimedOut or NodeClosed."""
+        self.node.check_loop()
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self.is_ready:
+                    self.node.driver()
+                    await self.changed.wait()
+        except TimeoutError:
+            raise TimedOut(
+                f"map {self.name!r} was not loaded within {timeout_s:g} s: this node must join its "
+                "cluster, and reach a member that has the map and may publish to its topic"
+            )
+
+    async def write(self, changes: dict[str, bytes | None], timeout: object) -> None:  # noqa: ASYNC109
+        """Apply, save and broadcast validated changes. See `SharedMap.put` for errors."""
+        timeout_s, started_at = check_timeout(timeout), time.monotonic()
+        self._check_writable()
+        await self.wait_ready(timeout_s)
+        self._check_writable()
+        if (items := self.state.write(changes, self.wall_us())) is None:
+            raise MapFull(
+                f"map {self.name!r} would exceed {MAX_MAP_BYTES:,} bytes: delete some keys"
+            )
+        self.changed.wake()
+        try:
+            remaining_s = None if timeout_s is None else started_at + timeout_s - time.monotonic()
+            async with asyncio.timeout(remaining_s):
+                # In the other order, a crash could leave a value that only readers have.
+                if self.file is not None:
+                    await self.file.save()
+                for key, entry in items:
+                    headers = change_headers(key, entry)
+                    await self._broadcaster.broadcast(
+                        (entry.value,), self.name, None, None, headers
+                    )
+        except TimeoutError:
+            raise TimedOut(f"the change to map {self.name!r} timed out, but may still take effect")
+
+    def _check_writable(self) -> None:
+        policy = self.node.driver_for_broadcast().admission.policy
+        if self._broadcaster.reject_reason:
+            raise NotAllowed(self._broadcaster.reject_reason)
+        if not self.may_write(self.node.node_id):
+            raise NotAllowed(
+                f"{policy.name} does not allow {self.node.node_id} to change map {self.name!r}: "
+                "that takes the permission to publish to the topic of that name"
+            )
+
+    async def on_message(self, message: Message) -> None:
+        """Apply a broadcast change."""
+        if self.node.is_live() and self.may_write(message.origin):
+            try:
+                self.merge([read_change(message.headers, message.payload)])
+            except WireError:
+                self.refused["malformed"] += 1
+
+    def merge(self, items: MapItems) -> int:
+        """Apply a writer's entries, and return how many were new."""
+        now_us = self.wall_us()
+        outcomes = Counter(self.state.merge(key, entry, now_us) for key, entry in items)
+        self.refused.update(ahead=outcomes["ahead"], full=outcomes["full"])
+        if outcomes["full"]:
+            self.was_full_at = time.monotonic()
+        if outcomes["merged"]:
+            self.changed.wake()
+        return outcomes["merged"]
+
+    async def changes(self, cursor: list[int], wait_s: float | None) -> Changes:
+        """Return the next page after `cursor`, once there is one or `wait_s` has passed."""
+        await self.wait_ready(wait_s)
+        state, epoch = self.state, self.node.driver().signer.epoch
+        if cursor[:2] == [epoch, state.revision]:
+            await self.changed.wait(wait_s)
+        old_epoch, revision, evicted = cursor or (0, 0, 0)
+        # Deletions may have been forgotten since the last page.
+        is_reset = old_epoch != epoch or state.evicted_revision > max(revision, evicted)
+        items, revision = state.changes_since(0 if is_reset else revision)
+        cursor = [epoch, revision, state.evicted_revision]
+        return Changes(items, cursor, is_reset, revision < state.revision)

@@ -1,0 +1,104 @@
+"""A shared map's file in the state directory.
+
+It has a header line with the format, its version and the SHA-256 of the body, followed by the
+entries as in wire/maps.py. It is not encrypted, even if the map is private.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from plumtree_quic.concurrency.threads import in_thread
+from plumtree_quic.errors import StoreError, WireError
+from plumtree_quic.messages.maps import MapItems
+from plumtree_quic.node.state_dir import read_file, write_atomically
+from plumtree_quic.proto.maps.state import MapState
+from plumtree_quic.wire.maps import pack_items, read_items
+
+logger = logging.getLogger("plumtree_quic")
+
+# Well above a full map with all of its tombstones.
+MAX_FILE_BYTES = 16 << 20
+_FORMAT = b"plumtree-quic map 1"
+
+
+def _header(body: bytes) -> bytes:
+    return b"%b %b" % (_FORMAT, hashlib.sha256(body).hexdigest().encode())
+
+
+def _write(path: Path, items: MapItems) -> OSError | None:
+    body = pack_items(items)
+    try:
+        write_atomically(path, b"%b\n%b" % (_header(body), body))
+    except OSError as error:
+        return error
+    return None
+
+
+@attrs.define(eq=False)
+class MapFile:
+    """Loads and saves one copy. `error` says why the last write failed."""
+
+    _path: Path
+    _state: MapState
+    error: str = ""
+    _saved_revision: int = -1
+    _writing: asyncio.Future[OSError | None] | None = None
+
+    def load(self) -> bool:
+        """Fill the copy, and return whether there was a usable file. Set a damaged one aside."""
+        try:
+            header, _, body = read_file(self._path, MAX_FILE_BYTES).partition(b"\n")
+            if header != _header(body):
+                raise WireError("it is damaged, or in an unknown format")
+            self._state.load(read_items(body))
+        except FileNotFoundError:
+            return False
+        except (OSError, ValueError, WireError) as error:
+            aside = self._path.with_name(f"{self._path.name}.damaged")
+            with contextlib.suppress(OSError):
+                self._path.replace(aside)
+            logger.warning(
+                "cannot use %s: %s; moving it to %s and fetching the map again",
+                *(self._path, error, aside.name),
+                extra={"event": "map_file.damaged"},
+            )
+            return False
+        self._saved_revision = self._state.revision
+        return True
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the file has the copy's current entries."""
+        return self._saved_revision >= self._state.revision
+
+    def start_saving(self) -> asyncio.Future[OSError | None]:
+        """Write the copy in a thread, or return the write that is already in progress."""
+        if self._writing is None:
+            write = partial(_write, self._path, list(self._state.entries.items()))
+            self._writing = in_thread(write, "map-writer")
+            self._writing.add_done_callback(partial(self._on_written, self._state.revision))
+        return self._writing
+
+    def _on_written(self, revision: int, future: asyncio.Future[OSError | None]) -> None:
+        self._writing = None
+        if future.cancelled():
+            return
+        if (error := future.result()) is None:
+            self._saved_revision, self.error = revision, ""
+            return
+        was_failing, self.error = bool(self.error), f"cannot write {self._path}: {error.strerror}"
+        if not was_failing:
+            logger.error("%s", self.error, extra={"event": "map_file.unsaved"})
+
+    async def save(self) -> None:
+        """Wait until the current entries are on disk. Raises StoreError."""
+        revision = self._state.revision
+        while self._saved_revision < revision:
+            if await asyncio.shield(self.start_saving()) is not None:
+                raise StoreError(self.error)

@@ -1,0 +1,139 @@
+"""A node's shared maps: opens, saves and closes them, and reports their state."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+
+import attrs
+
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.config.patterns import Topic
+from plumtree_quic.errors import ConfigError
+from plumtree_quic.node.maps.copy import MapCopy
+from plumtree_quic.node.maps.file import MapFile
+from plumtree_quic.node.maps.sync import MapSync
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
+from plumtree_quic.node.rpc.builtins import Builtin
+from plumtree_quic.node.rpc.service import RpcService
+from plumtree_quic.node.state import NodeState
+from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.observe.application import REFUSAL_REASONS, MapStats
+from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.windows import WINDOW_S
+from plumtree_quic.wire import MAX_PAYLOAD_BYTES
+
+
+def subscription_for(name: str) -> SubscribeOptions:
+    """Return the options of the subscriber that applies a map's changes."""
+    return SubscribeOptions.parse(
+        topic=Topic(name), own=True, order="unordered", since=None, ack="auto", name=None
+    )
+
+
+@attrs.define(eq=False)
+class Maps:
+    """The open maps of one node, by name."""
+
+    _state: NodeState
+    _rpc: RpcService
+    _broadcaster: Broadcaster
+    _max_message_bytes: int
+    by_name: dict[str, MapSync] = attrs.field(factory=dict)
+    # The arguments of `MapSync.run`, once the node has started.
+    _checks: tuple[Callable[[], bool], Callable[[], bool]] | None = None
+
+    def add(self, name: str) -> MapSync:
+        """Open a map. The caller subscribes it to its topic. Raises ConfigError."""
+        if self._max_message_bytes < MAX_PAYLOAD_BYTES:
+            raise ConfigError(f"shared maps need a max_message_size of {MAX_PAYLOAD_BYTES} or more")
+        sync = MapSync(MapCopy(name, self._state, self._broadcaster), self._rpc.requests)
+        self._rpc.handlers.add_builtin(sync.handler, Builtin(sync.copy.may_read, sync.respond))
+        self.by_name[name] = sync
+        self._start(sync)
+        return sync
+
+    def start(self, is_node_ready: Callable[[], bool], is_cut_off: Callable[[], bool]) -> None:
+        """Load the maps, now and when one is added."""
+        self._checks = is_node_ready, is_cut_off
+        for sync in self.by_name.values():
+            self._start(sync)
+
+    def _start(self, sync: MapSync) -> None:
+        if self._checks is None:
+            return
+        copy = sync.copy
+        if (state_dir := self._state.slot.state_dir) is not None:
+            copy.file = MapFile(state_dir.path / f"{copy.name}.map", copy.state)
+            sync.has_file = copy.file.load()
+        self._state.tasks.append(SupervisedTask(sync.handler, partial(sync.run, *self._checks)))
+
+    def _unsaved_files(self) -> list[MapFile]:
+        # A file counts as a complete copy after a restart, so it is written only from one.
+        files = (each.copy.file for each in self.by_name.values() if each.copy.is_ready)
+        return [file for file in files if file is not None and not file.is_saved]
+
+    def save(self) -> None:
+        """Start saving the changes that other members have made. Call this periodically."""
+        for file in self._unsaved_files():
+            file.start_saving()
+
+    async def close(self, timeout_s: float) -> None:
+        """End all watches, and save the maps."""
+        for sync in self.by_name.values():
+            sync.copy.changed.wake()
+        if files := self._unsaved_files():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.gather(*(file.save() for file in files), return_exceptions=True)
+
+    def _writer_count(self, sync: MapSync) -> int:
+        others = sync.copies(self._state.driver()).writers
+        return len(others) + sync.copy.may_write(self._state.node_id)
+
+    def readiness(self) -> tuple[str, ...]:
+        """Return a reason for each map that is not loaded, unless no writer could supply it."""
+        return tuple(
+            f"map {name!r} has not been loaded yet"
+            for name, sync in list(self.by_name.items())
+            if not sync.copy.is_ready and self._writer_count(sync)
+        )
+
+    def health_issues(self, now: float) -> list[CallbackIssue]:
+        """Return the maps' problems, for `Node.health`."""
+        issues = []
+        for name, sync in list(self.by_name.items()):
+            copy, problems = sync.copy, []
+            if copy.file is not None and copy.file.error:
+                problems.append(f"is not saved: {copy.file.error}")
+            if now - copy.was_full_at <= WINDOW_S:
+                problems.append("is full, so it rejects other members' changes: delete some keys")
+            elif (
+                sync.planner
+                and sync.planner.has_diverged
+                and not copy.may_write(self._state.node_id)
+            ):
+                problems.append(
+                    "differs from every writer's copy: check the clocks, or if the writers have "
+                    "lost data, run `map export` here and `map import` on a writer"
+                )
+            issues += [CallbackIssue(f"map {name!r}", problem=each) for each in problems]
+        return issues
+
+    def stats(self) -> list[MapStats]:
+        """Return the state of each map."""
+        now = time.monotonic()
+        return [
+            MapStats(
+                name,
+                len(sync.copy.state.values),
+                sync.copy.state.size,
+                sync.copy.is_ready,
+                self._writer_count(sync),
+                round(now - sync.planner.compared_at, 3) if sync.planner else 0.0,
+                sync.repaired,
+                {reason: sync.copy.refused[reason] for reason in REFUSAL_REASONS},
+            )
+            for name, sync in list(self.by_name.items())
+        ]
