@@ -513,7 +513,7 @@ class Lifecycle:
             check_may_read(self._reloader.policy, self.state.node_id, name)
             sync = self.maps.add(name)
             self.add_subscriber(
-                subscription_for(name), WorkOptions(), sync.copy.on_message, sync.hurry
+                subscription_for(name), WorkOptions(), sync.copy.update_map, sync.hurry
             )
 
     def reload_credentials(self) -> bool:

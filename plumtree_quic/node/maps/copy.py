@@ -107,7 +107,7 @@ class MapCopy:
                 "that takes the permission to publish to the topic of that name"
             )
 
-    async def on_message(self, message: Message) -> None:
+    async def update_map(self, message: Message) -> None:
         """Apply a broadcast change."""
         if self.node.is_live() and self.may_write(message.origin):
             try:
