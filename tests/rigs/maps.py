@@ -138,7 +138,7 @@ def run_seed(seed):
     return run_in_virtual_time(chaos(seed), seed=seed)
 
 
-def idle_traffic(copies, writers, window_s=60.0):
+def idle_traffic(copies, writers, window_s=30.0):
     """Return the bytes of frames per node and second, without and with an idle map."""
     sent = 0
 
@@ -165,11 +165,14 @@ def idle_traffic(copies, writers, window_s=60.0):
                 nodes.append(fleet.nodes.setdefault(name, Node.from_env(environ, join=True)))
                 await nodes[-1].start()
                 await asyncio.sleep(0.02)
-            await asyncio.sleep(30.0)
+            await asyncio.sleep(15.0)
             without = await measure()
             maps = [node.shared_map("flags") for node in nodes]
             await maps[0].put_many(dict.fromkeys(KEYS, b"on"))
-            await asyncio.sleep(90.0)
+            started_at = time.monotonic()
+            await asyncio.gather(*(each.ready(120.0) for each in maps))
+            print(f"all copies were ready after {time.monotonic() - started_at:.1f} s", flush=True)
+            await asyncio.sleep(60.0)  # until the pause between comparisons stops growing
             assert all(len(each) == len(KEYS) for each in maps)
             return without, await measure()
 

@@ -97,6 +97,11 @@ class LinkLeases:
         if peer not in self._leases:
             self._driver.endpoint.release_link(peer, now)
 
+    def skip_linger(self, peer: NodeId) -> None:
+        """Let the lease on `peer` end at the next `expire`, unless it is used again first."""
+        if (lease := self._leases.get(peer)) is not None and not lease.pending_requests:
+            lease.idle_since = float("-inf")
+
     def expire(self, now: float) -> None:
         """Drop leases that have been idle for LINGER_S. Call this once a second."""
         for peer, lease in tuple(self._leases.items()):

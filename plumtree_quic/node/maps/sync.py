@@ -10,7 +10,7 @@ import attrs
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import NotAllowed, PlumtreeError, WireError
-from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.maps import Comparison, MapPage
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
@@ -37,6 +37,9 @@ class MapSync:
     has_file: bool = False
     repaired: int = 0
     _wakeup: Waiters = attrs.field(factory=Waiters)
+    # Whether `_policy` allows each holder of a copy to read and to write.
+    _roles: dict[NodeId, tuple[bool, bool]] = attrs.field(factory=dict)
+    _policy: object = None
 
     @property
     def handler(self) -> str:
@@ -45,18 +48,24 @@ class MapSync:
 
     def copies(self, driver: Driver) -> Copies:
         """Return the other copies."""
-        core, handler = driver.core, self.handler
+        core, handler, policy = driver.core, self.handler, driver.admission.policy
         holders = sorted(
-            (record.epoch, record.node_id)
-            for record, _ in core.table.members()
-            if handler in record.handlers and record.node_id != core.local_id
+            (member.record.epoch, member.node_id)
+            for member in list(core.table)
+            if member.is_live and handler in member.record.handlers and member.key != core.key
         )
-        live = [each for _, each in holders if core.table.is_live(member_key(each))]
-        readers = [
-            each for each in live if self.copy.may_read(each) and not self.copy.may_write(each)
-        ]
-        linked = {link.peer for link in list(driver.endpoint.links())}
-        return Copies(list(filter(self.copy.may_write, live)), readers, linked)
+        # The answers are remembered, because a large cluster has many copies.
+        roles = self._roles if policy is self._policy else {}
+        self._policy = policy
+        self._roles = {
+            each: roles.get(each) or (self.copy.may_read(each), self.copy.may_write(each))
+            for _, each in holders
+        }
+        return Copies(
+            [each for each, (_, may_write) in self._roles.items() if may_write],
+            [each for each, role in self._roles.items() if role == (True, False)],
+            {link.peer for link in list(driver.endpoint.links())},
+        )
 
     async def hurry(self) -> None:
         """Compare soon, because broadcasts may have been missed."""
@@ -128,6 +137,9 @@ class MapSync:
         else:
             roots = state.root, page.root
             planner.on_compared(writer, roots, time.monotonic(), is_ready=first.is_ready)
+        # A writer accepts only a few dozen links, and other copies may be waiting for one.
+        if (driver := self.copy.node.started_driver) is not None:
+            driver.leases.skip_linger(writer)
 
     async def _pull(self, writer: NodeId) -> MapPage:
         """Fetch the entries of all differing buckets, and return the last page."""
