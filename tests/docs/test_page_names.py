@@ -91,6 +91,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("cli/bench/cluster", r'"([a-z0-9_]+)":'),
         ("admin/metrics", r'"(\w+)"'),
         ("logs", r'"(\w+)"'),
+        ("node/maps/file", r'"event": "(\w+)'),
         ("security/policy_file", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):

@@ -4,9 +4,9 @@ import pytest
 
 from plumtree_quic import ConfigError, NodeId, Policy
 from plumtree_quic.cli.main import run
-from plumtree_quic.messages.keys import Audience, Grant
+from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, Audience, Grant
 from plumtree_quic.security.rules import is_in_audience
-from plumtree_quic.wire.keys import MAX_AUDIENCE_BYTES, MAX_GRANT_BYTES, pack_grant, read_grant
+from plumtree_quic.wire.keys import MAX_GRANT_BYTES, pack_grant, read_grant
 from tests.rigs.private import policy_text, read_rule
 from tests.rigs.site import ALLOW_ALL
 

@@ -7,6 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
+from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.rpc.service import RpcService
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.sim.cluster import Cluster
@@ -46,8 +47,8 @@ class Service:
         self.host = host
         state = NodeState(host.id, None, phase="running", started_driver=host.driver)
         reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
-        size = host.config.max_message_size
-        self.rpc = RpcService(state, size, None, reloader, metadata, print, wait_while_joining)
+        size, callbacks = host.config.max_message_size, Callbacks(None)
+        self.rpc = RpcService(state, size, callbacks, reloader, metadata, print, wait_while_joining)
         self.rpc.start(host.loop, seed=0)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct_handler = self.receive_soon
