@@ -18,7 +18,7 @@ EXAMPLE_TOPICS = {"orders.*", "orders.**"}
 def known_names():
     """Return the settings, keyword arguments, metrics and metric labels."""
     names = {*PROTOCOL_PATHS, *metrics()}
-    for function in (Node, QuicConfig, Node.broadcast, Node.subscribe):
+    for function in (Node, QuicConfig, Node.broadcast, Node.subscribe, Node.subscriber):
         names |= set(inspect.signature(function).parameters)
     return names | {label for _, labels in metrics().values() for label in labels}
 
