@@ -1,7 +1,6 @@
 """Raw setting values with their sources, and their conversion to typed values."""
 
 import contextlib
-import difflib
 import functools
 import re
 from collections.abc import Mapping
@@ -172,6 +171,8 @@ def is_kubernetes_variable(name: str, value: str) -> bool:
 
 def unknown_name_error(prefix: str, name: str, valid_names: Mapping[str, str]) -> ConfigError:
     """Return the error for an unknown name. `valid_names` maps each name to its display form."""
+    import difflib
+
     name = quote_name(name)
     if name == "key_password":
         # Other users can often read configuration files and command-line arguments.

@@ -5,7 +5,6 @@ counted, and the node keeps running.
 """
 
 import asyncio
-import difflib
 import inspect
 import logging
 import time
@@ -222,6 +221,8 @@ def _suggest_callback(name: str) -> str | None:
 
     Returns "" if `name` starts with on_ but resembles no callback, and None if it is not a typo.
     """
+    import difflib
+
     methods = {_normalize(method): method for method in _DELEGATE_METHODS}
     matches = difflib.get_close_matches(_normalize(name), methods, n=1, cutoff=_TYPO_SIMILARITY)
     if matches and matches[0][0] == _normalize(name)[0]:

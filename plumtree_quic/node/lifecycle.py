@@ -34,7 +34,6 @@ from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.events import Events
-from plumtree_quic.node.groups.group import Group
 from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.join import Joiner
@@ -77,6 +76,7 @@ from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
 from plumtree_quic.store.factory import close_store, make_store, max_message_age_s, open_store
 
 if TYPE_CHECKING:
+    from plumtree_quic.node.groups.group import Group
     from plumtree_quic.node.tracing import Spans
 
 logger = logging.getLogger("plumtree_quic")
@@ -344,7 +344,7 @@ class Lifecycle:
         extra = {"event": "node.engine", "engine": engine.name}
         logger.info("using packet engine %s: %s", engine.name, engine.reason, extra=extra)
 
-    def _attach_group(self, parts: Parts, group: Group) -> None:
+    def _attach_group(self, parts: Parts, group: "Group") -> None:
         max_age_s = max_message_age_s(self._config, self.state.store)
         driver, delivery, requests = parts.driver, parts.delivery, self.rpc.requests
         group.attach(driver, delivery, requests, lambda: not parts.status.readiness(), max_age_s)
@@ -500,12 +500,15 @@ class Lifecycle:
             ):
                 check_dead_letter(self._reloader.policy, topic, work.dead_letter, ConfigError)
         arguments = (options, work, function, on_gap, self._callbacks, self.broadcaster)
-        subscriber = NodeSubscriber(*arguments) if work.group is None else Group(*arguments)
-        if isinstance(subscriber, Group):
-            if self.state.phase == "draining":
-                raise NodeClosed("the node is draining, so it cannot join a group")
-            self.groups.add(subscriber)
-        self.subscribers.add(subscriber)
+        if work.group is None:
+            self.subscribers.add(NodeSubscriber(*arguments))
+            return
+        from plumtree_quic.node.groups.group import Group
+
+        if self.state.phase == "draining":
+            raise NodeClosed("the node is draining, so it cannot join a group")
+        self.groups.add(group := Group(*arguments))
+        self.subscribers.add(group)
 
     def open_map(self, name: str) -> None:
         """See `Node.shared_map`."""

@@ -3,7 +3,6 @@
 `label` arguments locate a value for error messages, as in ``policy.toml: allow[0].topics``.
 """
 
-import difflib
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -87,6 +86,8 @@ def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> No
                 f"{label} has {key}; move it to the top of the file, above all tables"
             )
         if key not in allowed:
+            import difflib
+
             matches = difflib.get_close_matches(key, allowed, 1)
             hint = f"did you mean {matches[0]}?" if matches else f"allowed: {', '.join(allowed)}"
             raise ConfigError(f"{label} has no setting {quote_name(key)!r}; {hint}")

@@ -1,13 +1,18 @@
 """A node's queue groups."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
 
 import attrs
 
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.node.groups.group import Group
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.observe.application import DROP_REASONS
+
+if TYPE_CHECKING:
+    from plumtree_quic.node.groups.group import Group
 
 
 @attrs.define(eq=False)

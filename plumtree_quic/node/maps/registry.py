@@ -1,19 +1,19 @@
 """A node's shared maps: opens, saves and closes them, and reports their state."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 import attrs
 
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.node.maps.copy import MapCopy
-from plumtree_quic.node.maps.file import MapFile
-from plumtree_quic.node.maps.sync import MapSync
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.service import RpcService
@@ -23,6 +23,10 @@ from plumtree_quic.observe.application import REFUSAL_REASONS, MapStats
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
+
+if TYPE_CHECKING:
+    from plumtree_quic.node.maps.file import MapFile
+    from plumtree_quic.node.maps.sync import MapSync
 
 
 def subscription_for(name: str) -> SubscribeOptions:
@@ -46,6 +50,9 @@ class Maps:
 
     def add(self, name: str) -> MapSync:
         """Open a map. The caller subscribes it to its topic. Raises ConfigError."""
+        from plumtree_quic.node.maps.copy import MapCopy
+        from plumtree_quic.node.maps.sync import MapSync
+
         if self._max_message_bytes < MAX_PAYLOAD_BYTES:
             raise ConfigError(f"shared maps need a max_message_size of {MAX_PAYLOAD_BYTES} or more")
         sync = MapSync(MapCopy(name, self._state, self._broadcaster), self._rpc.requests)
@@ -61,6 +68,8 @@ class Maps:
             self._start(sync)
 
     def _start(self, sync: MapSync) -> None:
+        from plumtree_quic.node.maps.file import MapFile
+
         if self._checks is None:
             return
         copy = sync.copy
