@@ -139,7 +139,7 @@ def run_seed(seed):
 
 
 def idle_traffic(copies, writers, window_s=30.0):
-    """Return the bytes of frames per node and second, without and with an idle map."""
+    """Return a node's bytes of frames per second without and with an idle map, and to open it."""
     sent = 0
 
     def count(_now, _source, _target, _lane, body):
@@ -167,14 +167,17 @@ def idle_traffic(copies, writers, window_s=30.0):
                 await asyncio.sleep(0.02)
             await asyncio.sleep(15.0)
             without = await measure()
-            maps = [node.shared_map("flags") for node in nodes]
+            maps, sent_before = [node.shared_map("flags") for node in nodes], sent
             await maps[0].put_many(dict.fromkeys(KEYS, b"on"))
             started_at = time.monotonic()
             await asyncio.gather(*(each.ready(120.0) for each in maps))
             print(f"all copies were ready after {time.monotonic() - started_at:.1f} s", flush=True)
-            await asyncio.sleep(60.0)  # until the pause between comparisons stops growing
+            # Until the pause between comparisons stops growing, and probes no longer carry the
+            # changed member records, which takes about half a second per record.
+            await asyncio.sleep(max(60.0, 0.75 * copies))
+            opening = (sent - sent_before) / copies - without * (time.monotonic() - started_at)
             assert all(len(each) == len(KEYS) for each in maps)
-            return without, await measure()
+            return without, await measure(), opening
 
     with mock.patch.object(Network, "__init__", create):
         return run_in_virtual_time(main())
@@ -190,8 +193,9 @@ def main():
     options = parser.parse_args()
     logging.disable()
     if options.idle:
-        without, with_map = idle_traffic(options.idle, options.writers)
+        without, with_map, opening = idle_traffic(options.idle, options.writers)
         print(f"{without:.1f} B/s per node without the map, {with_map:.1f} B/s with it")
+        print(f"opening the map on all nodes at once cost each {opening / 1000:.0f} KB")
         return int(with_map > 1.1 * without)
     seeds, results = range(options.seed, options.seed + options.seeds), []
     with ProcessPoolExecutor(options.jobs, initializer=logging.disable) as pool:

@@ -43,7 +43,7 @@ def test_copies_agree_after_random_faults(seed):
 
 @pytest.mark.slow
 def test_idle_map_adds_little_traffic():
-    without, with_map = idle_traffic(24, 2)
+    without, with_map, _ = idle_traffic(24, 2)
     assert with_map < 1.1 * without
 
 
