@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from plumtree_quic.security.certs import DevCa
 from tests.rigs.marks import rest_slow
 
 # Needed only once a node is created, or by a rare setting or file format.
@@ -26,6 +27,36 @@ LAZY_MODULES = {
     "sqlite3",
     "tomllib",
 }
+
+
+# A running node does not pay for features that it does not use.
+UNUSED_MODULES = {
+    "difflib",
+    "importlib.metadata",
+    "plumtree_quic.messages.groups",
+    "plumtree_quic.messages.maps",
+    "plumtree_quic.store.memory",
+    "sqlite3",
+}
+RUN_A_NODE = """
+import asyncio, sys
+from plumtree_quic import Node, QuicConfig
+
+async def main():
+    async with Node(QuicConfig("a.crt", "a.key", "ca.crt"), listen="127.0.0.1:0") as node:
+        await node.broadcast(b"x")
+        print(*sys.modules)
+
+asyncio.run(main())
+"""
+
+
+def test_running_node_does_not_load_unused_features(tmp_path):
+    DevCa.create(tmp_path).issue("a")
+    command = [sys.executable, "-c", RUN_A_NODE]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+    assert UNUSED_MODULES.intersection(result.stdout.split()) == set()
 
 
 @pytest.mark.parametrize(

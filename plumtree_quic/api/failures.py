@@ -15,7 +15,7 @@ logger = logging.getLogger("plumtree_quic")
 LOG_INTERVAL_S = 10.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Failures:
     """The counters of one node or client subscriber. Their names are keys of `Node.stats`."""
 

@@ -76,7 +76,7 @@ class Changes(NamedTuple):
     has_more: bool
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Watch:
     """Turns pages of changes into the updates that a watcher has not seen.
 

@@ -37,7 +37,7 @@ class Caller(Protocol):
         """Broadcast the message's payload again, within DEAD_LETTER_TIMEOUT_S."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Retrier:
     """Takes each message of a subscriber through its attempts."""
 

@@ -12,7 +12,6 @@ from plumtree_quic.concurrency.user_code import check_function
 from plumtree_quic.config.arguments import check_count, check_string, check_topic, invalid_argument
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.messages.groups import MAX_CONCURRENCY
 
 MAX_RETRIES = 100
 # With `key`, how many messages are read ahead in search of a key that is not busy.
@@ -47,6 +46,8 @@ class WorkOptions:
         replicas: object = None,
     ) -> "WorkOptions":
         """Validate the arguments, and their combination with `options`. Raises ConfigError."""
+        from plumtree_quic.messages.groups import MAX_CONCURRENCY
+
         if key is not None and check_function("key", key, "message"):
             raise ConfigError("key is an `async def`: it must be a plain function")
         work = cls(

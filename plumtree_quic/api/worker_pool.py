@@ -14,7 +14,7 @@ from plumtree_quic.concurrency.waiters import Waiters
 logger = logging.getLogger("plumtree_quic")
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class WorkerPool:
     """Runs up to `concurrency` tasks. Call `wake` whenever `take` may have more.
 

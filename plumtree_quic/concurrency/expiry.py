@@ -8,7 +8,7 @@ from math import inf
 import attrs
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class ExpiryTimer:
     """Calls `expire(now)` at the earliest deadline, in event loop time.
 

@@ -18,7 +18,7 @@ BLOCKING_THRESHOLD_S = 0.5
 """A step that takes longer counts as blocking the loop. A shorter one may be CPU contention."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Stepper:
     """Awaits `awaitable` in a context from `user_code.isolate`, and returns (result, exception).
 

@@ -35,7 +35,7 @@ DIAL_PAUSE_S = 0.02
 LOOKUP_RETRY_S = 5.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Dialer:
     """Manages a node's outgoing dials.
 

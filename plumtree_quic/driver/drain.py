@@ -34,7 +34,7 @@ QUERY_GRACE_S = 0.1
 POLL_INTERVAL_S = 0.05
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, repr=False, slots=False)
 class Drain:
     """Drains one node and runs its coverage queries. The driver wakes `turn_waiters` each turn."""
 

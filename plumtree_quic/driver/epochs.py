@@ -17,7 +17,7 @@ from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 MIN_CLOCK_STEP_S = 60.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class EpochCorrector:
     """Tracks wall clock steps and corrects a node's epoch.
 

@@ -13,7 +13,7 @@ STALL_TIMEOUT_S = 3.0
 MAX_SYNC_S = 10.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class MemberSync:
     """A node's initial member sync, which is pending until it completes or times out."""
 

@@ -74,7 +74,7 @@ class _RepairQueue:
     reading: bool = False
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Persistence:
     """Stores a node's bundles, delivers them once durable, and serves repairs from the store."""
 

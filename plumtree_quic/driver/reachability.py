@@ -21,7 +21,7 @@ from plumtree_quic.proto.effects import Send
 logger = logging.getLogger("plumtree_quic")
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Reachability:
     """Dials back peers, and tracks which peers cannot dial this node at `address`.
 

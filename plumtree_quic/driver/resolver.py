@@ -31,7 +31,7 @@ MAX_ADDRESSES_PER_NAME = 16
 LookupResult = list[Address] | LinkError
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Resolver:
     """Resolves host names for one node. Callbacks run on `loop`.
 

@@ -40,7 +40,7 @@ class TimerOwner(DriverContext, Protocol):
         """Handle a wall clock step. `stepped_s` is negative if the clock moved backward."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class DriverTimer:
     """Schedules a driver's next turn. `idle_timeout_s` is the idle timeout of a link."""
 

@@ -19,7 +19,7 @@ REDIAL_INTERVAL_S = 5.0
 PROBE_TIMEOUT_S = 0.3
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class BlackHoleDetector:
     """Dials a replacement for a stuck link and decides which of the two to keep."""
 

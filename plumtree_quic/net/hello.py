@@ -17,7 +17,7 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import Credentials
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class HelloExchange:
     """Builds and validates Hello frames.
 

@@ -36,7 +36,7 @@ class LinkGroup:
         return [self.active, *self.candidates, *self.draining]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class PeerLinks:
     """Maintains one active link per peer.
 

@@ -28,7 +28,7 @@ class DesiredLink:
     pending_dial: Link | None = None
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Reconnector:
     """Tracks the desired links and schedules their dials.
 

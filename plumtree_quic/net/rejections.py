@@ -66,7 +66,7 @@ REJECTION_REASONS = (*_REASON_BY_STEP.values(), *_REASON_BY_CLOSE_CODE.values(),
 _ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Rejections:
     """Reports failed handshakes through `emit`, and counts them by reason in `counts`."""
 

@@ -44,7 +44,7 @@ class _Replacement:
     attempts: int = 0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Revalidator:
     """Decides which links must be closed or replaced. See `Endpoint` for the arguments."""
 

@@ -38,7 +38,7 @@ UNRESPONSIVE_SEEDS_WARNING_S = 10.0
 MAX_LOGGED_SEEDS = 10
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Joiner:
     """Joins a running node to its cluster.
 

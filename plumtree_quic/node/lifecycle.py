@@ -107,7 +107,7 @@ class Parts:
 
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, repr=False, slots=False)
 class Lifecycle:
     """A node's state from construction to shutdown. Implements `DriverListener`.
 

@@ -28,7 +28,7 @@ so frequent data updates never delay the announcement of a handler.
 COALESCE_INTERVAL_S = 0.25
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Metadata:
     """A node's own metadata. `current` holds the values for its next membership record."""
 

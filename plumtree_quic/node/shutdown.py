@@ -61,7 +61,7 @@ PEERS_WRITE_TIMEOUT_S = 1.0
 QUEUING_DELAY_S = 0.05
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Shutdown:
     """Shuts down a started node.
 

@@ -35,7 +35,7 @@ logger = logging.getLogger("plumtree_quic")
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class NodeStatus:
     """Collects the status of a running node from its components.
 

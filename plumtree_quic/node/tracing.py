@@ -62,7 +62,7 @@ class PublishSpan:
         self._span.set_attribute("messaging.message.id", str(message_id))
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Spans:
     """Creates a node's spans. `clock` returns monotonic time in seconds."""
 

@@ -38,7 +38,7 @@ class CallbackIssue:
     problem: str = ""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class CallbackMonitor:
     """Tracks a callback's recent behavior. Times are monotonic seconds.
 

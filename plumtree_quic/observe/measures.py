@@ -23,7 +23,7 @@ ANNOUNCEMENT_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 MAX_PENDING_GRAFTS = 1_024
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class GraftTimes:
     """How long peers take to respond to grafts, Plumtree's requests for missing messages.
 

@@ -47,7 +47,7 @@ class Partition:
         )
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class PartitionDetector:
     """Tracks failed members, and marks them as lost once they make up half of the cluster.
 

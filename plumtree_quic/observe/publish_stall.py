@@ -10,7 +10,7 @@ from plumtree_quic.observe.windows import WINDOW_S
 Bottleneck = Literal["seeds", "store", "members", "links"]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class PublishStall:
     """Tracks the waits since the last successful broadcast. Times are monotonic seconds.
 

@@ -14,7 +14,7 @@ WINDOW_S = 60.0
 STEPS_PER_WINDOW = 12
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class CounterWindow:
     """Measures how much counters have grown in roughly the last `window_s` seconds.
 
@@ -50,7 +50,7 @@ class CounterWindow:
             self.started_at, self._baseline = self._samples.popleft()
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Peak:
     """The largest value of the last `window_s` seconds."""
 
@@ -71,7 +71,7 @@ class Peak:
         return self._values[0][1] if self._values else 0.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class RecentNodes:
     """The nodes that were added in the last `window_s` seconds."""
 

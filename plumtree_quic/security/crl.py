@@ -30,7 +30,7 @@ MAX_CRLS = 1_024
 _STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Crl:
     """A parsed CRL.
 

@@ -9,7 +9,6 @@ from typing import Literal, cast
 from plumtree_quic.concurrency.threads import in_thread, wait_shielded
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.store.contract import Decode, MessageStore, Recovered
-from plumtree_quic.store.memory import MemoryStore
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -23,6 +22,8 @@ STORE_FILE = "messages.db"
 def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
     """Create the configured store: SQLite if there is a state directory, otherwise in-memory."""
     if state_dir is None:
+        from plumtree_quic.store.memory import MemoryStore
+
         return MemoryStore(
             retention_s=config.retention,
             messages_max=config.max_messages,

@@ -34,7 +34,7 @@ SWEEP_INTERVAL_S = 60.0
 _BUNDLE_FRAMES = (Gossip, Chunk, Repair)
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, repr=False, slots=False)
 class Admission:
     """Admission control for one node.
 

@@ -23,7 +23,7 @@ logger = logging.getLogger("plumtree_quic")
 LOG_INTERVAL_S = 10.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Penalties:
     """Handles protocol and quota violations. `accounts` holds each peer's quota and strikes."""
 

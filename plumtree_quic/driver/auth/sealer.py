@@ -46,7 +46,7 @@ class _OwnKey:
         return any(link.acknowledged(Lane.CONTROL) >= offset for link, offset in self.grants)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Sealer:
     """Holds this node's current key for each audience. Messages expire after `max_age_s`."""
 

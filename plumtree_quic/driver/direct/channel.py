@@ -15,7 +15,7 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class DirectChannel:
     """Sends frames on each link's direct lane, the QUIC stream for point-to-point messages."""
 
@@ -72,7 +72,7 @@ class Lease:
     idle_since: float | None = None
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class LinkLeases:
     """Keeps links open while requests are using them, even if the overlay does not need them."""
 

@@ -75,7 +75,7 @@ class _Usage:
     last_progress_at: float = 0.0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class PieceReceiver:
     """Receives a node's large calls and replies.
 

@@ -75,7 +75,7 @@ class _PeerQueue:
         return link.acknowledged(Lane.BULK) >= self.burst_end[1]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class PieceSender:
     """Sends a node's large calls and replies. `active_queues` holds the requested transfers."""
 

@@ -47,7 +47,7 @@ class _Members:
         return [member for member in live if self.may_read(member, topic)]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class KeyClient:
     """Fetches the keys of the topics that this node may read. Call `advance` at `deadline`.
 

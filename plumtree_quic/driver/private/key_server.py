@@ -18,7 +18,7 @@ MAX_DEFERRED_REQUESTS = 256
 MAX_BACKLOG_BYTES = 256 << 10
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class KeyServer:
     """Grants keys to authorized peers, whose identity the link's TLS handshake has proved."""
 

@@ -34,7 +34,7 @@ class _BlockedLane:
     progress: int
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, repr=False, slots=False)
 class Backpressure:
     """Tracks a node's full links and withholds credit accordingly.
 

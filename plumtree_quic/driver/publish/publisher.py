@@ -63,7 +63,7 @@ class _LargeMessage:
     next_index: int = 0
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, repr=False, slots=False)
 class Publisher:
     """The send path for one node's broadcasts.
 

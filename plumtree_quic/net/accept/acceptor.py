@@ -49,7 +49,7 @@ class AcceptBudget:
         return bucket.take(now) and self._all_handshakes.take(now)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Acceptor:
     """Admits incoming connections within the limits, and tracks the half-open ones (in setup).
 

@@ -110,6 +110,10 @@ def _expect_outcome(
         if isinstance(dialer, AioquicEngine):
             # The dialer completes the handshake before the acceptor has verified its certificate.
             connected = connected and dialer.peer_id is not None and not dialer.ended
+            dialer.release()
+        if server is not None:
+            # Left to the garbage collector, the connections would add 1 MB to the process.
+            server.release()
         if connected != should_connect:
             raise ConfigError(
                 f"startup self-test failed: {case} was "

@@ -13,7 +13,7 @@ from plumtree_quic.messages.groups import Process
 logger = logging.getLogger("plumtree_quic")
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class GroupMembers:
     """Implements `replica.Members`. `patterns` match replicas besides this node's own identity."""
 

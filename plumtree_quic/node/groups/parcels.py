@@ -28,7 +28,7 @@ def _span_of(bundle: Bundle) -> Range:
     return bundle.chunk_range if bundle.is_chunk else (bundle.first, bundle.last)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Parcels:
     """Builds the parcels for `replica`. `matches` tells the group's topics from others."""
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from plumtree_quic.node.groups.group import Group
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Groups:
     """Registers groups. Iterating yields them once the node is running."""
 

@@ -40,7 +40,7 @@ def _write(path: Path, items: MapItems) -> OSError | None:
     return None
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class MapFile:
     """Loads and saves one copy. `error` says why the last write failed."""
 

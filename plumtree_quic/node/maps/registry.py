@@ -36,7 +36,7 @@ def subscription_for(name: str) -> SubscribeOptions:
     )
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Maps:
     """The open maps of one node, by name."""
 

@@ -22,7 +22,7 @@ READY_POLL_S = 0.05
 MAX_PAGES = 1_024
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class MapSync:
     """Keeps `copy` current. Start `run` once the node is running.
 

@@ -28,7 +28,7 @@ ABSENCE_THRESHOLD_S = 10.0
 MAX_TRACKED_MEMBERS = 1_024
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class AbsenceDetector:
     """Infers from membership events that this node was absent for at least `threshold_s`."""
 

@@ -31,7 +31,7 @@ OnSequenced = Callable[[int, int], None]
 TOPIC_CACHE_SIZE = 1_024
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Broadcaster:
     """Validates a node's broadcasts and passes them to the driver's `Publisher`.
 

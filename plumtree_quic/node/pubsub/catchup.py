@@ -89,7 +89,7 @@ class MessageSource(Protocol):
         """Check soon whether FIFO subscriptions can deliver the messages that they hold back."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class CatchUp:
     """Feeds one store-backed subscription, which it references weakly.
 

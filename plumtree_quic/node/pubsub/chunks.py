@@ -108,7 +108,7 @@ class _PartialMessage(Generic[_T]):
 _PartialsByFirstSeq = dict[int, _PartialMessage[_T]]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class ChunkBuffer(Generic[_T]):
     """A bounded buffer of incomplete messages.
 

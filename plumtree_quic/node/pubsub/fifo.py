@@ -100,7 +100,7 @@ class _Origin(Generic[_T]):
     has_left: bool = False
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class HoldBackQueue(Generic[_T]):
     """Holds back out-of-order messages until they can be delivered in order.
 

@@ -20,7 +20,7 @@ class _BufferedBroadcast:
     receipt: Receipt
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class JoinBuffer:
     """Holds up to `max_messages` broadcasts that a node accepts before it has joined.
 

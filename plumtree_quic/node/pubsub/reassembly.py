@@ -30,7 +30,7 @@ from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Reassembler:
     """Reassembles and delivers one node's large messages.
 

@@ -48,7 +48,7 @@ GAP_REASONS = frozenset(
 )
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Subscribers:
     """Runs one node's subscribers.
 

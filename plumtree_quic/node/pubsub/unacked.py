@@ -20,7 +20,7 @@ def used_capacity(store: MessageStore, message_count: int) -> float:
     return max(fractions)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Unacked:
     """The unacknowledged messages of one subscription.
 

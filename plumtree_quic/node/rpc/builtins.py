@@ -33,7 +33,7 @@ class Builtin:
     respond: Callable[[NodeId, bytes], bytes | None]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Builtins:
     """A node's built-in handlers, by name."""
 

@@ -38,7 +38,7 @@ def check_size(payload: bytes, max_bytes: int) -> None:
         )
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class DirectMessages:
     """Sends and receives `on_direct` messages and `on_request` requests, one frame each."""
 

@@ -16,7 +16,7 @@ from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class GoAway:
     """Sends and receives GOAWAY. State is kept per link, so a peer's restart resets it."""
 

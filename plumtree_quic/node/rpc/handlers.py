@@ -204,7 +204,7 @@ class _Counters:
     handlers_overdue: int = 0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Handlers:
     """A node's RPC handlers.
 

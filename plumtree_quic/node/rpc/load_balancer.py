@@ -63,7 +63,7 @@ class MemberLoad:
         self.record(min(started_at, now - FAILURE_PENALTY_S), now)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Balancer:
     """Tracks the latency and load of the members that a node calls. Times are monotonic seconds.
 

@@ -59,7 +59,7 @@ class OutgoingRequest:
     timeout_s: float
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Requests:
     """Sends a node's requests to handlers. `max_bytes` limits the size of requests and replies."""
 

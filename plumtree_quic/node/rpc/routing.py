@@ -43,7 +43,7 @@ _NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
 _Among = tuple[NodeId, ...] | None
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Router:
     """Selects the members for `request_any` and `request_all`."""
 

@@ -46,7 +46,7 @@ class _Loopback:
 _LOOPBACK = _Loopback()
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class RpcTransport:
     """Sends a node's direct messages.
 

@@ -38,7 +38,7 @@ MAX_DEPARTED = 1_000
 DEPARTED_TARGET = 900
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class OriginExpiry:
     """Expires departed origins once a minute.
 

@@ -43,7 +43,7 @@ RECONVERGENCE_BUNDLES = 8
 MAX_TIMEOUT_FACTOR = 8
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Grafter:
     """Decides when to graft and which peer to graft."""
 

@@ -15,7 +15,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.broadcast.streams import Stream
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class LostMessageCounter:
     """Scans all streams every `interval_s` while messages arrive, and once more after they stop.
 

@@ -45,7 +45,7 @@ def make_push_frame(hop_count: int, bundle: Bundle) -> Gossip | Chunk:
     return frame_class(hop_count + 1 if hop_count < MAX_HOP else MAX_HOP, bundle)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class RepairServer:
     """Serves grafts from the cache or the store."""
 

@@ -155,7 +155,7 @@ class Stream:
         return Intervals.of(recent).ranges()
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Streams:
     """The table of known origins and streams.
 

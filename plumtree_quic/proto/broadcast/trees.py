@@ -47,7 +47,7 @@ class TreeSnapshot:
     received_at: float
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Trees:
     """This node's parent and children in every origin's tree.
 

@@ -64,7 +64,7 @@ class Members(Protocol):
         """Whether the policy allows the member to read the topic."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Replica:
     """One replica. After any input, call `take` until it returns None, and recheck `deadline`.
 

@@ -14,7 +14,7 @@ def _digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=KEY_DIGEST_BYTES).digest()
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Schedule:
     """The messages that this replica owns, in order for each key.
 

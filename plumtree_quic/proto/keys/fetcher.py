@@ -60,7 +60,7 @@ class _Fetch:
     attempts: int = 0
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class KeyFetcher:
     """Fetches keys for up to `timeout_s`. Call `advance` at `deadline`."""
 

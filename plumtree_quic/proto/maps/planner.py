@@ -36,7 +36,7 @@ class Copies:
     linked: Collection[NodeId]
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Planner:
     """Plans the comparisons of one copy. Run a round at `next_at`, and then call `end_round`."""
 

@@ -15,7 +15,7 @@ _UNRESTRICTED_ID_MINOR_VERSION = 2
 """The first minor version of wire protocol 1 that has no legacy restrictions on node IDs."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class LegacyVisibility:
     """The legacy members, and the members that are invisible to them.
 

@@ -3,10 +3,11 @@
 The rest of qh3 is never imported, which saves 15 MB of memory.
 """
 
+import re
 import sys
 from importlib.machinery import PathFinder
-from importlib.metadata import version
 from importlib.util import find_spec, module_from_spec
+from pathlib import Path
 from typing import Any
 
 from aioquic import tls
@@ -25,7 +26,11 @@ _MAX_CONNECTION_IDS = 8
 
 def installed_version() -> str:
     """Return the installed qh3 version, or an empty string, without importing qh3."""
-    return version("qh3") if find_spec("qh3") is not None else ""
+    # importlib.metadata would cost 1 MB of memory.
+    package = find_spec("qh3")
+    source = Path(package.origin).read_bytes() if package and package.origin else b""
+    found = re.search(rb'^__version__ = "(.+)"', source, re.MULTILINE)
+    return found[1].decode() if found else ""
 
 
 def _load() -> Any:

@@ -33,7 +33,7 @@ from plumtree_quic.proto.effects import BaselineSet, Effect, FloorMoved
 MAX_BASELINE_STREAMS = 16_384
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class JoinBaseline:
     """Establishes this node's baseline, and supplies one to joining neighbors.
 

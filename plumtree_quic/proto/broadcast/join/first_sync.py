@@ -20,7 +20,7 @@ MAX_BUFFERED_PAGES = 64
 MEMBER_WAIT_S = 0.5
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class FirstSync:
     """State from a joining node's first link until its baseline is set.
 

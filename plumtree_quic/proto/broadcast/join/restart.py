@@ -23,7 +23,7 @@ class _Outage:
     is_estimate: bool = False
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class RestartRecovery:
     """Tracks the outages of peers that stopped or recently restarted.
 

@@ -118,7 +118,7 @@ class _SyncLink:
     first_sync_done: bool = False
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class AntiEntropy:
     """Starts sync rounds, and replies to peers' sync requests.
 

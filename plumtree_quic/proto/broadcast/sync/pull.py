@@ -180,7 +180,7 @@ class PullPacer:
         return now + interval_s
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class Puller:
     """Selects the ranges to request from peers' digests.
 
