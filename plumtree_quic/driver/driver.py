@@ -3,9 +3,9 @@
 The endpoint (net/endpoint.py) owns the links, which are QUIC connections to peers. The core
 (proto/core.py) implements the protocol, and returns its actions as effects. Each iteration of the
 driver, called a turn, drains the socket, feeds the endpoint's events to the core, performs the
-resulting effects, flushes each link once and sets a single timer. A turn never awaits. RPC frames
-and QUIC ACKs do not concern the protocol, so a turn advances it only after other input or at a
-deadline.
+resulting effects, flushes each link once and sets a single timer. A turn never awaits. RPC frames,
+QUIC ACKs and routine pushes leave nothing for the protocol to do, so a turn advances it only after
+other input or at a deadline.
 
 A bundle is a signed batch of broadcast messages, and a record is a member's signed identity and
 addresses. An epoch is a node's start time, which distinguishes restarts under the same node ID. A
@@ -126,6 +126,7 @@ logger = logging.getLogger("plumtree_quic")
 REPAIR_BACKLOG_BYTES = 262_144
 # Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLE_FRAMES = (Gossip, Chunk, Repair)
+_ROUTINE_FRAMES = (Direct, Gossip)
 # Looking up an enum member is slow before Python 3.12.
 _PIECES_WANTED = DirectKind.PIECES_WANTED
 
@@ -704,9 +705,10 @@ class Driver:
         stats = link.context
         if type(stats) is LinkStats:
             stats.on_frame(link, now, self._timer.has_frequent_turns)
-        if type(message) is not Direct:
+        frames = self.admission.admit_frame(link, peer, message, now)
+        if not frames or type(message) not in _ROUTINE_FRAMES:
             self._must_advance = True
-        for frame in self.admission.admit_frame(link, peer, message, now):
+        for frame in frames:
             if type(frame) is Direct:
                 if frame.kind is not _PIECES_WANTED:
                     self._has_rpc_frames = True
@@ -739,12 +741,29 @@ class Driver:
             self._has_received_repair = True
             self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
         duplicates_before = counts.tree_duplicates + counts.tree_repairs_late
+        must_advance = self._must_advance
         try:
-            self.perform(self.core.receive(peer, message, now), now)
+            self.perform(effects := self.core.receive(peer, message, now), now)
         finally:
             self._bundle_sender = None
             if counts.tree_duplicates + counts.tree_repairs_late > duplicates_before:
                 self.counters.messages_duplicate += bundle.count
+        if not must_advance and self._is_routine(bundle, effects):
+            self._must_advance = False
+            self._advance_at = min(
+                self._advance_at,
+                self.core.broadcasts.next_deadline() or inf,
+                self._backpressure.next_check_at,
+            )
+
+    def _is_routine(self, bundle: Bundle, effects: list[Effect]) -> bool:
+        """Whether a push was just delivered and forwarded, which affects few deadlines."""
+        return (
+            self._store is None
+            and self._scheduled_turn is None
+            and not bundle.extras.topic_key_ids
+            and tuple(map(type, effects)) in ((Deliver,), (Deliver, Push))
+        )
 
     def _on_peer_active(self, link: LinkProtocol, peer: NodeId, now: float) -> None:
         stats = link.context

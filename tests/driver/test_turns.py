@@ -1,4 +1,4 @@
-"""Turns that carry only RPC frames skip the protocol, and still miss none of its deadlines."""
+"""Turns with only RPC frames or routine pushes skip the protocol, yet miss no deadline."""
 
 import asyncio
 
@@ -36,6 +36,24 @@ def test_requests_rarely_advance_the_protocol(monkeypatch):
             ]
             await call_every_millisecond(caller, server, 200)
             assert all(len(calls) < 20 for calls in advances)
+
+    run_in_virtual_time(run())
+
+
+def test_routine_pushes_rarely_advance_the_protocol_and_keep_its_deadlines(monkeypatch):
+    async def run():
+        async with testing.cluster(3) as (publisher, reader, _):
+            await publisher.broadcast(b"forms the tree")
+            await asyncio.sleep(5)
+            driver = inside.driver(reader)
+            advances = record_calls(monkeypatch, driver, "_advance")
+            messages = reader.subscribe()
+            for _ in range(200):
+                await publisher.broadcast(b"x")
+                await anext(messages)
+                assert driver._timer.fires_at <= driver.core.next_deadline()
+                await asyncio.sleep(0.005)
+            assert len(advances) < 50
 
     run_in_virtual_time(run())
 
