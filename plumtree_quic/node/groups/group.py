@@ -124,9 +124,8 @@ class Group(NodeSubscriber):
             self._schedule()  # there may be claims to announce
             return None
         entry, is_taken_over = item
-        return entry, attrs.evolve(
-            entry.message, redelivered=True
-        ) if is_taken_over else entry.message
+        message = attrs.evolve(entry.message, redelivered=True) if is_taken_over else entry.message
+        return entry, message
 
     def _finish(self, entry: Entry, is_handled: bool) -> None:
         self.replica.finish(entry, time.monotonic(), is_handled=is_handled)

@@ -1,6 +1,14 @@
 """The objects that `shared_map` returns on `Node` and `BlockingNode`."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    ItemsView,
+    Iterator,
+    Mapping,
+    ValuesView,
+)
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from plumtree_quic.api.maps import Values, Watch, check_key
@@ -32,6 +40,18 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
 
     def __len__(self) -> int:
         return len(self._get_copy().values())
+
+    def items(self) -> ItemsView[str, _T]:
+        """Return a snapshot of the keys and values, which is safe to iterate during changes."""
+        return self._snapshot().items()
+
+    def values(self) -> ValuesView[_T]:
+        """Return a snapshot of the values."""
+        return self._snapshot().values()
+
+    def _snapshot(self) -> dict[str, _T]:
+        values = self._get_copy().values().copy()
+        return {key: self._values.decode(values[key]) for key in sorted(values)}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"

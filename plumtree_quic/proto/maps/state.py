@@ -1,6 +1,6 @@
 """One copy of a last-writer-wins map: merges entries, and finds those that another copy lacks."""
 
-import heapq
+from bisect import bisect_left, insort
 from hashlib import blake2b
 from itertools import takewhile
 from typing import Literal
@@ -49,7 +49,7 @@ class MapState:
     revision: int = 0
     evicted_revision: int = 0
     _buckets: list[set[str]] = attrs.field(factory=lambda: [set() for _ in range(BUCKETS)])
-    _tombstones: dict[str, tuple[int, str]] = attrs.field(factory=dict)  # (version, key)
+    _tombstones: list[tuple[int, str]] = attrs.field(factory=list)  # (version, key), sorted
     _revisions: dict[str, int] = attrs.field(factory=dict)  # in ascending order
 
     def _held(self, key: str, now_us: int) -> MapEntry | None:
@@ -85,7 +85,7 @@ class MapState:
 
     def _is_displaced(self, key: str, tombstone: MapEntry) -> bool:
         is_full = len(self._tombstones) >= MAX_TOMBSTONES
-        return is_full and (tombstone.version, key) < min(self._tombstones.values())
+        return is_full and (tombstone.version, key) < self._tombstones[0]
 
     def _exceeds(self, items: MapItems, limit: int) -> bool:
         growth = sum(size_of(key, new) - size_of(key, self.entries.get(key)) for key, new in items)
@@ -95,10 +95,10 @@ class MapState:
         """Set entries unconditionally."""
         for key, entry in items:
             self._replace(key, entry)
-        if (excess := len(self._tombstones) - MAX_TOMBSTONES) > 0:
-            for _, key in heapq.nsmallest(excess, self._tombstones.values()):
-                self.evicted_revision = max(self.evicted_revision, self._revisions[key])
-                self._replace(key, None)
+        while len(self._tombstones) > MAX_TOMBSTONES:
+            _, key = self._tombstones[0]
+            self.evicted_revision = max(self.evicted_revision, self._revisions[key])
+            self._replace(key, None)
 
     def _replace(self, key: str, entry: MapEntry | None) -> None:
         old, bucket = self.entries.pop(key, None), blake2b(key.encode(), digest_size=1).digest()[0]
@@ -107,7 +107,8 @@ class MapState:
             self.hashes[bucket] ^= digest
             self.root ^= digest
         self.size += size_of(key, entry) - size_of(key, old)
-        self._tombstones.pop(key, None)
+        if old is not None and old.is_deleted:
+            del self._tombstones[bisect_left(self._tombstones, (old.version, key))]
         self._revisions.pop(key, None)
         if entry is None:
             self._buckets[bucket].discard(key)
@@ -116,7 +117,7 @@ class MapState:
         self.entries[key], self._revisions[key] = entry, self.revision
         self._buckets[bucket].add(key)
         if entry.is_deleted:
-            self._tombstones[key] = entry.version, key
+            insort(self._tombstones, (entry.version, key))
             self.values.pop(key, None)
         else:
             self.values[key] = entry.value

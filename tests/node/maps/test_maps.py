@@ -63,6 +63,17 @@ async def test_joiner_is_not_ready_until_it_has_the_values_of_a_crashed_writer()
 
 
 @virtual
+async def test_key_can_be_deleted_while_the_map_is_being_iterated():
+    async with fleet_of("w1") as fleet:
+        shared = fleet.maps["w1"]
+        await shared.put_many({"a": b"1", "b": b"2"})
+        items, values = iter(shared.items()), iter(shared.values())
+        assert (next(items), next(values)) == (("a", b"1"), b"1")
+        await shared.delete("b")
+        assert (list(items), list(values)) == ([("b", b"2")], [b"2"])
+
+
+@virtual
 async def test_map_survives_the_replacement_of_all_nodes_and_a_full_restart():
     async with fleet_of("w0") as fleet:
         await fleet.maps["w0"].put("key", b"on")
