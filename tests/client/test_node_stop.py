@@ -31,6 +31,7 @@ def test_backlog_is_processed_once_across_node_restarts(files):
     assert done == list(range(60))
 
 
+@pytest.mark.slow
 def test_backlog_that_can_no_longer_be_acked_is_discarded(files):
     state, done, is_killed = str(files / "state"), [], threading.Event()
     options = ("--state-dir", state, "--set", "storage.enabled=true")

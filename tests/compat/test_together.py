@@ -180,6 +180,7 @@ async def test_instances_are_hidden_from_old_nodes(released, current, tmp_path, 
     assert not [line for line in old[0].lines if "#" in line]
 
 
+@pytest.mark.slow
 @only_0_1_0
 async def test_members_with_unsupported_keys_are_hidden_from_old_nodes(
     released, current, tmp_path, cluster

@@ -3,6 +3,8 @@
 import json
 import sys
 
+import pytest
+
 from plumtree_quic import wire
 from plumtree_quic.cli.main import run
 from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
@@ -10,6 +12,7 @@ from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
 NEWER = [sys.executable, "-m", "tests.rigs.future_version"]
 
 
+@pytest.mark.slow
 def test_processes_with_different_wire_versions_form_one_cluster(files, capsys):
     def started(name, program, *options):
         state = ("--state-dir", str(files / f"s{name}"))

@@ -229,6 +229,7 @@ async def test_replica_beyond_the_limit_stands_by(monkeypatch):
         assert sum(len(each.handled) for each in (first, second, third)) == 60
 
 
+@pytest.mark.slow
 @virtual
 async def test_other_topics_keep_the_state_compact_and_idle_streams_expire():
     async with cluster(1) as net:
