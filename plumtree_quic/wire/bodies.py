@@ -1,5 +1,6 @@
 """Encodes and decodes the ordinary body of a bundle: each message's topic index and payload."""
 
+import struct
 from collections.abc import Sequence
 from functools import lru_cache
 from io import BytesIO
@@ -26,8 +27,12 @@ def pack_body(messages: Sequence[tuple[str, bytes]]) -> tuple[bytes, tuple[str, 
     """Encode (topic, payload) pairs. Return the body, and the topics in index order."""
     topics: dict[str, int] = {}
     parts: list[bytes] = []
+    last_topic, size, prefix = None, 0, b""
     for topic, payload in messages:
-        parts += (_payload_prefix(topics.setdefault(topic, len(topics)), len(payload)), payload)
+        if topic != last_topic or len(payload) != size:
+            last_topic, size = topic, len(payload)
+            prefix = _payload_prefix(topics.setdefault(topic, len(topics)), size)
+        parts += (prefix, payload)
     return b"".join(parts), tuple(topics)
 
 
@@ -79,5 +84,5 @@ def _read_uniform(data: bytes, offset: int, count: int, topics: Sequence[str]) -
         return None
     if any(data[at::stride].count(data[at]) != count for at in range(offset, start)):
         return None
-    payloads = [data[at : at + size] for at in range(start, len(data) + 1, stride)]
-    return [topics[topic_index]] * count, payloads
+    rows = struct.iter_unpack(f"{start - offset}x{size}s", memoryview(data)[offset:])
+    return [topics[topic_index]] * count, [payload for (payload,) in rows]

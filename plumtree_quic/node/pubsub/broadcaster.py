@@ -5,6 +5,7 @@ import contextlib
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from threading import get_ident
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 import attrs
@@ -50,6 +51,8 @@ class Broadcaster:
     # Validated topics that `_policy` allows this node to publish to.
     _allowed_topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
+    # The thread in which a broadcast last found the node's event loop running.
+    _thread_id: int = 0
 
     def append(self, payload: bytes, topic: str) -> Receipt | None:
         """Add a message to a partly filled bundle, or return None if it needs `broadcast`.
@@ -66,9 +69,13 @@ class Broadcaster:
             or self.join_buffer is not None
             or self.after_send is not None
             or self.reject_reason
+            or not state.accepts_broadcasts
+            # Replaces `check_loop`, which makes a system call before Python 3.12.
+            or get_ident() != self._thread_id
+            or not (state.loop and state.loop.is_running())
         ):
             return None
-        driver = state.driver_for_broadcast()
+        driver = state.driver()
         if driver.admission.policy is self._policy and (
             seq := driver.publisher.append(topic, payload)
         ):
@@ -133,7 +140,7 @@ class Broadcaster:
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
     ) -> Receipt:
-        driver = self._state.driver_for_broadcast()
+        driver, self._thread_id = self._state.driver_for_broadcast(), get_ident()
         self._check_sendable(driver, payloads, topic)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         if self.join_buffer is not None:

@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import (
     ConfigError,
+    LocalProtocolError,
     MessageTooLarge,
     NodeClosed,
     NotAllowed,
@@ -148,3 +149,11 @@ async def test_broadcasts_in_a_loop_are_numbered_and_checked_like_the_first(pki)
         assert [(each.topic, each.payload) for each in got] == sent
         assert [each.id for each in got] == ids
         assert a.stats()["messages_accepted"] == len(sent)
+
+
+async def test_partly_filled_bundle_accepts_no_message_from_another_event_loop(pki):
+    async with node(pki, "a", PlumtreeConfig.lan(linger=5.0)) as a:
+        await a.broadcast(b"opens a bundle")
+        with pytest.raises(LocalProtocolError, match="different event loop"):
+            await asyncio.to_thread(asyncio.run, a.broadcast(b"from another thread"))
+        assert a.stats()["messages_accepted"] == 1
