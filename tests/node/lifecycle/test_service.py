@@ -21,7 +21,7 @@ from tests.rigs.lifecycle import events
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
-from tests.rigs.waiting import SPARE_HOST, WAIT_S
+from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 
 @pytest.fixture
@@ -274,6 +274,8 @@ def test_web_test_client_can_rerun_the_lifespan(environ, pki, tmp_path, store):
     async def order(item: str):
         shop.handler("late", price)
         await shop.broadcast(item.encode(), "orders")
+        # A subscriber that is still reading the store at shutdown resumes after the next start.
+        await until(lambda: item.encode() in received)
         reply = await shop.request_any(b"", handler="price", own=True)
         return [reply.decode(), shop.members()[0].data]
 
