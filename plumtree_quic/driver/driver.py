@@ -757,7 +757,10 @@ class Driver:
             )
 
     def _is_routine(self, bundle: Bundle, effects: list[Effect]) -> bool:
-        """Whether a push was just delivered and forwarded, which affects few deadlines."""
+        """Whether a pushed bundle was only delivered and forwarded, without a store or a key.
+
+        That can change only the broadcast and backpressure deadlines.
+        """
         return (
             self._store is None
             and self._scheduled_turn is None
