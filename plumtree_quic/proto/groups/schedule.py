@@ -10,6 +10,7 @@ import attrs
 from plumtree_quic.concurrency.keyed_queue import KeyedQueue
 from plumtree_quic.messages.groups import KEY_DIGEST_BYTES, Running, Suspicion
 from plumtree_quic.proto.groups.backlog import Declined, Entry
+from plumtree_quic.proto.groups.isolation import Isolation
 
 _ANNOUNCED = (Suspicion.TAKEN_OVER, Suspicion.SUSPECT)
 # How many keys can wait for other replicas before the search for a free key stops.
@@ -47,6 +48,7 @@ class Schedule:
     """
 
     _concurrency: int
+    _isolation: Isolation
     running: dict[Entry, Suspicion] = attrs.field(factory=dict)
     claims: dict[Entry, Claim] = attrs.field(factory=dict)
     awaited_counter: int = 0
@@ -84,21 +86,23 @@ class Schedule:
         declined: Declined | None,
         delivered_counter: float,
         next_counter: int,
+        now: float,
     ) -> Entry | None:
         """Start a message that was not published after `declined`.
 
         Every replica has received the reports up to `delivered_counter`.
         """
-        if self._paused_until_counter > delivered_counter:
+        if self._paused_until_counter > delivered_counter or self._isolation.excludes(self, now):
             return None
         while entry := next(iter(self.claims), None):
             if self.claims[entry].counter > delivered_counter:
                 break
             level = self.claims.pop(entry).level
             if not entry.is_done:
-                self.running[entry] = level
-                return entry
+                return self._start(entry, level, now)
             self._queue.release(entry.key)
+        if not (self.running or self.claims):
+            self._isolation.release(self)
         while self._has_capacity() and (entry := self._next(declined)):
             if entry.is_done:
                 self._queue.release(entry.key)
@@ -106,15 +110,23 @@ class Schedule:
             if entry.is_given_back:
                 continue  # its key stays blocked, so that later messages cannot overtake it
             level = suspicion_of(entry)
-            if level is Suspicion.SUSPECT and (self.running or self.claims):
+            if level is Suspicion.SUSPECT and not self._isolate(now):
                 self._blocked.appendleft(entry)
                 break
             if level not in _ANNOUNCED or next_counter <= delivered_counter:
-                self.running[entry] = level
-                return entry
+                return self._start(entry, level, now)
             self.claims[entry] = Claim(next_counter, level)
             self.awaited_counter = next_counter
         return None
+
+    def _isolate(self, now: float) -> bool:
+        """Return whether a suspect would run alone. Other groups pause once this one is idle."""
+        return not (self.running or self.claims) and self._isolation.acquire(self, now)
+
+    def _start(self, entry: Entry, level: Suspicion, now: float) -> Entry:
+        self.running[entry] = level
+        self._isolation.started_at[entry] = now
+        return entry
 
     def _has_capacity(self) -> bool:
         count = len(self.running) + len(self.claims)
@@ -146,6 +158,7 @@ class Schedule:
 
     def finish(self, entry: Entry, next_counter: int) -> None:
         """End a running message, so that the next one with its key can start."""
+        del self._isolation.started_at[entry]
         if self.running.pop(entry) is Suspicion.SUSPECT:
             # If the next call killed the process before this was reported, the suspect would be
             # blamed.

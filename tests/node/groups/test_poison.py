@@ -2,12 +2,15 @@
 
 import asyncio
 import itertools
+from operator import attrgetter
 
 import pytest
 
+from plumtree_quic.messages.groups import Mark, Suspicion
+from plumtree_quic.proto.groups.isolation import MAX_DELAY_S
 from plumtree_quic.testing import cluster
 from tests.rigs.private import take_all, virtual
-from tests.rigs.workers import publish, sleeps, start
+from tests.rigs.workers import Worker, publish, sleeps, start
 
 
 @pytest.mark.parametrize("dead_letter", [None, "failed"])
@@ -71,3 +74,96 @@ async def test_partitions_before_a_crash_do_not_count_as_failures():
         net.crash(crashes.node)
         await asyncio.sleep(100.0)
         assert (sorted(set(handled)), stays.losses["group_dropped_poison"]) == (sent, 0)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@virtual
+async def test_poison_of_one_group_spares_the_messages_of_another(durable):
+    async with cluster(2) as net:
+        billed, mailed, dead, crashed = [], [], set(), asyncio.Queue()
+        letters = net[0].subscribe("failed.*")
+
+        async def work(worker, message):
+            is_poison = worker.handled is billed and message.payload == b"007"
+            await asyncio.sleep(0.3 if is_poison else 1.0)
+            if is_poison and worker.node not in dead:
+                net.crash(worker.node)
+                dead.add(worker.node)
+                crashed.put_nowait(worker.node.id.name)
+            if worker.node in dead:
+                await asyncio.Event().wait()
+
+        async def add(name):
+            node = net.node(name)
+            # The default key contains the publisher's start time, so the owners would vary.
+            options = {
+                "work": work,
+                "concurrency": 10,
+                "durable": durable,
+                "key": attrgetter("payload"),
+            }
+            Worker(node, group="bill", handled=billed, dead_letter="failed.bill", **options)
+            Worker(node, group="mail", handled=mailed, dead_letter="failed.mail", **options)
+            await node.start()
+
+        for number in range(3):
+            await add(f"w#{number}")
+        await asyncio.sleep(5.0)
+        sent = await publish(net[0], 20)
+        for _ in range(3):
+            name = await asyncio.wait_for(crashed.get(), 60.0)
+            await asyncio.sleep(0.5)
+            await add(name)
+        received = sorted((each.topic, each.payload) for each in await take_all(letters, 60.0))
+        assert received == [("failed.bill", b"007")]
+        assert (set(billed), set(mailed)) == (set(sent) - {b"007"}, set(sent))
+
+
+async def publish_suspect(net, worker):
+    """Publish two orders, and let the first finish once the second is marked as a suspect."""
+    await publish(net[0], 2)
+    await asyncio.sleep(0.1)
+    backlog = worker.group.replica.backlog
+    *_, entry = backlog.entries
+    backlog.mark(Mark(entry.stream, None, Suspicion.SUSPECT), entry.seq, entry.seq)
+    worker.gate.set()
+    worker.gate.clear()
+    await asyncio.sleep(2.0)
+
+
+@pytest.mark.parametrize("are_calls_stuck", [False, True])
+@virtual
+async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_calls_stuck):
+    async def wait_for(worker):
+        if not are_calls_stuck:
+            worker.gate.set()
+        await asyncio.sleep(MAX_DELAY_S if are_calls_stuck else 2.0)
+
+    async with cluster(1) as net:
+        bill = await start(net, "w", is_open=False)
+        mail = Worker(bill.node, "mails", group="mail", is_open=False, concurrency=2)
+        await bill.node.ready()
+        await publish(net[0], 1, "mails")
+        await publish_suspect(net, bill)
+        await publish(net[0], 1, "mails")
+        await asyncio.sleep(2.0)
+        assert (len(bill.started), len(mail.started)) == (1, 1)
+        await wait_for(mail)
+        assert (len(bill.started), len(mail.started)) == (2, 1)
+        await wait_for(bill)
+        assert (len(bill.started), len(mail.started)) == (2, 2)
+        bill.gate.set()
+        mail.gate.set()
+
+
+@virtual
+async def test_last_replica_works_off_what_a_suspect_has_delayed():
+    async with cluster(1) as net:
+        bill = await start(net, "w", is_open=False)
+        mail = Worker(bill.node, "mails", group="mail")
+        await bill.node.ready()
+        await publish_suspect(net, bill)
+        sent = await publish(net[0], 5, "mails")
+        asyncio.get_running_loop().call_later(2.0, bill.gate.set)
+        await bill.stop()
+        assert (len(bill.handled), mail.handled, bill.losses) == (2, sent, {})
