@@ -211,6 +211,25 @@ def test_reports_to_a_member_outside_the_audience_do_not_depend_on_the_key():
     assert not replicas[B].backlog.find(STREAM, entry.seq)
 
 
+@pytest.mark.parametrize("readers", [(A,), (A, B)])
+def test_finished_message_is_a_sample_only_for_its_readers(readers):
+    replica = pair(1, key=b"user-17", audience=Audience(readers, ()))[A]
+    assert work_off(replica, 1.0) == [1]
+    (report,) = reports_of(replica, 2.0)
+    assert report.done
+    assert bool(report.sample) == (B in readers)
+
+
+def test_keys_that_differ_are_noticed_after_both_replicas_have_run_the_message():
+    replicas = pair(1)
+    for name, key in ((A, b"user-17"), (B, b"a")):
+        replicas[name].receive(parcel(2, 2, key=key), 1.0)
+        assert 2 in work_off(replicas[name], 1.0)
+        replicas[name].skip(STREAM, 1, 1, 1.0)
+    exchange(replicas, 1.5)
+    assert [each.active_peers()[0].disagreed_at for each in replicas.values()] == [1.5, 1.5]
+
+
 def test_reader_of_the_previous_release_gets_the_same_digest_and_no_new_fields():
     replica = pair(10, audience=Audience((A, B), ()))[A]
     entry, _ = replica.take(1.0)
