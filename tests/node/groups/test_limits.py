@@ -40,3 +40,18 @@ async def test_byte_limit_counts_each_payload_once_and_uncompressed(is_compresse
             await asyncio.sleep(0.2)
         assert worker.node.stats()["group_dropped_overflow"] == 5
         worker.gate.set()
+
+
+@pytest.mark.parametrize("size", [30_000, 300_000], ids=["one bundle", "chunks"])
+@virtual
+async def test_message_over_the_byte_limit_evicts_no_other(size):
+    config = PlumtreeConfig(group_max_bytes=20_000, max_message_size=1 << 20)
+    async with cluster(1, config=config) as net:
+        worker = await start(net, "w", is_open=False)
+        sent = await publish(net[0], 50)
+        await asyncio.sleep(1.0)
+        await net[0].broadcast(bytes(size), "orders")
+        await asyncio.sleep(2.0)
+        worker.gate.set()
+        await net.converged()
+        assert (worker.handled, worker.losses) == (sent, {"group_dropped_overflow": 1})
