@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from plumtree_quic import GiveUp
 from plumtree_quic.testing import cluster
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
@@ -116,7 +117,7 @@ async def test_last_replica_reports_what_it_abandons_before_it_closes(options, l
         await publish(net[0], 20)
         await asyncio.sleep(0.1)
         await (worker.stop() if leaves else worker.node.shutdown())
-        assert worker.losses["group_dropped_abandoned"] == 20
+        assert worker.losses == {"group_dropped_abandoned": 20}
 
 
 @virtual
@@ -190,3 +191,17 @@ async def test_leave_does_not_resend_the_results_that_a_slow_replica_has_fragmen
         assert (time.monotonic() - started_at < 2.0, leaver.losses) == (True, {})
         net.crash(slow.node)
         net.crash(fast.node)
+
+
+@virtual
+async def test_dead_letter_that_the_next_replica_publishes_is_not_a_loss():
+    async def gives_up_late(worker, message):
+        await asyncio.sleep(7.5)
+        raise GiveUp("card declined")
+
+    async with cluster(1) as net:
+        letters = net[0].subscribe("failed")
+        owner, _, sent = await running_pair(net, work=gives_up_late, dead_letter="failed")
+        await owner.stop()
+        assert [each.payload for each in await take_all(letters, 30.0)] == sent
+        assert not owner.losses
