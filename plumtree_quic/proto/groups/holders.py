@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
 from plumtree_quic.proto.groups.peer import Peer, size_of
 from plumtree_quic.proto.groups.sets import SeqSets
@@ -13,10 +14,14 @@ def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
     for stream, state in backlog.streams.items():
         held = state.parcels.held
         ranges = [(held.lowest, held.highest)] if held else []
-        for peer in peers:
-            ranges = [part for each in ranges for part in peer.lacks(stream, *each)]
-        for first, last in ranges:
+        for first, last in _unheld(stream, ranges, peers):
             yield from backlog.between(stream, first, last)
+
+
+def _unheld(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list[Range]:
+    for peer in peers:
+        ranges = [part for each in ranges for part in peer.lacks(stream, *each)]
+    return ranges
 
 
 def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[Peer]]:
@@ -39,14 +44,31 @@ def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[
 
 def queue_hidden(backlog: Backlog, peers: Sequence[Peer]) -> None:
     """Add the hidden messages that `peers` hold to `backlog.declined`, so that later ones wait."""
+    for stream, hidden in _hidden_ranges(backlog):
+        if any(peer.holds_any(stream, [hidden]) for peer in peers):
+            backlog.decline(Declined(backlog.hidden_until, *hidden, stream))
+
+
+def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> int:
+    """Return how many hidden messages a failed replica held, and none of `peers` holds."""
+    # A leaving replica reports its own losses, and one of 0.3.0 does not say what it cannot read.
+    if failed.is_leaving or not failed.is_extended:
+        return 0
+    count = 0
+    for stream, hidden in _hidden_ranges(backlog):
+        unheld = _unheld(stream, [hidden], peers)
+        count += size_of(unheld) - size_of(_unheld(stream, unheld, [failed]))
+    return count
+
+
+def _hidden_ranges(backlog: Backlog) -> Iterator[tuple[Process, Range]]:
     queued: SeqSets[Process] = SeqSets()
     for each in backlog.declined:
         queued[each.stream].add(each.first, each.last)
     for stream, state in backlog.streams.items():
         for declined in state.declined.ranges():
             for hidden in queued[stream].missing(*declined):
-                if any(peer.holds_any(stream, [hidden]) for peer in peers):
-                    backlog.decline(Declined(backlog.hidden_until, *hidden, stream))
+                yield stream, hidden
 
 
 def trim_hidden(backlog: Backlog, peers: Sequence[Peer], max_ranges: int) -> None:

@@ -365,3 +365,31 @@ async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traf
             sent += await publish(net[0], 10, first=len(sent))
             await asyncio.sleep(1.3)
         assert_keys_in_order(handled, sent)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+@virtual
+async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(tmp_path, leaves):
+    (policy := tmp_path / "policy").write_text(policy_text("b"))
+    async with cluster(1, policy=policy) as net:
+        survivor, other = [await start(net, name, "**", **ANY) for name in ("g#1", "g#2")]
+        await publish(net[0], 5, "pay.eu")  # no replica ever holds these
+        await asyncio.sleep(3.0)
+        first, last = [await start(net, name, "**", **ANY) for name in ("b#1", "b#2")]
+        await publish(net[0], 7, "pay.eu")
+        await asyncio.sleep(3.0)
+        first.gate.clear()
+        last.gate.clear()
+        await publish(net[0], 40, "pay.eu")
+        await asyncio.sleep(3.0)
+        net.crash(other.node)
+        net.crash(first.node)
+        await asyncio.sleep(60.0)
+        assert not survivor.losses
+        if leaves:
+            await last.stop()
+        else:
+            net.crash(last.node)
+        await asyncio.sleep(60.0)
+        reason = "group_dropped_abandoned" if leaves else "group_dropped_declined"
+        assert survivor.losses + last.losses == {reason: 40}
