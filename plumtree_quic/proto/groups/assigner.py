@@ -145,6 +145,10 @@ class Assigner:
             entry.owner = self._choose(entry)
         return entry.owner
 
+    def is_ownerless(self, entry: Entry) -> bool:
+        """Whether each replica may not read a message, or has declined it."""
+        return self._choose(entry) is None
+
     def has_other_owner(self, entry: Entry) -> bool:
         """Whether a message belongs to another replica. A leaving one rarely needs to hash."""
         staying, _ = self._candidates.get(entry.topic) or self._find_candidates(entry.topic)

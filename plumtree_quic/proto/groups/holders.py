@@ -31,7 +31,7 @@ def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[
     """
     lost_count = 0
     while backlog.declined:
-        _, first, last, stream = backlog.declined[0]
+        _, first, last, stream, _ = backlog.declined[0]
         pending = backlog.streams[stream].declined.within(first, last)
         # A replica of 0.3.0 takes no declined message.
         holders = [peer for peer in peers if peer.is_extended and peer.holds_any(stream, pending)]
@@ -42,11 +42,11 @@ def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[
     return lost_count, []
 
 
-def queue_hidden(backlog: Backlog, peers: Sequence[Peer]) -> None:
+def queue_hidden(backlog: Backlog, peers: Sequence[Peer], topics: tuple[str, ...]) -> None:
     """Add the hidden messages that `peers` hold to `backlog.declined`, so that later ones wait."""
     for stream, hidden in _hidden_ranges(backlog):
         if any(peer.holds_any(stream, [hidden]) for peer in peers):
-            backlog.decline(Declined(backlog.hidden_until, *hidden, stream))
+            backlog.decline(Declined(backlog.hidden_until, *hidden, stream, topics))
 
 
 def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> int:

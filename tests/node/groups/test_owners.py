@@ -393,3 +393,32 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
         await asyncio.sleep(60.0)
         reason = "group_dropped_abandoned" if leaves else "group_dropped_declined"
         assert survivor.losses + last.losses == {reason: 40}
+
+
+@pytest.mark.parametrize("has_seen_backlog", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True])
+@virtual
+async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_replica(
+    tmp_path, has_seen_backlog, is_restored
+):
+    (policy := tmp_path / "policy").write_text(policy_text("b"))
+    async with cluster(1, policy=policy) as net:
+        options = {"key": one_key, **ANY}
+        blue = await start(net, "b", "**", is_open=False, **options)
+        green = await start(net, "g", "**", **options) if has_seen_backlog else None
+        backlog = await publish(net[0], 40, "pay.eu")
+        await asyncio.sleep(1.0)
+        policy.write_text(policy_text("g"))
+        await asyncio.sleep(5.0)
+        green = green or await start(net, "g", "**", **options)
+        blue.gate.set()
+        later = await publish(net[0], 40, "pay.eu", first=40)
+        await asyncio.sleep(10.0)
+        assert (blue.handled, green.handled) == (backlog[:1], later)
+        assert "holds messages on 'pay.eu'" in str(blue.node.health().reasons)
+        if is_restored:
+            policy.write_text(policy_text("bg"))
+            await asyncio.sleep(10.0)
+            assert (blue.handled, blue.node.health().reasons) == (backlog, ())
+        await blue.stop()
+        assert blue.losses == ({} if is_restored else {"group_dropped_abandoned": 39})
