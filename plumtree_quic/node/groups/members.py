@@ -10,6 +10,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.release import release_refusal
 
@@ -113,6 +114,13 @@ class GroupMembers:
             member.record.epoch == epoch and not member.is_live
         )
         return has_ended or not self.is_allowed(member.node_id)
+
+    def has_left(self, process: Process) -> bool:
+        """See `Members`."""
+        member = self._driver.members.get(process[0])
+        if member is None or member.record.epoch != process[1]:
+            return False
+        return member.state is MemberState.LEFT
 
     def may_read(self, member: NodeId, topic: str) -> bool:
         """See `Members`."""

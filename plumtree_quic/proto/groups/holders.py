@@ -51,9 +51,8 @@ def queue_hidden(backlog: Backlog, peers: Sequence[Peer], topics: tuple[str, ...
 
 def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> int:
     """Return how many hidden messages a failed replica held, and none of `peers` holds."""
-    # A leaving replica reports its own losses, and one of 0.3.0 does not say what it cannot read.
-    if failed.is_leaving or not failed.is_extended:
-        return 0
+    if not failed.is_extended:
+        return 0  # a replica of 0.3.0 does not say what it cannot read
     count = 0
     for stream, hidden in _hidden_ranges(backlog):
         unheld = _unheld(stream, [hidden], peers)

@@ -23,6 +23,9 @@ class Members(Protocol):
     def is_gone(self, process: Process) -> bool:
         """Whether a process is known to have ended, or may not be a replica."""
 
+    def has_left(self, process: Process) -> bool:
+        """Whether a process is known to have left the cluster gracefully."""
+
     def may_read(self, member: NodeId, topic: str) -> bool:
         """Whether the policy allows the member to read the topic."""
 

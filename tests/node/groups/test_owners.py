@@ -367,9 +367,9 @@ async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traf
         assert_keys_in_order(handled, sent)
 
 
-@pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.parametrize("ending", ["leave", "crash", "drain and crash"])
 @virtual
-async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(tmp_path, leaves):
+async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(tmp_path, ending):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
         survivor, other = [await start(net, name, "**", **ANY) for name in ("g#1", "g#2")]
@@ -386,12 +386,14 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
         net.crash(first.node)
         await asyncio.sleep(60.0)
         assert not survivor.losses
-        if leaves:
+        if ending == "drain and crash":
+            await last.node.drain()
+        if ending == "leave":
             await last.stop()
         else:
             net.crash(last.node)
         await asyncio.sleep(60.0)
-        reason = "group_dropped_abandoned" if leaves else "group_dropped_declined"
+        reason = "group_dropped_abandoned" if ending == "leave" else "group_dropped_declined"
         assert survivor.losses + last.losses == {reason: 40}
 
 

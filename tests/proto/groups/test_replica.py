@@ -39,6 +39,9 @@ class Members:
     def is_gone(self, process):
         return False
 
+    def has_left(self, process):
+        return False
+
     def may_read(self, member, topic):
         return True
 
