@@ -32,6 +32,9 @@ class Feed(OrderedSubscription):
     It is always an ordered subscription, because those see the bundles of all topics.
     `is_needed` tells whether the group could be missing a range of messages. If not, because other
     replicas forward them, the range is neither a gap nor late.
+
+    Attributes:
+        held_back: the parcels that wait for earlier ones.
     """
 
     def __init__(
@@ -68,11 +71,11 @@ class Feed(OrderedSubscription):
         self._is_fifo = is_fifo
         # The chunks of incomplete messages, by stream and first sequence number.
         self._chunks: dict[tuple[Process, int], dict[int, StoredBundle]] = {}
-        self._held_back: set[Parcel] = set()
+        self.held_back: set[Parcel] = set()
 
     def in_transit(self) -> list[InTransit]:
         """Return the group's messages that are incomplete, held back or waiting for a key."""
-        held = [InTransit(each.stream, each.first, len(each.entries)) for each in self._held_back]
+        held = [InTransit(each.stream, each.first, len(each.entries)) for each in self.held_back]
         # If a key never arrives, its messages are counted as unreadable instead.
         held += [InTransit(stream, seqs.lowest, 0) for stream, seqs in self._deferred.items()]
         return held + [
@@ -116,10 +119,10 @@ class Feed(OrderedSubscription):
         parcels: list[Any] = [] if parcel is None else [parcel]
         if self._is_fifo:
             late_count = self.late
-            self._held_back.update(parcels)
+            self.held_back.update(parcels)
             self._put_in_order(stored, last, parcels, now)
             if self.late > late_count:
-                self._held_back.difference_update(parcels)
+                self.held_back.difference_update(parcels)
                 stream = (bundle.origin, bundle.epoch)
                 if not self._is_needed(stream, bundle.first, max(last, bundle.last)):
                     self._hold_back.late = late_count
@@ -139,7 +142,7 @@ class Feed(OrderedSubscription):
         """Queue the gaps, and pass on the parcels."""
         for item in items:
             if isinstance(item, Parcel):
-                self._held_back.discard(item)
+                self.held_back.discard(item)
                 self._receive(item)
             else:
                 super().put_all([item])

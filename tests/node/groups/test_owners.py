@@ -424,3 +424,16 @@ async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_repl
             assert (blue.handled, blue.node.health().reasons) == (backlog, ())
         await blue.stop()
         assert blue.losses == ({} if is_restored else {"group_dropped_abandoned": 39})
+
+
+@virtual
+async def test_last_replica_does_not_overtake_a_large_message_that_arrives_as_it_stops():
+    async with cluster(1, config=LARGE) as net:
+        worker = await start(net, "w", order="fifo", key=one_key, is_open=False)
+        before = await publish(net[0], 1, first=9)
+        publishing = await begin_large_message(net, net[0], worker)
+        after = await publish(net[0], 3)
+        asyncio.get_running_loop().call_later(5.0, worker.gate.set)
+        await asyncio.gather(worker.stop(), publishing)
+        assert [each[:3] for each in worker.handled] == [*before, bytes(3), *after]
+        assert not worker.losses

@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from plumtree_quic import GiveUp
+from plumtree_quic import GiveUp, PlumtreeConfig, SyncConfig
 from plumtree_quic.testing import cluster
-from tests.rigs.private import take_all, virtual
+from tests.rigs.private import filter_frames, take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
 
@@ -205,3 +205,29 @@ async def test_dead_letter_that_the_next_replica_publishes_is_not_a_loss():
         await owner.stop()
         assert [each.payload for each in await take_all(letters, 30.0)] == sent
         assert not owner.losses
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+@virtual
+async def test_leaving_replica_waits_for_the_messages_that_fifo_holds_back(is_last):
+    # Only anti-entropy repairs a frame that a test drops.
+    async with cluster(1, config=PlumtreeConfig(sync=SyncConfig(sync_interval=1.0))) as net:
+        handled = []
+        options = {"order": "fifo", "key": one_key, "handled": handled}
+        leaver = await start(net, "w#1", **options)
+        sent = await publish(net[0], 1)
+        await net.converged()
+        if not is_last:
+            other = await start(net, "w#2", **options)
+            filter_frames(other.node, lambda _, frame: not hasattr(frame, "bundle"))
+        repair = filter_frames(
+            leaver.node, lambda _, frame: not hasattr(frame, "bundle") or frame.bundle.first != 2
+        )
+        sent += await publish(net[0], 1, first=1)
+        await asyncio.sleep(0.1)
+        sent += await publish(net[0], 5, first=2)
+        await asyncio.sleep(0.1)
+        asyncio.get_running_loop().call_later(0.5, repair)
+        await leaver.stop()
+        await asyncio.sleep(1.0)
+        assert (handled, leaver.losses) == (sent, {})
