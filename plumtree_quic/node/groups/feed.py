@@ -99,9 +99,13 @@ class Feed(OrderedSubscription):
         self, origin: NodeId, dropped: DroppedMessage[StoredBundle], now: float
     ) -> None:
         """Forget the chunks of a large message."""
-        self._chunks.pop(((dropped.origin, dropped.epoch), dropped.first), None)
+        stream = (dropped.origin, dropped.epoch)
+        self._chunks.pop((stream, dropped.first), None)
         if self._is_fifo:
+            late_count = self.late
             super().on_message_dropped(origin, dropped, now)
+            if not self._is_needed(stream, dropped.first, dropped.last):
+                self._hold_back.late = late_count
 
     def deliver(
         self,

@@ -1,6 +1,7 @@
 """Owners must be able to handle their messages, and keys keep their order when owners change."""
 
 import asyncio
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -437,3 +438,18 @@ async def test_last_replica_does_not_overtake_a_large_message_that_arrives_as_it
         await asyncio.gather(worker.stop(), publishing)
         assert [each[:3] for each in worker.handled] == [*before, bytes(3), *after]
         assert not worker.losses
+
+
+@virtual
+async def test_dropped_chunks_of_a_message_that_the_group_has_are_not_late():
+    """A joining replica is forwarded a large message, and drops the chunks that it got itself."""
+    async with cluster(1) as net:
+        worker = await start(net, "w", order="fifo", key=one_key)
+        await publish(net[0], 13)
+        await net.converged()
+        ((origin, epoch),) = worker.group.replica.backlog.streams
+        feed = worker.group.subscription
+        for dropped_epoch, late_count in ((epoch, 0), (epoch - 1, 13)):
+            dropped = SimpleNamespace(origin=origin, epoch=dropped_epoch, first=1, last=13)
+            feed.on_message_dropped(net[0].id, dropped, inside.now(worker.node))
+            assert feed.late == late_count
