@@ -94,6 +94,13 @@ class Sealer:
         """Stop encrypting with the current keys."""
         self._current.clear()
 
+    def expire(self, now: float) -> None:
+        """Forget the spent keys. The keyring hands out a key for as long as it is referenced."""
+        self._prune(now)
+        self._current = {
+            slot: own for slot, own in self._current.items() if not self._is_spent(own, now)
+        }
+
     def keys_for(
         self,
         topics: Iterable[str],
@@ -136,12 +143,7 @@ class Sealer:
         own = self._current.get(slot)
         if own is None or self._is_spent(own, now):
             key = TopicKey.generate(self._keys.node_id, topics[0], audience)
-            self._prune(now)
-            self._current = {
-                other: each
-                for other, each in self._current.items()
-                if not self._is_spent(each, now)
-            }
+            self.expire(now)
             own = _OwnKey(key, topics[-1], created_at=now, used_at=now, first=first, last=first)
             self._current[slot] = self._unfetched[key.ref] = own
             self._keyring.add(key)
@@ -162,7 +164,7 @@ class Sealer:
         return (
             now - own.created_at >= KEY_LIFETIME_S
             or own.encryptions >= MAX_ENCRYPTIONS
-            or self._keyring.get(own.key.ref) is None  # expired by a clock step, or evicted
+            or not self._keyring.is_retained(own.key.ref)  # expired by a clock step, or evicted
         )
 
     def on_granted(self, ref: KeyRef, link: LinkProtocol) -> None:

@@ -37,6 +37,7 @@ async def test_keys_last_as_long_as_the_backlog_and_no_longer(tmp_path):
         await asyncio.sleep(600.0)
         assert net[0].stats()["topic_keys"] == 0
         refs = {key.ref for each in parcels_of(old) for key in each.keys}
+        assert not any(map(inside.driver(net[0]).keyring.get, refs))
         new = await start(net, "w#2", "pay.eu")
         old.gate.set()
         await net.converged()

@@ -20,6 +20,7 @@ from plumtree_quic.driver.private import waiting
 from plumtree_quic.messages.broadcast import Chunk
 from plumtree_quic.messages.keys import Audience, KeyReply, KeyRequest
 from plumtree_quic.proto.keys import mixing
+from plumtree_quic.security import keyring
 from plumtree_quic.security.keyring import KEY_LIFETIME_S, TopicKey
 from plumtree_quic.testing import cluster, fake_nodes
 from tests.rigs import inside
@@ -381,6 +382,21 @@ async def test_keys_rotate_by_count_and_age_and_then_expire(net_of, monkeypatch)
         await asyncio.sleep(store.retention_s + 180.0)
         assert stats(a, "topic_keys") == stats(b, "topic_keys") == (1,)
         assert len(store._topic_keys) == 1
+
+
+@virtual
+async def test_evicted_key_is_replaced_so_that_the_store_can_decrypt_new_messages(
+    net_of, monkeypatch
+):
+    monkeypatch.setattr(keyring, "MAX_KEYRING_BYTES", 2 * keyring.KEY_OVERHEAD_BYTES)  # one key
+    async with net_of(0, "b") as net:
+        store = MemoryStore()
+        a = await start(net, "a", store=store)
+        for topic in ("pay.eu", "pay.us", "pay.eu"):
+            await a.broadcast(b"", topic)
+            await asyncio.sleep(1.0)
+        *_, newest = store._fifo
+        assert tuple(store._topic_keys) == newest.bundle.topic_key_ids
 
 
 @virtual
