@@ -13,13 +13,17 @@ from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
 from plumtree_quic.messages.maps import Attribution
+from plumtree_quic.node.groups import group, parcels
 from plumtree_quic.node.groups.keeper import Keeper
 from plumtree_quic.node.maps.checks import EntryChecks
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.pubsub.encryption import Decrypter
+from plumtree_quic.node.pubsub.fifo import HoldBackQueue
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.proto.groups import replica
+from plumtree_quic.proto.groups.backlog import Backlog, Parcel
 from plumtree_quic.proto.groups.kept_group import KeptGroup
+from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.security import key_wrap, release
 from plumtree_quic.security.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore
@@ -112,6 +116,33 @@ def test_seed_gives_the_same_run_with_any_hash_seed():
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr(run_module, "PATIENCE_S", 20.0)
+
+
+def by_stream(backlog):
+    return iter(sorted(backlog.entries, key=lambda entry: (entry.stream, entry.seq)))
+
+
+def parcel_without_keys(**fields):
+    return Parcel(**fields | {"keys": ()})
+
+
+# For each scenario: a replacement that disables a mechanism, and the invariant that then breaks.
+MECHANISMS = {
+    "publisher_restarts_while_down": ((HoldBackQueue, "_may_start", lambda *_: True), "no loss"),
+    "old_private_backlog": ((parcels, "Parcel", parcel_without_keys), "no loss"),
+    "new_reader": ((Peer, "has_declined", lambda *_: False), "no loss"),
+    "large_in_transit": ((replica.Replica, "_horizon", lambda _: ()), "no loss"),
+    "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), "no loss"),
+    "shared_keys": ((Backlog, "in_publishing_order", by_stream), "key order"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MECHANISMS)
+def test_scenario_fails_without_its_mechanism(monkeypatch, impatient, name):
+    replacement, invariant = MECHANISMS[name]
+    monkeypatch.setattr(*replacement)
+    assert run_scenario(name).invariants == {invariant}
 
 
 def test_leaked_key_is_noticed(monkeypatch):
