@@ -14,21 +14,26 @@ class Isolation:
 
     Attributes:
         started_at: when each running call of any group started.
+        is_enabled: false once the node stops. A crash then makes no message poison.
     """
 
     started_at: dict[object, float] = attrs.field(factory=dict)
+    is_enabled: bool = True
     _holder: object = None
     _expires_at: float = -inf
 
     def excludes(self, group: object, now: float) -> bool:
         """Whether a group must start nothing, because another one holds the lease."""
-        return now < self._expires_at and group is not self._holder
+        return self.is_enabled and now < self._expires_at and group is not self._holder
 
-    def acquire(self, group: object, now: float) -> bool:
-        """Exclude the other groups, and return whether their running calls have ended."""
+    def acquire(self, group: object, now: float) -> None:
+        """Exclude the other groups. Their running calls continue."""
         self._holder = group
         self._expires_at = now + MAX_DELAY_S
-        return all(now >= at + MAX_DELAY_S for at in self.started_at.values())
+
+    def must_wait(self, now: float) -> bool:
+        """Whether a suspect must wait for a running call."""
+        return self.is_enabled and any(now < at + MAX_DELAY_S for at in self.started_at.values())
 
     def release(self, group: object) -> None:
         """End the lease, if this group holds it."""

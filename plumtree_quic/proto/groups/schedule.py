@@ -121,7 +121,10 @@ class Schedule:
 
     def _isolate(self, now: float) -> bool:
         """Return whether a suspect would run alone. Other groups pause once this one is idle."""
-        return not (self.running or self.claims) and self._isolation.acquire(self, now)
+        if self.running or self.claims:
+            return False
+        self._isolation.acquire(self, now)
+        return not self._isolation.must_wait(now)
 
     def _start(self, entry: Entry, level: Suspicion, now: float) -> Entry:
         self.running[entry] = level

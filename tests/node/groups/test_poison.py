@@ -133,7 +133,7 @@ async def publish_suspect(net, worker):
 
 @pytest.mark.parametrize("are_calls_stuck", [False, True])
 @virtual
-async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_calls_stuck):
+async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_calls_stuck, caplog):
     async def wait_for(worker):
         if not are_calls_stuck:
             worker.gate.set()
@@ -152,18 +152,22 @@ async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_c
         assert (len(bill.started), len(mail.started)) == (2, 1)
         await wait_for(bill)
         assert (len(bill.started), len(mail.started)) == (2, 2)
+        assert f"runs message {bill.started[1].id} alone" in caplog.text
         bill.gate.set()
         mail.gate.set()
 
 
 @virtual
-async def test_last_replica_works_off_what_a_suspect_has_delayed():
+async def test_groups_of_a_stopping_node_do_not_wait_for_each_other():
     async with cluster(1) as net:
         bill = await start(net, "w", is_open=False)
         mail = Worker(bill.node, "mails", group="mail")
+        Worker(bill.node, "exports", group="export", is_open=False)
         await bill.node.ready()
+        await publish(net[0], 1, "exports")
         await publish_suspect(net, bill)
         sent = await publish(net[0], 5, "mails")
-        asyncio.get_running_loop().call_later(2.0, bill.gate.set)
+        bill.gate.set()
         await bill.stop()
-        assert (len(bill.handled), mail.handled, bill.losses) == (2, sent, {})
+        assert (len(bill.handled), mail.handled) == (2, sent)
+        assert bill.losses == {"group_dropped_abandoned": 1}
