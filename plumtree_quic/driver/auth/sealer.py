@@ -95,7 +95,7 @@ class Sealer:
         self._current.clear()
 
     def expire(self, now: float) -> None:
-        """Forget the spent keys. The keyring hands out a key for as long as it is referenced."""
+        """Drop the references to spent keys, so that the keyring can release them."""
         self._prune(now)
         self._current = {
             slot: own for slot, own in self._current.items() if not self._is_spent(own, now)

@@ -146,7 +146,7 @@ class Assigner:
         return entry.owner
 
     def is_ownerless(self, entry: Entry) -> bool:
-        """Whether each replica may not read a message, or has declined it."""
+        """Whether no replica can handle a message."""
         return self._choose(entry) is None
 
     def has_other_owner(self, entry: Entry) -> bool:

@@ -25,20 +25,23 @@ def _unheld(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list
 
 
 def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[Peer]]:
-    """Remove the oldest items of `backlog.declined` until one is held by some of `peers`.
+    """Remove the oldest items of `backlog.declined` until one of `peers` can handle the first.
 
-    Returns how many of the removed messages were not done, and those holders.
+    Returns how many of the removed messages are lost, and the holders of the first item.
     """
     lost_count = 0
     while backlog.declined:
-        _, first, last, stream, _ = backlog.declined[0]
+        _, first, last, stream, topics = backlog.declined[0]
         pending = backlog.streams[stream].declined.within(first, last)
         # A replica of 0.3.0 takes no declined message.
         holders = [peer for peer in peers if peer.is_extended and peer.holds_any(stream, pending)]
-        if holders:
+        if not holders:
+            lost_count += size_of(pending)
+            backlog.pop_declined()
+        elif topics and not any(peer.may_read_any(topics) for peer in holders):
+            backlog.set_aside_declined()
+        else:
             return lost_count, holders
-        lost_count += size_of(pending)
-        backlog.pop_declined()
     return lost_count, []
 
 
@@ -50,19 +53,22 @@ def queue_hidden(backlog: Backlog, peers: Sequence[Peer], topics: tuple[str, ...
 
 
 def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> int:
-    """Return how many hidden messages a failed replica held, and none of `peers` holds."""
+    """Count the hidden messages that a failed replica held and `peers` lack, each only once."""
     if not failed.is_extended:
         return 0  # a replica of 0.3.0 does not say what it cannot read
     count = 0
     for stream, hidden in _hidden_ranges(backlog):
-        unheld = _unheld(stream, [hidden], peers)
-        count += size_of(unheld) - size_of(_unheld(stream, unheld, [failed]))
+        lost = backlog.streams[stream].lost
+        for unheld in _unheld(stream, [hidden], peers):
+            for held in failed.held(stream, *unheld):
+                count += size_of(lost.missing(*held))
+                lost.add(*held)
     return count
 
 
 def _hidden_ranges(backlog: Backlog) -> Iterator[tuple[Process, Range]]:
     queued: SeqSets[Process] = SeqSets()
-    for each in backlog.declined:
+    for each in (*backlog.declined, *backlog.ownerless):
         queued[each.stream].add(each.first, each.last)
     for stream, state in backlog.streams.items():
         for declined in state.declined.ranges():

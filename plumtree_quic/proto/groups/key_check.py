@@ -25,7 +25,7 @@ class KeyCheck:
     finished: deque[Entry] = attrs.field(factory=lambda: deque(maxlen=MAX_FINISHED))
 
     def sample_for(self, peer: Peer, backlog: Backlog) -> tuple[Running, ...]:
-        """Return the oldest pending message, or else the newest result if there are any to send."""
+        """Return the oldest pending message, or the last finished one if results are unsent."""
         entry = backlog.oldest
         if entry is None and self.finished and peer.unsent_done:
             entry = self.finished[-1]

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
-from tests.rigs.private import policy_text, virtual
+from tests.rigs.private import policy_text, read_rule, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
 
 LARGE = PlumtreeConfig(max_message_size=4 << 20)
@@ -425,7 +425,9 @@ async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_repl
             await asyncio.sleep(10.0)
             assert (blue.handled, blue.node.health().reasons) == (backlog, ())
         await blue.stop()
+        await asyncio.sleep(15.0)
         assert blue.losses == ({} if is_restored else {"group_dropped_abandoned": 39})
+        assert green.losses["group_dropped_declined"] == (0 if is_restored else 39)
 
 
 @virtual
@@ -454,3 +456,48 @@ async def test_dropped_chunks_of_a_message_that_the_group_has_are_not_late():
             dropped = SimpleNamespace(origin=origin, epoch=dropped_epoch, first=1, last=13)
             feed.on_message_dropped(net[0].id, dropped, inside.now(worker.node))
             assert feed.late == late_count
+
+
+@pytest.mark.parametrize("has_seen_backlog", [False, True])
+@virtual
+async def test_topic_that_the_holder_may_not_read_leaves_the_order_of_others_intact(
+    tmp_path, has_seen_backlog
+):
+    hr_rule = read_rule("x" if has_seen_backlog else "b", "hr.**")
+    (policy := tmp_path / "policy").write_text(policy_text("b", hr_rule))
+    async with cluster(1, policy=policy) as net:
+        handled = []
+        options = {"key": by_last_digit, "handled": handled, **ANY}
+        blue = await start(net, "b", "**", is_open=False, **options)
+        green = await start(net, "g", "**", **options) if has_seen_backlog else None
+        await publish(net[0], 2, "hr.x", first=900)
+        await asyncio.sleep(1.0)
+        sent = await publish(net[0], 40, "pay.eu")
+        await asyncio.sleep(1.0)
+        policy.write_text(policy_text("bg", read_rule("g", "hr.**")))
+        await asyncio.sleep(5.0)
+        green = green or await start(net, "g", "**", **options)
+        sent += await publish(net[0], 40, "pay.eu", first=40)
+        await asyncio.sleep(5.0)
+        blue.gate.set()
+        await asyncio.sleep(10.0)
+        assert_keys_in_order([each for each in handled if each in sent], sent)
+        assert green.started
+
+
+@pytest.mark.parametrize(("durable", "count"), [(False, 40), (True, 0)])
+@virtual
+async def test_non_reader_reports_a_backlog_at_most_once_and_not_if_it_is_kept(
+    tmp_path, durable, count
+):
+    (policy := tmp_path / "policy").write_text(policy_text("b"))
+    async with cluster(1, policy=policy) as net:
+        blue = await start(net, "b", "**", is_open=False, durable=durable, **ANY)
+        green = await start(net, "g", "**", durable=durable, **ANY)
+        await publish(net[0], 40, "pay.eu")
+        for _ in range(2):
+            await asyncio.sleep(40.0)
+            with net.partition(green.node):
+                await asyncio.sleep(45.0)
+        blue.gate.set()
+        assert green.losses["group_dropped_declined"] == count

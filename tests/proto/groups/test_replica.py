@@ -256,6 +256,22 @@ def test_replicas_that_decline_each_others_messages_do_not_wait_for_each_other()
     assert (work_off(replicas[A], 1.9), work_off(replicas[B], 1.9)) == ([2], [3])
 
 
+def test_ownerless_message_is_forgotten_once_its_holder_is_done_with_it(monkeypatch):
+    monkeypatch.setattr(Members, "may_read", lambda _, member, topic: topic != "pay")
+    replicas = pair(1)
+    replicas[A].receive(parcel(2, 2), 1.0)
+    exchange(replicas, 1.5)
+    report = Report(epoch=1, receiver_epoch=1, counter=1, view=1)
+    replicas[B].decline(A, report, Declined(0, 2, 2, STREAM, ("pay",)))
+    exchange(replicas, 2.5)
+    backlog = replicas[B].backlog
+    assert len(backlog.ownerless) == 1
+    assert 2 in work_off(replicas[A], 2.5)
+    for now in (3.0, 4.0):
+        exchange(replicas, now)
+    assert (len(backlog.ownerless), backlog.streams[STREAM].declined_count) == (0, 0)
+
+
 def test_nothing_starts_after_a_suspect_until_its_result_is_delivered():
     replicas = pair(20, concurrency=5)
     suspect = next(each for each in replicas[A].backlog.entries if each.owner == A)
@@ -336,6 +352,7 @@ REPORT = Report(
     horizon=((STREAM, 9),),
     sample=(Running(bytes(8), STREAM, 8, False),),
     is_recovering=True,
+    is_waiting=True,
     dropped=ROWS,
     barriers=((STREAM, 4),),
 )
