@@ -554,6 +554,18 @@ async def test_final_failure_is_logged_with_its_message_and_outcome(
     assert record.getMessage().endswith(f"message {receipt.id} {text}")
 
 
+async def test_failure_after_the_acknowledgment_is_logged_as_a_drop(api, define, caplog):
+    def handle(message):
+        message.ack()
+        raise KeyError
+
+    await api.subscriber(define(handle), ack="manual")
+    await api.publish(1)
+    (record,) = await logged(caplog, "subscriber.error")
+    assert record.outcome == "dropped"
+    await until(lambda: api.unacknowledged() == 0)
+
+
 async def test_forbidden_dead_letter_topic_is_reported_before_any_failure(api, caplog):
     deny = '[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["failed"]\n'
     policy = Policy.from_toml(ALLOW_ALL + deny, "policy.toml", api.node.id)

@@ -402,6 +402,10 @@ class _Ack:
         self._cursor = cursor
         self._call: ClientCall | None = None
 
+    @property
+    def was_sent(self) -> bool:
+        return self._call is not None
+
     def __call__(self) -> Awaitable[None]:
         return self._connection.driver.execute(self._start)
 
