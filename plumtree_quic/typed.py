@@ -70,9 +70,9 @@ def typed(function: Callable[[Any, _Item], object]) -> Callable[[_Item], bytes]:
 def typed(function: Callable[..., Any]) -> Callable[[Any], Any]:
     """Decode the payload for a subscriber or handler, and encode what it returns.
 
-    The annotation of the first parameter selects the type. An optional second parameter receives
-    the `Message` or `Request`. For a method, write ``typed(self.method)``. A result of type `bytes`
-    is returned unchanged.
+    The annotation of the first parameter selects the type. A second parameter without a default
+    receives the `Message` or `Request`. For a method, write ``typed(self.method)``. A result of
+    type `bytes` is returned unchanged.
 
     An invalid payload never reaches the function. A subscriber skips or dead-letters the message,
     and a caller gets a `RemoteError` whose `kind` is "InvalidPayload". If a validator raises
@@ -154,7 +154,7 @@ def _read_signature(function: Callable[..., Any]) -> tuple[Any, Any, inspect.Par
     namespace = getattr(_innermost(function), "__globals__", {})
     try:
         hints = typing.get_type_hints(holder, namespace, {}, include_extras=True)
-    except (NameError, AttributeError) as error:
+    except (NameError, AttributeError, SyntaxError) as error:
         raise ConfigError(f"{label}: {error}; import the type at run time, at module level")
     kind = hints["payload"]
     is_ours = getattr(kind, "__module__", "").startswith("plumtree_quic.")

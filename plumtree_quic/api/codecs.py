@@ -13,8 +13,9 @@ from typing import Any
 import attrs
 
 from plumtree_quic.api.json_formats import JsonFormat, format_for
+from plumtree_quic.api.positions import Position
 from plumtree_quic.api.round_trip import children
-from plumtree_quic.api.type_hints import UNTYPED_CONTAINERS, Hint, hint_of
+from plumtree_quic.api.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
 from plumtree_quic.system import install_hint
 
@@ -27,7 +28,7 @@ class Codec:
 
     _kind: Any
     _format: JsonFormat
-    _hint: Hint
+    _root: Position
 
     def encode(self, value: object, *, if_invalid: type[Exception] = ConfigError) -> bytes:
         """Return JSON from which `decode` restores `value`.
@@ -45,7 +46,7 @@ class Codec:
                 return payload
             try:
                 received = self.decode(payload)
-                path = self._format.comparison.difference(value, received, self._hint)
+                path = self._format.comparison.difference(value, received, self._root)
             except InvalidPayload as error:
                 error_class = if_invalid
                 problem = str(error)
@@ -111,7 +112,7 @@ class Codec:
 def codec_for(kind: Any) -> Codec:
     """Return the codec of a type. Raises ConfigError if the type has no JSON form."""
     try:
-        return _make_codec(kind)
+        return _make_codec(kind, _arguments_of(kind))
     except ImportError as error:
         if (error.name or "").startswith("msgspec"):
             raise ConfigError(f"{_name_of(kind)} payloads need msgspec: {install_hint('typed')}")
@@ -124,6 +125,12 @@ def _name_of(kind: Any) -> str:
     return kind.__name__ if isinstance(kind, type) else str(kind)
 
 
+def _arguments_of(kind: Any) -> tuple[object, ...]:
+    arguments = () if isinstance(kind, type) else getattr(kind, "__args__", ())
+    return (*arguments, *map(_arguments_of, arguments))
+
+
 @functools.lru_cache(maxsize=1_024)
-def _make_codec(kind: Any) -> Codec:
-    return Codec(kind, format_for(kind), hint_of(kind))
+def _make_codec(kind: Any, _arguments: object) -> Codec:
+    # The arguments are part of the cache key: `A | B` equals `B | A`, but can decode differently.
+    return Codec(kind, format_for(kind), Position([kind]))

@@ -13,10 +13,9 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from plumtree_quic.api.positions import Position, Slot
 from plumtree_quic.api.type_hints import (
-    Hint,
     fields_of,
-    hint_of,
     is_record,
     is_root_model,
     pydantic_fields,
@@ -29,7 +28,7 @@ _SCALARS = frozenset((str, int, bool, bytes, float, type(None)))
 _SETS = (set, frozenset)
 _COLLECTIONS = (list, tuple, collections.deque, *_SETS)
 _MISSING = object()
-_UNTYPED = hint_of(Any)
+_UNTYPED = Position([Any])
 _SECRET_MASK = "*" * 10  # how pydantic writes a secret
 
 
@@ -64,27 +63,27 @@ class Comparison:
     sends_subclass_fields: bool = True
     guesses_unions: bool = False
 
-    def difference(self, sent: Any, received: Any, hint: Hint) -> FieldPath | None:
+    def difference(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         """Return the path of the first difference, or None."""
         cls = type(received)
         if cls is type(sent) and cls in _SCALARS and sent == received:
             return None
-        if hint.is_untyped and is_root_model(sent) and not is_record(cls):
-            return self.difference(sent.root, received, hint)
+        if is_root_model(sent) and not is_record(cls) and self._may_convert(position):
+            return self.difference(sent.root, received, position)
         if isinstance(received, _COLLECTIONS):
-            return self._in_collection(sent, received, hint)
+            return self._in_collection(sent, received, position)
         if cls not in _SCALARS and is_record(cls):
-            return self._in_record(sent, received, hint)
+            return self._in_record(sent, received, position)
         if isinstance(received, Mapping):
-            return self._in_mapping(sent, received, hint)
-        if hint.is_untyped and cls in _SCALARS:
+            return self._in_mapping(sent, received, position)
+        if position.is_untyped and cls in _SCALARS:
             return () if _is_lost(sent, received) else None
         if _is_equal(sent, received):
             return None
-        return None if self._may_convert(hint) and self._is_converted(sent, received) else ()
+        return None if self._may_convert(position) and self._is_converted(sent, received) else ()
 
-    def _may_convert(self, hint: Hint) -> bool:
-        return not (self.guesses_unions and hint.has_union)
+    def _may_convert(self, position: Position) -> bool:
+        return position.is_untyped or not (self.guesses_unions and len(position.members) > 1)
 
     def _is_converted(self, sent: Any, received: Any) -> bool:
         """Return whether `received` is the content of `sent` in another type."""
@@ -100,18 +99,21 @@ class Comparison:
         except Exception:  # only its field's serializer can encode it
             return value
 
-    def _in_record(self, sent: Any, received: Any, hint: Hint) -> FieldPath | None:
+    def _in_record(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         cls = type(received)
         if type(sent) is not cls:
             generic = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
             if not isinstance(sent, generic or cls):
-                return self._in_converted_record(sent, received) if self._may_convert(hint) else ()
+                return self._in_converted_record(sent, received, position)
+            if position.tells_apart(sent, received):
+                return ()  # a union lists the subclass, but its base was chosen
         serialized_as: type = type(sent) if self.sends_subclass_fields else cls
+        positions = position.fields(serialized_as)
         for field in _serialized_fields(serialized_as):
             value = getattr(sent, field.name, _MISSING)
             if field.exclude_if is None or not field.exclude_if(value):
-                path = self.difference(value, getattr(received, field.name, _MISSING), field.hint)
-                if path is not None:
+                copy = getattr(received, field.name, _MISSING)
+                if (path := self.difference(value, copy, positions[field.name])) is not None:
                     return (field.name, *path)
         if (extra := getattr(received, "__pydantic_extra__", None)) is None:
             return None
@@ -119,27 +121,30 @@ class Comparison:
         extra = {key: extra[key] for key in extra if key not in computed}
         return self.difference(sent.__pydantic_extra__ or {}, extra, _UNTYPED)
 
-    def _in_converted_record(self, sent: Any, received: Any) -> FieldPath | None:
+    def _in_converted_record(
+        self, sent: Any, received: Any, position: Position
+    ) -> FieldPath | None:
         if is_record(type(sent)):
             sent = _by_json_key(sent)
-        if not isinstance(sent, Mapping):
+        if not isinstance(sent, Mapping) or not self._may_convert(position):
             return ()
         cls: type = type(received)
         fields = {field.key: field for field in _serialized_fields(cls)}
         tag = getattr(getattr(received, "__struct_config__", None), "tag_field", None)
         for key, value in sent.items():
             if (field := fields.get(key)) is not None:
-                path = self.difference(value, getattr(received, field.name, _MISSING), field.hint)
+                copy = getattr(received, field.name, _MISSING)
+                path = self.difference(value, copy, position.fields(cls)[field.name])
                 if path is not None:
                     return (field.name, *path)
             elif tag is None or key != tag:
                 return (key,)
         return None
 
-    def _in_mapping(self, sent: Any, received: Any, hint: Hint) -> FieldPath | None:
-        if is_record(type(sent)) and (hint.is_untyped or self._may_convert(hint)):
+    def _in_mapping(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
+        if is_record(type(sent)) and self._may_convert(position):
             fields = _by_json_key(sent)
-            if hint.is_untyped:
+            if position.child(Slot.VALUE).is_untyped:
                 # The record decides what it sends: it may omit defaults, or add computed fields.
                 fields = {key: fields[key] for key in fields if key in received}
                 received = {key: received[key] for key in fields}
@@ -147,34 +152,37 @@ class Comparison:
         if not isinstance(sent, Mapping) or len(sent) != len(received):
             return ()
         if sent.keys() != received.keys():
-            path = None if hint.is_untyped else self.difference(list(sent), list(received), hint)
-            if path is not None:
-                return ()
+            keys = position.child(Slot.KEY)
+            for before, after in zip(sent, received, strict=True):
+                if not keys.is_untyped and self.difference(before, after, keys) is not None:
+                    return ()
             received = dict(zip(sent, received.values(), strict=True))  # the keys changed type
         for key, value in sent.items():
-            if (path := self.difference(value, received[key], hint)) is not None:
+            path = self.difference(value, received[key], position.child(Slot.VALUE, key))
+            if path is not None:
                 return (key, *path)
         return None
 
-    def _in_collection(self, sent: Any, received: Any, hint: Hint) -> FieldPath | None:
+    def _in_collection(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         if not isinstance(sent, _COLLECTIONS):
-            return None if hint.is_untyped and not isinstance(received, _SETS) else ()
+            is_open = position.child(Slot.ITEM).is_untyped and self._may_convert(position)
+            return None if is_open and not isinstance(received, _SETS) else ()
         if _SCALARS.issuperset(map(type, chain(sent, received))) and sent == received:
             return None
-        is_converted = isinstance(sent, _SETS) != isinstance(received, _SETS)
-        if is_converted and not (hint.is_untyped or self._may_convert(hint)):
+        if not self._may_convert(position) and position.tells_apart(sent, received):
             return ()
         if isinstance(received, _SETS):
-            return self._in_set(sent, received, hint)
+            return self._in_set(sent, received, position.child(Slot.ITEM))
         if len(sent) != len(received):
             return ()
         names = getattr(received, "_fields", range(len(sent)))
-        for name, before, after in zip(names, sent, received, strict=True):
-            if (path := self.difference(before, after, hint)) is not None:
-                return (name, *path)
+        for index, (before, after) in enumerate(zip(sent, received, strict=True)):
+            path = self.difference(before, after, position.child(Slot.ITEM, index))
+            if path is not None:
+                return (names[index], *path)
         return None
 
-    def _in_set(self, sent: Any, received: Any, hint: Hint) -> FieldPath | None:
+    def _in_set(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         may_repeat = not isinstance(sent, _SETS)
         if len(sent) < len(received) or (len(sent) > len(received) and not may_repeat):
             return ()
@@ -183,7 +191,7 @@ class Comparison:
         for item in sent:
             text = self._text_of(item)
             candidates = chain([by_text[text]], received) if text in by_text else received
-            if all(self.difference(item, other, hint) is not None for other in candidates):
+            if all(self.difference(item, other, position) is not None for other in candidates):
                 return ()
         return None
 
@@ -191,7 +199,6 @@ class Comparison:
 class _Field(NamedTuple):
     name: str
     key: str  # its name in JSON
-    hint: Hint
     exclude_if: Callable[[Any], bool] | None
 
 
@@ -201,14 +208,13 @@ def _serialized_fields(cls: type) -> list[_Field]:
     infos = pydantic_fields(cls)
     annotations = fields_of(cls)
     keys = getattr(cls, "__struct_encode_fields__", annotations)
-    for (name, annotation), key in zip(annotations.items(), keys, strict=True):
+    for name, key in zip(annotations, keys, strict=True):
         info = infos.get(name)
         is_private = attrs.has(cls) and name.startswith("_")  # msgspec omits these
         if not is_private and not getattr(info, "exclude", False):
             field = _Field(
                 name=name,
                 key=getattr(info, "serialization_alias", None) or key,
-                hint=hint_of(annotation),
                 exclude_if=getattr(info, "exclude_if", None),
             )
             fields.append(field)

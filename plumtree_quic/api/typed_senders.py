@@ -5,8 +5,10 @@ from typing import Any, Generic, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from plumtree_quic.api.codecs import codec_for
 from plumtree_quic.api.members import Member
+from plumtree_quic.api.type_hints import members_of
 from plumtree_quic.concurrency.user_code import is_awaitable
 from plumtree_quic.config.arguments import check_string
+from plumtree_quic.errors import ConfigError
 
 _T = TypeVar("_T")
 _Reply = TypeVar("_Reply")
@@ -40,8 +42,13 @@ class _PublishOptions(_Options, total=False):
     trace: str | None
 
 
+def _encoder_for(kind: object) -> Callable[[Any], bytes]:
+    # A receiver of `bytes` cannot use `@typed`, so it expects them unchanged.
+    return (lambda payload: payload) if kind is bytes else codec_for(kind).encode
+
+
 class TypedTopic(Generic[_T]):
-    """A topic whose payloads have the type `kind`.
+    """A topic whose payloads have the type `kind`. `bytes` are sent unchanged, not as JSON.
 
     For a type that is not a class, name it twice: ``TypedTopic[A | B]("events", A | B)``.
 
@@ -55,20 +62,20 @@ class TypedTopic(Generic[_T]):
     def __init__(self, name: str, kind: object) -> None: ...
     def __init__(self, name: str, kind: object) -> None:
         self.name = check_string("name", name)
-        self._codec = codec_for(kind)
+        self._encode = _encoder_for(kind)
 
     def publish(
         self, node: _Publisher[_Result], value: _T, **options: Unpack[_PublishOptions]
     ) -> _Result:
         """Encode `value`, and return the result of `node.broadcast`, which takes the `options`."""
-        return node.broadcast(self._codec.encode(value), self.name, **options)
+        return node.broadcast(self._encode(value), self.name, **options)
 
 
 class TypedHandler(Generic[_T, _Reply]):
-    """A handler that takes a `request_kind` and returns a `reply_kind`.
+    """A handler that takes a `request_kind` and returns a `reply_kind`. `bytes` are not encoded.
 
     Raises:
-        ConfigError: a type has no JSON form.
+        ConfigError: a type has no JSON form, or `reply_kind` is a union with `bytes`.
     """
 
     @overload
@@ -77,9 +84,14 @@ class TypedHandler(Generic[_T, _Reply]):
     def __init__(self, name: str, request_kind: object, reply_kind: object) -> None: ...
     def __init__(self, name: str, request_kind: object, reply_kind: object) -> None:
         self.name = check_string("name", name)
-        self._request_codec = codec_for(request_kind)
+        self._encode_request = _encoder_for(request_kind)
         # `@typed` sends a result of type `bytes` unchanged.
         self._decode_reply = bytes if reply_kind is bytes else codec_for(reply_kind).decode
+        if reply_kind is not bytes and bytes in members_of(reply_kind):
+            raise ConfigError(
+                f"reply_kind cannot be {reply_kind}, because a handler sends bytes without "
+                "encoding them: use plain bytes, or a field of a class"
+            )
 
     @overload
     def call(
@@ -114,9 +126,11 @@ class TypedHandler(Generic[_T, _Reply]):
         Raises:
             InvalidPayload: the handler ran, but its reply is not a valid `reply_kind`.
         """
-        payload = self._request_codec.encode(value)
+        payload = self._encode_request(value)
         if to is None:
             reply = node.request_any(payload, handler=self.name, **options)
+        elif "among" in options or "own" in options:
+            raise ConfigError("`to` names the member, so it cannot be combined with among or own")
         else:
             reply = node.request(to, payload, handler=self.name, **options)
         return self._decode_later(reply) if is_awaitable(reply) else self._decode_reply(reply)

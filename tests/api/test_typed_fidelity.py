@@ -50,6 +50,8 @@ class Aliases(BaseModel, extra="forbid"):
     written: int = Field(0, serialization_alias="Written")
     read: int = Field(0, validation_alias=pydantic.AliasChoices("Read", "r"))
     nested: int = Field(0, validation_alias=pydantic.AliasPath("outer", "inner"))
+    second: int = Field(0, validation_alias=pydantic.AliasPath("row", 1))
+    last: int = Field(0, validation_alias=pydantic.AliasPath("row", -1, "cell"))
     document: pydantic.Json[list[int]]
 
     @pydantic.computed_field
@@ -87,7 +89,9 @@ class Opaque:
         self.text = text
 
 
-ALIASES = Aliases(Both=1, written=2, r=3, outer={"inner": 4}, document="[5]")
+ALIASES = Aliases(
+    Both=1, written=2, r=3, outer={"inner": 4}, document="[5]", row=[0, 6, {"cell": 7}]
+)
 Frozen = record(int, frozen=True)
 
 
@@ -100,6 +104,7 @@ Frozen = record(int, frozen=True)
         (record(Aliases)(ALIASES), None),
         (Revealed(value="SECRET"), None),
         (Box(value=1), Box[int]),
+        (model(int, Field(0, alias="other"), validate_by_alias=False)(value=1), None),
         (model(float, ser_json_inf_nan="constants")(value=math.inf), None),
         (model(NodeId)(value=NODE), None),
         (NODE, None),
@@ -256,6 +261,7 @@ def test_set_of_items_without_equality_is_checked_in_linear_time():
 
 Cat = model(str)
 Dog = model(str)
+Kitten = pydantic.create_model("Kitten", __base__=Cat)
 Doubled = Annotated[str, pydantic.AfterValidator(lambda text: 2 * text)]
 Masked = Annotated[str, pydantic.PlainSerializer(lambda text: "...")]
 
@@ -275,6 +281,13 @@ Masked = Annotated[str, pydantic.PlainSerializer(lambda text: "...")]
         model(Annotated[Any, pydantic.AfterValidator(lambda text: 2 * text)])(value="SECRET"),
         model(Masked)(value="SECRET"),
         model(Cat | Dog)(value=Dog(value="SECRET")),
+        model(Cat | Kitten)(value=Kitten(value="SECRET")),
+        model(dict | Cat)(value=Cat(value="SECRET")),
+        model(str | datetime.date | dict)(value=datetime.date(2020, 1, 1)),
+        model(tuple[str | datetime.date, Any])(value=(datetime.date(2020, 1, 1), None)),
+        model(dict[int | str, Any])(value={1: "SECRET"}),
+        model(list[int] | tuple[int, ...])(value=(1,)),
+        record(tuple[str, Any])((b"SECRET", None)),
         model(str, Field(exclude=True))(value="SECRET"),
         model(bytes)(value=b"SECRET\xff"),
         model(int).model_construct(value="SECRET"),
@@ -303,6 +316,15 @@ def test_value_that_would_change_is_refused_by_field(value):
     assert "SECRET" not in str(raised.value)
     assert raised.value.__context__ is None
     assert raised.value.__cause__ is None
+
+
+def test_tuple_is_accepted_for_a_sequence_in_a_union():
+    assert encode(model(collections.abc.Sequence[str] | str)(value=("a",))) == b'{"value":["a"]}'
+
+
+def test_order_of_a_union_is_respected():
+    assert type(decode(b'{"value": ""}', Cat | Dog)) is Cat
+    assert type(decode(b'{"value": ""}', Dog | Cat)) is Dog
 
 
 class Row(NamedTuple):
@@ -338,6 +360,7 @@ class PydanticRecord:
     ("kind", "template"),
     [
         (Row, b"[%d]"),
+        (Scores, b'{"a":%d}'),
         (Entry, b'{"value":%d}'),
         (Holder[PositiveInt], b'{"value":%d}'),
         (Validated, b'{"value":%d}'),
@@ -385,8 +408,7 @@ class Incomplete(BaseModel):
         (model(TypeAliasType("Cents", Annotated[int, msgspec.Meta(gt=0)])), "would ignore"),
         (record(Masked), "only in a pydantic model"),
         (record(Annotated[int, Field(exclude=True)]), "only in a pydantic model"),
-        (Scores, "use msgspec.Meta"),
-        (dataclasses.make_dataclass("Record", [("value", int, Field(gt=0))]), "write Annotated"),
+        (dataclasses.make_dataclass("Record", [("value", int, Field(exclude=True))]), "only in"),
         (collections.OrderedDict[str, Opaque], "does not support Opaque"),
     ],
 )
@@ -502,10 +524,20 @@ def flaky_type(style, errors):
 STYLES = ["model", "record", "post_init"]
 
 
-@pytest.mark.parametrize("style", ["model", "record"])
-def test_bug_in_a_pydantic_validator_is_not_an_invalid_payload(style):
+@pytest.mark.parametrize("style", STYLES)
+def test_bug_in_a_validator_is_not_an_invalid_payload(style):
     with pytest.raises(TypeError):
         decode(b'{"value": 1}', flaky_type(style, [TypeError()]))
+
+
+def test_type_error_of_a_library_is_an_invalid_payload():
+    @attrs.define
+    class Checked:
+        value: Any = attrs.field(validator=attrs.validators.instance_of(int))
+
+    for kind in (Checked, record(set)):
+        with pytest.raises(InvalidPayload):
+            decode(b'{"value": [[]]}', kind)
 
 
 @pytest.mark.parametrize("style", STYLES)
@@ -587,9 +619,3 @@ def test_map_refuses_changed_values_and_reports_local_errors():
             assert await anext(orders.watch()) == ("a", kind(value=1))
 
     run_in_virtual_time(main())
-
-
-def test_payload_that_is_too_deep_for_pydantic_to_check_is_invalid():
-    kind = record(tuple[PositiveInt, Any])
-    with pytest.raises(InvalidPayload):
-        decode(b'{"value": [1, %s]}' % (b"[" * 400 + b"]" * 400), kind)

@@ -8,8 +8,9 @@ import itertools
 import json
 import math
 import os
+import types
 import uuid
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Generic, NamedTuple, TypedDict, TypeVar
 
 import annotated_types
 import attrs
@@ -24,6 +25,7 @@ from plumtree_quic.typed import decode, encode
 
 EXAMPLES = int(os.environ.get("TYPED_EXAMPLES", "40"))
 LIBRARIES = ("pydantic", "dataclasses", "attrs", "msgspec")
+T = TypeVar("T")
 class_numbers = itertools.count()
 
 
@@ -59,27 +61,51 @@ def leaves(library):
         leaf(uuid.UUID, st.uuids()),
         leaf(Color, st.sampled_from(Color)),
         leaf(datetime.datetime, st.datetimes(timezones=st.sampled_from([None, datetime.UTC]))),
+        leaf(dict[str, Any], st.dictionaries(st.text(max_size=1), st.integers(), max_size=2)),
+    ]
+    if library in ("pydantic", "dataclasses"):
+        shapes += 4 * [leaf(pydantic.PositiveInt, st.integers(min_value=1))]
+    if library != "pydantic":
+        return shapes
+    secrets = st.text("abc", min_size=1).map(pydantic.SecretStr)
+    return [
+        *shapes,
+        leaf(pydantic.SecretStr, secrets, lambda value: True),
         # In JSON, a date is also a valid string.
         leaf(str | datetime.date, st.dates(), lambda value: True),
+        leaf(str | datetime.date | dict, st.dates(), lambda value: True),
     ]
-    if library != "pydantic":
-        return shapes[:-1]
-    secrets = st.text("abc", min_size=1).map(pydantic.SecretStr)
-    return [*shapes, leaf(pydantic.SecretStr, secrets, lambda value: True)]
 
 
 def collect(build, pairs):
     return build(value for value, _ in pairs), any(may_refuse for _, may_refuse in pairs)
 
 
-def make_class(library, fields):
+def make_class(library, fields, bases=()):
     name = f"Record{next(class_numbers)}"
     if library == "pydantic":
         return pydantic.create_model(name, **{key: (kind, ...) for key, kind in fields.items()})
-    if library == "attrs":
-        return attrs.define(type(name, (), {"__annotations__": fields}))
-    make = dataclasses.make_dataclass if library == "dataclasses" else msgspec.defstruct
-    return make(name, list(fields.items()))
+    if library == "TypedDict":
+        return TypedDict(name, fields)
+    if library == "no init":
+        specs = [(*each, dataclasses.field(init=False, default=None)) for each in fields.items()]
+        return dataclasses.make_dataclass(name, specs)
+    if library == "inherited":
+        return make_subclass("dataclasses", fields)
+    if library == "msgspec":
+        bases = (*bases, msgspec.Struct)
+    body = {"__annotations__": fields, "__module__": __name__}
+    cls = types.new_class(name, bases, exec_body=lambda namespace: namespace.update(body))
+    if library == "msgspec":
+        return cls
+    return attrs.define(cls) if library == "attrs" else dataclasses.dataclass(cls)
+
+
+def make_subclass(library, fields):
+    """Return a class that inherits its first field from a generic class."""
+    (name, kind), *others = fields.items()
+    base = make_class(library, {name: T}, bases=(Generic[T],))
+    return make_class(library, dict(others), bases=(base[kind],))
 
 
 @st.composite
@@ -96,10 +122,16 @@ def records(draw, library, depth):
             definitions[name] = (kind, pydantic.Field(None, **{keyword: name.upper()}))
         extra = draw(st.sampled_from(["ignore", "forbid", "allow"]))
         cls = pydantic.create_model("Model", __config__={"extra": extra}, **definitions)
+    elif library == "dataclasses":
+        cls = make_class(draw(st.sampled_from([library, "no init", "inherited"])), fields)
     else:
-        cls = make_class(library, fields)
+        cls = draw(st.sampled_from([make_class, make_subclass]))(library, fields)
 
     def build(values):
+        if library == "dataclasses":
+            instance = object.__new__(cls)
+            vars(instance).update(zip(fields, values, strict=True))
+            return instance
         if library != "pydantic":
             return cls(*values)
         names = [info.validation_alias or name for name, info in cls.model_fields.items()]
@@ -159,6 +191,11 @@ CONSTRAINTS = [
     (Annotated[int, pydantic.AfterValidator(check_even)], NUMBERS),
     (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, min_length=2)], TEXTS),
     (Annotated[str, pydantic.Field(pattern="^a")], TEXTS),
+    (Annotated[pydantic.PositiveInt, pydantic.BeforeValidator(int)], NUMBERS.map(str) | TEXTS),
+    (Annotated[decimal.Decimal, pydantic.Field(max_digits=2)], st.integers(95, 105).map(str)),
+    (pydantic.UUID4, st.uuids(version=4).map(str) | st.uuids(version=1).map(str)),
+    (dict[pydantic.PositiveInt, int], st.dictionaries(NUMBERS, NUMBERS, max_size=2)),
+    (pydantic.PositiveInt | str, NUMBERS | TEXTS),
     (Annotated[list[int], annotated_types.MaxLen(1)], st.lists(NUMBERS, max_size=3)),
 ]
 
@@ -169,7 +206,9 @@ CONSTRAINTS = [
 def test_constraint_gets_the_verdict_of_pydantic_or_the_type_is_refused(data):
     kind, values = data.draw(st.sampled_from(CONSTRAINTS))
     document = data.draw(values)
-    layers = data.draw(st.lists(st.sampled_from([*LIBRARIES, "list", "optional"]), max_size=3))
+    # pydantic does not support the last three beside its models.
+    classes = data.draw(st.sampled_from([LIBRARIES, ("TypedDict", "no init", "inherited")]))
+    layers = data.draw(st.lists(st.sampled_from([*classes, "list", "optional"]), max_size=3))
     reference = kind  # the same type, with classes that pydantic knows
     for layer in layers:
         if layer == "list":

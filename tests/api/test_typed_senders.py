@@ -83,6 +83,24 @@ async def test_replies_of_bytes_and_none_match_what_typed_sends(node, call):
     assert await call(TypedHandler("nothing", Order, None).call, ORDER, to=node.id) is None
 
 
+async def test_bytes_are_sent_unchanged(node, call):
+    node.handler("echo")(lambda request: request.payload)
+    assert await call(TypedHandler("echo", bytes, bytes).call, b"\xff", to=node.id) == b"\xff"
+    blobs = node.subscribe("blobs", own=True)
+    await call(TypedTopic("blobs", bytes).publish, b"\xff")
+    assert (await read(blobs)).payload == b"\xff"
+
+
+def test_reply_that_could_be_bytes_or_json_is_refused():
+    with pytest.raises(ConfigError, match="use plain bytes"):
+        TypedHandler("get", str, bytes | None)
+
+
+async def test_call_to_one_member_refuses_the_options_of_request_any(node):
+    with pytest.raises(ConfigError, match="among or own"):
+        await QUOTE.call(node, ORDER, to=node.id, own=True)
+
+
 async def test_each_side_rejects_the_wrong_type(node, call):
     with pytest.raises(ConfigError):
         await call(QUOTE.call, Quote(1, ""), to=node.id)
