@@ -62,12 +62,15 @@ class StoredKey:
     Attributes:
         grant: the encoded `Grant`, which includes the secret.
         used_until_ms: no known bundle that uses the key was signed after this Unix time.
+        topics: the topics that share the key with the grant's own. A holder checks its policy for
+            each of them before it passes the key on.
     """
 
     origin: NodeId
     key_id: bytes
     grant: bytes = attrs.field(repr=False)
     used_until_ms: int
+    topics: tuple[str, ...] = ()
 
 
 @attrs.frozen

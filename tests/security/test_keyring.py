@@ -77,17 +77,33 @@ def test_restarts_do_not_extend_the_life_of_a_key():
         assert len(ring) == count
 
 
+def test_first_topics_of_a_shared_key_survive_a_restart(monkeypatch):
+    monkeypatch.setattr(keyring, "MAX_STORED_TOPICS", 3)
+    saved, key = [], TopicKey.generate(ALPHA, "a", AUDIENCE)
+    ring = Keyring(300.0, (), saved.append, lambda _: None)
+    ring.add(key)
+    for topic in "abbcde":
+        ring.add_topic(key, topic)
+        ring.use(key, 1_000)
+    assert [each.topics for each in saved] == [(), ("b",), ("b", "c")]
+    ring = Keyring(300.0, saved[-1:], saved.append, lambda _: None)
+    ring.use(ring.get(key.ref), 1_000)
+    assert (list(ring.get(key.ref).topics), len(saved)) == (["a", "b", "c"], 3)
+
+
 def test_topic_names_never_evict_a_key(monkeypatch):
     monkeypatch.setattr(keyring, "MAX_KEYRING_BYTES", 20_000)
     monkeypatch.setattr(keyring, "MAX_TOPIC_LIST_BYTES", 20_000, raising=False)
-    deleted = []
-    ring = Keyring(60.0, (), lambda _: None, deleted.append)
+    saved, deleted = {}, []
+    ring = Keyring(60.0, (), lambda key: saved.update({key.key_id: key}), deleted.append)
     keys = [TopicKey.generate(ALPHA, "pay", AUDIENCE) for _ in range(3)]
     for key in keys:
         ring.add(key)
         for number in range(100):
             ring.add_topic(key, f"pay.{number}")
+        ring.use(key, 1_000)
     assert deleted == []
+    assert [len(each.topics) for each in saved.values()] == [1, 1, 100]
     assert [len(key.topics) for key in keys] == [2, 2, 101]
     ring.expire(0.0, 10**9)
     assert len(deleted) == 3

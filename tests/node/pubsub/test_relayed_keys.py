@@ -269,3 +269,26 @@ async def test_key_shared_beyond_the_limit_is_withheld_if_any_of_its_topics_is(m
         async with net.node("r", store=MemoryStore()) as reader:
             assert payloads(await take_all(reader.subscribe(since=0), 90)) == [b"pay.own"]
             assert reader.stats()["topic_keys"] == 1
+
+
+@pytest.mark.parametrize("holder", ["p", "s"], ids=["publisher", "reader"])
+@pytest.mark.parametrize("denied", ["pay.second", "pay.unused"])
+@virtual
+async def test_holder_remembers_the_topics_of_a_shared_key_after_a_restart(
+    monkeypatch, holder, denied
+):
+    monkeypatch.setattr("plumtree_quic.driver.auth.sealer.MAX_SINGLE_TOPIC_KEYS", 0)
+    stores = {name: MemoryStore() for name in "ps"}
+    async with cluster(0, policy=policy("rs")) as net:
+        async with net.node("s", store=stores["s"]), net.node("p", store=stores["p"]) as publisher:
+            await net.converged()
+            for topic in ("pay.first", "pay.second"):
+                await (await publisher.broadcast(b"4.20", topic)).covered()
+        stricter = policy("rs", read_rule("r", denied, "deny"))
+        async with (
+            net.node(holder, store=stores[holder], policy=stricter),
+            net.node("r", store=MemoryStore()) as reader,
+        ):
+            received = await take_all(reader.subscribe(since=0), 20)
+            assert reader.stats()["store_messages"] == 2
+            assert len(received) == (0 if denied == "pay.second" else 2)
