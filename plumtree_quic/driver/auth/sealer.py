@@ -28,6 +28,9 @@ MAX_SINGLE_TOPIC_KEYS = 256
 MAX_SINGLE_TOPIC_KEYS_IN_CLUSTER = 8_192
 # How many of a key's grants are watched for their acknowledgment.
 MAX_WATCHED_GRANTS = 8
+# A key is replaced if no reader confirms it this long after its first grant. The confirmation may
+# have been lost with a link, and a reader that has the key does not ask again.
+CONFIRMATION_TIMEOUT_S = 10.0
 
 Position = tuple[float, float]
 """A message's (epoch, sequence number)."""
@@ -38,7 +41,8 @@ class _OwnKey:
     """A key that this node created, for its messages from `first` to `last`.
 
     `grants` holds the links on which it was sent, each with the control lane's offset at the time.
-    `has_receipt` means that a reader has confirmed a relayed grant.
+    `has_receipt` means that a reader has confirmed a relayed grant. `granted_at` is the time of the
+    first grant of either kind.
     """
 
     key: TopicKey
@@ -49,6 +53,7 @@ class _OwnKey:
     last: Position
     encryptions: int = 0
     has_receipt: bool = False
+    granted_at: float = inf
     grants: deque[tuple[LinkProtocol, int]] = attrs.field(
         factory=lambda: deque(maxlen=MAX_WATCHED_GRANTS)
     )
@@ -164,13 +169,16 @@ class Sealer:
         return (
             now - own.created_at >= KEY_LIFETIME_S
             or own.encryptions >= MAX_ENCRYPTIONS
+            or (now - own.granted_at >= CONFIRMATION_TIMEOUT_S and not own.is_fetched)
             or not self._keyring.is_retained(own.key.ref)  # expired by a clock step, or evicted
         )
 
-    def on_granted(self, ref: KeyRef, link: LinkProtocol) -> None:
-        """Note that a key was just sent to a reader."""
+    def on_granted(self, ref: KeyRef, link: LinkProtocol | None) -> None:
+        """Note that a key was just sent to a reader, on `link` or else through relays."""
         if (own := self._unfetched.get(ref)) is not None:
-            own.grants.append((link, link.written(Lane.CONTROL)))
+            own.granted_at = min(own.granted_at, self._driver.loop.time())
+            if link is not None:
+                own.grants.append((link, link.written(Lane.CONTROL)))
 
     def on_receipt(self, ref: KeyRef) -> None:
         """Note that a reader has confirmed a relayed grant."""

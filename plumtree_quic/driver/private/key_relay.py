@@ -108,6 +108,7 @@ class KeyRelay:
             except WireError:
                 return
             self._tokens[request.id] = key.ref, token
+            self._sealer.on_granted(key.ref, None)
             self._driver.counters.topic_keys_granted += 1
             self._send([Send(peer, RelayedGrant(request.id, self._keys.key, ciphertext))], now)
         elif policy.may_relay(self._keys.node_id) and frame.target != self._keys.key:

@@ -7,6 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig, Policy, wire
+from plumtree_quic.driver.auth.sealer import CONFIRMATION_TIMEOUT_S
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.keys import GrantReceipt, RelayedGrant, RelayedKeyRequest
@@ -112,6 +113,19 @@ async def test_publisher_waits_until_the_reader_has_confirmed_a_relayed_grant(lo
         restore()
         if lost is not GrantReceipt:
             await receipt.covered(timeout=20)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@virtual
+async def test_lost_receipt_does_not_keep_later_messages_from_being_covered(is_lost):
+    async with sites() as (_, nodes):
+        lost = GrantReceipt if is_lost else None
+        restore = filter_frames(nodes["h"], lambda _, frame: type(frame) is not lost)
+        await nodes["p"].broadcast(b"1", "pay.eu")
+        await asyncio.sleep(CONFIRMATION_TIMEOUT_S + 1)
+        restore()
+        await (await nodes["p"].broadcast(b"2", "pay.eu")).covered()
+        assert nodes["p"].stats()["topic_keys_created"] == 1 + is_lost
 
 
 @virtual
