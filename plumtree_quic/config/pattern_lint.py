@@ -5,7 +5,7 @@ plumtree-quic's only wildcards are ``*`` and ``**``, so such a pattern would sil
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from plumtree_quic.config.normalize import clean
@@ -25,17 +25,25 @@ _HANDLER_PATTERN = re.compile(r"[A-Za-z0-9._*-]*")
 # Matches the Unicode names of punctuation that resembles a separator or a wildcard.
 _LOOK_ALIKE_NAME = re.compile(
     "FULL STOP|DOT LEADER|ELLIPSIS|ASTERISK|HYPHEN|DASH|MINUS|LOW LINE|COMMA|COLON|SOLIDUS|SLASH"
-    "|GREATER-THAN|NUMBER SIGN|PLUS SIGN"
+    "|GREATER-THAN|NUMBER SIGN|PLUS SIGN|PERCENT|VERTICAL LINE|MIDDLE DOT|DOT OPERATOR|BULLET"
+    "|STAR OPERATOR|FIVE POINTED STAR"
 )
-_INVISIBLE_NAME = re.compile("FILLER|JOINER|VARIATION SELECTOR|PATTERN BLANK")
+_INVISIBLE_NAME = re.compile("FILLER|JOINER|VARIATION SELECTOR|PATTERN BLANK|VOWEL INHERENT")
 # Persian, Indic scripts and emoji need joiners and variation selectors after their own characters.
 _SCRIPT_MODIFIERS = re.compile(r"(?<=[^\x00-\x7f])[\u200c\u200d\ufe00-\ufe0f]+")
+# Catalan, Chinese and Japanese write a middle dot within words.
+_DOT_IN_WORD = re.compile(r"(?<=[lL])\xb7(?=[lL])|(?<=[^\x00-\x7f])[\xb7\u30fb](?=[^\x00-\x7f])")
+_OUTER_QUOTE = re.compile(r"""^["'`\u2018-\u201f]|["'`\u2018-\u201f]$""")
+# Only a whole pattern, because topics such as $SYS.** are common.
+_VARIABLE = re.compile(r"\$[A-Z_][A-Z0-9_]*")
 
 
 def check_private_patterns(label: str, patterns: Iterable[str], noun: str = "topic") -> None:
     """Raise ConfigError for a likely mistake, which would leave a topic or handler unprotected."""
     if isinstance(patterns, str):
         raise ConfigError(f"{label} is a string; write [{patterns!r}]")
+    if isinstance(patterns, Iterator):  # this check would exhaust it
+        raise ConfigError(f"{label} is an iterator; pass a tuple")
     for pattern in patterns:
         if problem := lint_policy_pattern(pattern, noun):
             raise ConfigError(f"{label}: {pattern!a} {problem}")
@@ -43,7 +51,7 @@ def check_private_patterns(label: str, patterns: Iterable[str], noun: str = "top
 
 def lint_policy_pattern(pattern: str, noun: str) -> str:
     """Like `lint_pattern`, but also check each character. `noun` is "topic" or "handler"."""
-    for char in _SCRIPT_MODIFIERS.sub("", pattern):
+    for char in _DOT_IN_WORD.sub("", _SCRIPT_MODIFIERS.sub("", pattern)):
         if _is_deceptive(char):
             return (
                 f"contains the invisible or look-alike character U+{ord(char):04X}; retype the "
@@ -51,6 +59,10 @@ def lint_policy_pattern(pattern: str, noun: str) -> str:
             )
     if clean(pattern) != pattern:
         return f"has spaces or quotes around it; write {clean(pattern)!r}"
+    if _OUTER_QUOTE.search(pattern):
+        return "starts or ends with a quote; remove it, or write * if the name really contains it"
+    if _VARIABLE.fullmatch(pattern):
+        return "looks like an unexpanded variable; expand it, or write * in place of the $"
     problem = lint_pattern(pattern)
     if not problem and noun == "handler" and not _HANDLER_PATTERN.fullmatch(pattern):
         return "matches no handler; names contain only letters, digits, '.', '_' and '-'"
@@ -82,7 +94,10 @@ def lint_pattern(pattern: str) -> str:
     """Return "problem; suggestion" if `pattern` looks like a mistake, or ""."""
     if "{" not in pattern and "(" not in pattern and _LIST_SEPARATOR.search(pattern):
         parts = [_to_native_syntax(part) for part in _LIST_SEPARATOR.split(pattern) if part]
-        return f"looks like a list in one string; write {', '.join(map(repr, parts))}"
+        return (
+            f"looks like a list in one string; write {', '.join(map(repr, parts))}, or replace "
+            "the separator with * if it is part of the name"
+        )
     suggestion = _to_native_syntax(pattern)
     if _UNSUPPORTED_SYNTAX.search(suggestion) or _REGEX_SYNTAX.search(suggestion):
         return (

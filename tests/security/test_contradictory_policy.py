@@ -32,10 +32,23 @@ MISTAKES = {
     "pay.eu\u2013west": "U+2013",
     "pay.eu\u2212west": "U+2212",
     "pay\uff0chr": "U+FF0C",
+    "pay\u00b7eu": "U+00B7",
+    "pay\u30fbeu": "U+30FB",
+    "pay\u22c5eu": "U+22C5",
+    "pay\u2219eu": "U+2219",
+    "pay.\u066d\u066d": "U+066D",
+    "pay.\uff05": "U+FF05",
+    "pay\uff5chr": "U+FF5C",
+    "pay\u17b4": "U+17B4",
+    "'pay.**": "with a quote",
+    "pay.eu\u201d": "with a quote",
+    "$PRIVATE_TOPICS": "unexpanded variable",
+    "sales.North America.**": "replace the separator with *",
 }
 VALID_TOPICS = [
     *("", "**", "my topic", "c++", "$SYS.**", "a/b:c", "zahlungen.köln.*", "платежи.**"),
     *("支払い.ユーザー・データ.*", "plăți.**", "col·lecció", "भुगतान.**", "€.*"),
+    *("o'brien.*", "sales.North*America.**"),
     "\u067e\u0631\u062f\u0627\u062e\u062a\u200c\u0647\u0627.**",  # Persian, with a non-joiner
     "\u2764\ufe0f\u200d\U0001f525.*",  # an emoji sequence
 ]
@@ -72,6 +85,7 @@ def test_mistyped_private_pattern_is_an_error(pattern, advice):
     ("arguments", "error"),
     [
         ({"private_topics": "pay.**"}, "is a string"),
+        ({"private_topics": iter(["pay.**"])}, "is an iterator"),
         ({"private_topics": (" pay.**",)}, "spaces or quotes"),
         ({"private_topics": ("pay\n",)}, "U.000A"),
         ({"private_handlers": ("pay/charge",)}, "matches no handler"),
