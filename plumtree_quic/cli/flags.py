@@ -137,6 +137,11 @@ def read_settings(flags: dict[str, Any]) -> Settings:
             raise unknown_name_error(
                 "--set: unknown field", field_path, _FLAGS_BY_SETTING | protocol_names
             )
+        if field_path == "require_private" and field_path in arguments:
+            # Keeping only the last value would allow plaintext on the earlier topics.
+            raise ConfigError(
+                "--set: require_private is repeated; separate its patterns with commas"
+            )
         source = f"--set {quote(assignment)}"
         arguments[field_path] = RawValue(value, source, f"{source}: {field_path}")
     return Settings.read(arguments=arguments)

@@ -43,6 +43,7 @@ from plumtree_quic.config.addresses import (
     parse_address,
 )
 from plumtree_quic.config.textfiles import read_text
+from plumtree_quic.driver.private.storage import private_topics_error
 from plumtree_quic.errors import (
     ConfigError,
     Diagnostic,
@@ -108,7 +109,7 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     if credentials is not None:
         yield from _check_node_settings(settings)
         if settings.node.policy is not None:
-            yield from _check_policy(settings.node.policy, credentials)
+            yield from _check_policy(settings.node.policy, settings.config, credentials)
     yield from _check_optional_packages(settings)
     yield from _check_tracing(settings)
     is_running = credentials is not None and _is_running(settings.node, credentials)
@@ -233,7 +234,7 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
         yield _check_security_log(settings.node.security_log)
 
 
-def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
+def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -> Iterator[Finding]:
     """Warn of likely mistakes in the policy. Syntax errors are left to `_check_node_settings`."""
     try:
         text = read_text(Path(file), MAX_POLICY_BYTES)
@@ -241,6 +242,9 @@ def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
     except ConfigError:
         return
     yield from (_warning_from_text("policy", warning) for warning in policy.warnings)
+    if policy.private_topics and (error := private_topics_error(None, signs=config.sign == "all")):
+        message = f"{file} lists private_topics, but {error}"
+        yield Finding("policy", Severity.FAILURE, message, "remove the sign setting")
     if policy.denies(credentials.path, credentials.node_id):
         message = f"{file} denies our own certificate"
         yield Finding("policy", Severity.FAILURE, message, "issue a new certificate")

@@ -719,6 +719,19 @@ def test_policy_must_make_the_required_topics_private(capsys, private, verdict, 
     assert text in found[1]
 
 
+def test_repeated_require_private_does_not_drop_the_first_patterns(capsys):
+    flags = ("--set", "require_private=hr.**", "--set", "REQUIRE_PRIVATE=pay.**")
+    assert run(["config", "show", *flags]) == 2
+    assert "separate its patterns with commas" in capsys.readouterr().err
+
+
+def test_private_topics_fail_the_check_without_signatures(capsys):
+    Path("policy.toml").write_text(f'private_topics = ["pay.**"]\n{ALLOW_ALL}')
+    [found] = run_check(capsys, "--policy", "policy.toml", "--set", "sign=off")["policy"]
+    assert found[0] == "failure"
+    assert 'require sign="all"' in found[1]
+
+
 @pytest.mark.parametrize(("severity", "code"), [(Severity.PASSED, 0), (Severity.WARNING, 1)])
 def test_strict_check_fails_on_a_warning(capsys, monkeypatch, severity, code):
     # Real findings would depend on this host's socket buffers and clock.

@@ -47,6 +47,13 @@ def test_mistyped_variable_does_not_disable_the_requirement(text):
         PlumtreeConfig.from_env({"PLUMTREE_REQUIRE_PRIVATE": text})
 
 
+@pytest.mark.parametrize("table", ["", "[node]"])
+def test_misplaced_key_does_not_disable_the_requirement(path, table):
+    path.write_text(f'{table}\nrequire_private = ["pay.**"]\n[plumtree]\n')
+    with pytest.raises(ConfigError, match=r"belongs in the \[plumtree\] table"):
+        PlumtreeConfig.from_toml(path)
+
+
 @shows_effect_of("require_private")
 @pytest.mark.parametrize("private", [None, "[]", '["pay.*"]', '["pay"]', '["*.eu", "hr.**"]'])
 @virtual
