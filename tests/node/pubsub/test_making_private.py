@@ -10,7 +10,7 @@ import itertools
 import attrs
 import pytest
 
-from plumtree_quic import NotAllowed
+from plumtree_quic import MemoryStore, NotAllowed
 from plumtree_quic.testing import cluster
 from tests.rigs.marks import rest_slow
 from tests.rigs.private import filter_frames, payloads, policy_text, take_all, virtual
@@ -109,3 +109,27 @@ async def test_procedure_loses_nothing_and_sends_no_plaintext_after_the_pause(tm
 @virtual
 async def test_deny_rule_on_the_readers_loses_messages(tmp_path, steps, order):
     assert (await roll_out(tmp_path, steps, order)).lost
+
+
+@pytest.mark.parametrize("returns_after_step", [1, 2])
+@virtual
+async def test_offline_subscriber_of_another_topic_must_catch_up_in_the_first_step(
+    tmp_path, returns_after_step
+):
+    store, durable = MemoryStore(), {"ack": "manual", "name": "log"}
+    for name in "ac":
+        (tmp_path / name).write_text(ALLOW_ALL)
+    async with cluster(0) as net, net.node("a", policy=tmp_path / "a") as publisher:
+        async with net.node("c", policy=tmp_path / "c", store=store) as node:
+            node.subscribe("news", **durable).close()
+            await net.converged()
+        for topic in ("first", "pay.eu", "news"):  # the last two share a bundle
+            await publisher.broadcast(topic.encode(), topic)
+        for step in DOCUMENTED[:returns_after_step]:
+            for name in "ac":
+                (tmp_path / name).write_text(step(name))
+            await asyncio.sleep(RELOAD_S)
+        async with net.node("c", policy=tmp_path / "c", store=store) as node:
+            received = payloads(await take_all(node.subscribe("news", **durable), 5))
+            outcome = received, node.stats()["bundles_plaintext"]
+    assert outcome == {1: ([b"news"], 0), 2: ([], 1)}[returns_after_step]
