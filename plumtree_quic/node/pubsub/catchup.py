@@ -339,6 +339,9 @@ class CatchUp:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
             return
         if stored.bundle.is_chunk:
+            if self._cursor.acked.covers(stored.at, stored.at):
+                # An ordered subscription must see every sequence number, or it waits for them.
+                self.subscription.deliver(stored, [], self._source.now())
             self._consume_chunk(stored)
             return
         if len(self.chunks):

@@ -233,3 +233,27 @@ async def test_fake_nodes_deliver_a_first_message_at_once():
     reader.subscriber("events", deployment.read, order="fifo")
     await deployment.publish(api, 1, 0)
     assert deployment.received == [0]
+
+
+def test_reopened_durable_subscription_does_not_wait_for_an_acknowledged_large_message():
+    options = {"order": "fifo", "ack": "manual", "name": "reader"}
+
+    async def main():
+        store = MemoryStore()
+        async with (
+            cluster(0, config=CONFIG) as net,
+            net.node("reader", store=MemoryStore()) as reader,
+        ):
+            messages = reader.subscribe("events", **options)
+            for payload, topic in ((b"first", "events"), (PADDING, "other"), (b"last", "events")):
+                async with net.node("api", store=store) as api:
+                    await api.ready()
+                    await api.broadcast(payload, topic)
+            await asyncio.sleep(10)
+            messages.close()
+            messages = reader.subscribe("events", **options)
+            await asyncio.sleep(10)
+            assert messages.pending == 2
+            assert [(await anext(messages)).payload for _ in range(2)] == [b"first", b"last"]
+
+    run_in_virtual_time(main())
