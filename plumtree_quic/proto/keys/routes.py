@@ -30,8 +30,8 @@ MAX_GRANTS_PER_REQUEST = 3
 # (driver/auth/quota.py), and bounds the number of routes. Not measured.
 TOTAL_LIMIT = (400.0, 2_000.0)
 IDENTITY_LIMIT = (100.0, 1_000.0)
-# How many requests a flood counts as, on top of the request itself.
-FLOOD_COST = 9
+# A flood counts as one request per link, up to this many.
+MAX_FLOOD_COST = 10
 
 
 class Paths(Protocol):
@@ -91,7 +91,7 @@ class KeyRoutes:
             route.asked = linked_target
         elif parent in peers and self._paths.may_relay(parent):
             route.asked = [parent]
-        elif peers and self._take(route.identity, FLOOD_COST, now):
+        elif peers and self._take(route.identity, min(len(peers), MAX_FLOOD_COST) - 1, now):
             route.asked = peers
         next_frame = attrs.evolve(frame, hops_left=min(frame.hops_left, MAX_HOPS) - 1)
         return [Send(peer, next_frame) for peer in route.asked]

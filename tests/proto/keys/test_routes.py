@@ -80,12 +80,19 @@ def test_one_receipt_per_grant_goes_from_the_requester_to_the_supplier():
     assert subject.on_receipt(A, RECEIPT) == []
 
 
-@pytest.mark.parametrize(("target", "cost"), [(B, 1), (None, 1 + routes.FLOOD_COST)])
+@pytest.mark.parametrize(("target", "cost"), [(B, 1), (None, 2)])
 def test_one_identity_cannot_use_up_the_rate_limit(target, cost):
     subject = router()
     sent = [forward(subject, target, request_id=b"%d" % number) for number in range(5_000)]
     assert sum(map(bool, sent)) == routes.IDENTITY_LIMIT[1] // cost
     assert forward(subject, target, identity="other")
+
+
+def test_cost_of_a_flood_is_limited():
+    subject = router()
+    subject._paths.relay_links = lambda: [B] * 100
+    sent = [forward(subject, request_id=b"%d" % number) for number in range(1_000)]
+    assert sum(map(bool, sent)) == routes.IDENTITY_LIMIT[1] // routes.MAX_FLOOD_COST
 
 
 def test_many_identities_share_a_limit_and_leave_no_state_behind():
