@@ -77,8 +77,12 @@ class AccessMonitor:
         patterns = (pattern for rule in rules for pattern in rule.topics or ())
         candidates = {*old.private_topics, *patterns, *self._recent_topics}
         lost = [topic for topic in candidates if old.is_private_topic(topic) and is_lost(topic)]
+        newly_private = [each for each in new.private_topics if not old.is_private_topic(each)]
         for subscription in self._subscriptions:
             topics = set(filter(subscription.matches, lost))
+            # Otherwise, adding any private topic would degrade every node that subscribes to "**".
+            if "**" not in subscription.patterns:
+                topics.update(filter(is_lost, filter(subscription.matches, newly_private)))
             for topic in filter(is_lost, subscription.patterns):
                 topics.add(topic)
                 if _is_literal(topic):

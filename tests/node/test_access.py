@@ -13,6 +13,7 @@ from plumtree_quic.testing import cluster
 from tests.rigs.clients import serving
 from tests.rigs.private import drop_keys, policy_text, read_rule, virtual
 from tests.rigs.site import ALLOW_ALL
+from tests.rigs.topology import allow_only
 
 GOOD, NO_READ = policy_text("ab"), policy_text("a")
 NO_PUBLISH = GOOD + '[[deny]]\nidentities = ["/node/a"]\nmay = ["publish"]\ntopics = ["pay.eu"]\n'
@@ -61,7 +62,9 @@ def only_reason(node):
     return reason
 
 
-@pytest.mark.parametrize("options", [{}, {"group": "workers"}, {"name": "durable"}, None])
+@pytest.mark.parametrize(
+    "options", [{}, {"group": "workers"}, {"name": "durable", "ack": "manual"}, None]
+)
 @virtual
 async def test_subscriber_or_map_that_loses_read_degrades_the_node(pair, reload, options):
     async with pair() as (_, b):
@@ -99,8 +102,9 @@ async def test_status_healthz_and_metrics_show_the_problem(pair, reload):
         ("*.eu", GOOD, NO_READ, "pay.eu"),
         ("pay.**", GOOD, GOOD + read_rule("b", "pay.us", "deny"), "pay.us"),
         ("crm.*", GOOD, GOOD.replace('"hr.**"', '"hr.**", "crm.**"'), "crm.*"),
+        ("crm.*", GOOD, GOOD.replace('"hr.**"', '"hr.**", "crm.eu"'), "crm.eu"),
     ],
-    ids=["inside", "around", "overlapping", "one denied", "made private"],
+    ids=["inside", "around", "overlapping", "one denied", "made private", "one made private"],
 )
 @virtual
 async def test_wildcard_that_loses_a_topic_is_reported(pair, reload, pattern, before, after, topic):
@@ -194,6 +198,52 @@ async def test_reader_that_was_added_later_is_healthy_without_the_older_keys(pai
         await asyncio.sleep(90)
         assert (messages.pending, b.stats()["sealed_unreadable"]) == (1, 1)
         assert b.health().reasons == ()
+
+
+@virtual
+async def test_new_reader_behind_a_hub_is_healthy_without_the_keys_of_history(tmp_path, reload):
+    (tmp_path / "all").write_text(NO_READ)
+    async with cluster(0, policy=tmp_path / "all") as net, net.node("h", store=MemoryStore()):
+        allow_only(net, ("ha", "hb"))
+        async with net.node("a") as a:
+            await a.ready()
+            await publish(a, 1, 1)
+            await reload("all", GOOD)
+            store = MemoryStore()
+            for _ in range(2):  # the second process finds the history in its store
+                async with net.node("b", store=store) as b:
+                    with contextlib.closing(b.subscribe(since=0)):
+                        await asyncio.sleep(25)
+                        assert a.stats()["topic_keys_refused"]
+                        assert "the key" not in " ".join(b.health().reasons)
+
+
+@virtual
+async def test_lost_key_is_reported_until_a_later_one_for_its_topic_arrives(tmp_path):
+    (tmp_path / "all").write_text(GOOD)
+    async with cluster(0, policy=tmp_path / "all") as net, net.node("b", store=MemoryStore()) as b:
+        restore = drop_keys(b)
+        async with net.node("a") as a:
+            await net.converged()
+            await publish(a, 1, 1)
+        restore()
+        async with net.node("a") as a:
+            await a.broadcast(b"", "pay.us")
+            await asyncio.sleep(120)
+            assert "failing to get the key of 'pay.eu'" in only_reason(b)
+            await publish(a, 1, 2)
+            assert b.health().reasons == ()
+
+
+@virtual
+async def test_refused_key_is_reported_until_the_publisher_has_a_new_policy(pair, reload):
+    async with pair(NO_READ, GOOD) as (a, b):
+        await publish(a, 1, 15)
+        assert "failing to get the key" in only_reason(b)
+        await reload("a", NO_READ + read_rule("c"))
+        assert b.health().reasons == ()
+        await publish(a, 1, 15)
+        assert "failing to get the key" in only_reason(b)
 
 
 @virtual

@@ -21,6 +21,7 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import Deliver, Send
+from plumtree_quic.proto.groups.forwarder import REFORWARD_INTERVAL_S
 from plumtree_quic.proto.keys.fetcher import KeyFetcher
 from plumtree_quic.security.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
@@ -28,6 +29,8 @@ from plumtree_quic.store.contract import StoredBundle
 # A new key normally arrives within this time, even through relays. Until then, its publisher is
 # subject to backpressure, or a fast one would overflow the subscriptions when the key arrives.
 KEY_GRACE_S = 1.0
+# A keeper repeats its offer of a group's message, and the key must stay wanted in between.
+MIN_REPLAY_RETENTION_S = 2 * REFORWARD_INTERVAL_S
 
 
 @attrs.frozen
@@ -50,6 +53,10 @@ class _Members:
         core = self._driver.core
         live = (each.node_id for each in core.table if each.is_live and each.key != core.key)
         return [member for member in live if self.may_read(member, topic)]
+
+    def policy_digest(self, member: NodeId) -> bytes:
+        record = self._driver.core.table.record_of(member_key(member))
+        return b"" if record is None else record.policy_digest
 
 
 @attrs.define(eq=False, repr=False)
@@ -80,6 +87,7 @@ class KeyClient:
     deadline: float = inf
     waiting: WaitingBundles = attrs.field(factory=WaitingBundles)
     _fetcher: KeyFetcher = attrs.field(init=False)
+    _may_wait: bool = True
 
     def __attrs_post_init__(self) -> None:
         members = _Members(self._driver, self._admission)
@@ -138,13 +146,16 @@ class KeyClient:
     def _is_in_grace(self, origin: NodeId) -> bool:
         return self._driver.loop.time() < self._fetcher.oldest_start(origin) + KEY_GRACE_S
 
-    def fetch_for_replay(self, bundle: Bundle, origin: NodeId) -> list[str]:
+    def fetch_for_replay(self, stored: StoredBundle) -> list[str]:
         """Fetch the keys that a stored bundle lacks. Return the topics that are worth a wait."""
+        bundle = stored.bundle
         self._keyring.add_topics(bundle)
         return [
             topic
             for ref, topic in self._missing_keys(bundle)
-            if self._want(bundle, ref, origin, topic, is_replay=True)
+            if self._want(
+                bundle, ref, stored.origin, topic, is_replay=True, is_history=stored.history
+            )
         ]
 
     def is_wanted(self, ref: KeyRef) -> bool:
@@ -163,12 +174,14 @@ class KeyClient:
     ) -> bool:
         age_s = max(0.0, (self._wall_ms() - bundle.signed_at) / 1000)
         retain_s = max(self._timeout_s, self._retention_s - age_s)
+        if is_replay:
+            retain_s = max(retain_s, MIN_REPLAY_RETENTION_S)
         now = self._driver.loop.time()
         must_wait = self._fetcher.want(
             ref, origin, topic, now, is_replay=is_replay, is_history=is_history, retain_s=retain_s
         )
         self._wake()
-        return must_wait
+        return must_wait and self._may_wait
 
     def _wake(self) -> None:
         if self._fetcher.deadline < self.deadline:
@@ -211,7 +224,7 @@ class KeyClient:
             self._keyring.add(key)
             self._keyring.add_topic(key, topic)
             self._keyring.use(key, now_ms)
-            self._fetcher.on_fetched(ref, now)
+            self._fetcher.on_fetched(ref, now, is_relayed=peer is None)
             # This shows which topics use the key, so it must precede passing the key on.
             self._release(self.waiting.resolve(ref))
             self._server.on_fetched(key)
@@ -237,8 +250,12 @@ class KeyClient:
         self._driver.perform(self._fetcher.advance(now), now)
         self._release(self.waiting.expire(now))
 
-    def stop_waiting(self) -> None:
-        """End every wait now, so that a node that shuts down reports the messages it misses."""
+    def stop_waiting(self, *, includes_new: bool = False) -> None:
+        """End every wait now, so that a node that shuts down reports the messages it misses.
+
+        With `includes_new`, no new wait begins until the next call.
+        """
+        self._may_wait = not includes_new
         self._fetcher.suspend_all(self._driver.loop.time())
         self._release(self.waiting.expire(inf))
 

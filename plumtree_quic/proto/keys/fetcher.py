@@ -58,6 +58,9 @@ class Members(Protocol):
     def live_readers(self, topic: str) -> Sequence[NodeId]:
         """Return the other live members that may read the topic."""
 
+    def policy_digest(self, member: NodeId) -> bytes:
+        """Return the digest of the member's policy, or b"" if it is unknown."""
+
 
 @attrs.define(eq=False)
 class _Fetch:
@@ -68,8 +71,9 @@ class _Fetch:
         overdue_at: until when a replay waits for the key.
         retained_until: when the last message that needs the key expires.
         retry_at: when the next attempt is due, or a dormant fetch resumes.
-        was_refused: unlike `is_refused`, this is never reset.
-        is_old: only old messages need the key, or a later key for its topic has been granted.
+        is_old: only history or a replay needs the key.
+        is_excused: the key's absence shows no current problem; see `KeyFetcher.failing`.
+        origin_digest: the origin's policy digest when a new message last needed the key.
     """
 
     ref: KeyRef
@@ -82,8 +86,9 @@ class _Fetch:
     retry_at: float = 0.0
     attempts: int = 0
     is_refused: bool = False
-    was_refused: bool = False
     is_old: bool = True
+    is_excused: bool = False
+    origin_digest: bytes = b""
 
 
 @attrs.define(eq=False, repr=False)
@@ -123,9 +128,12 @@ class KeyFetcher:
         stored bundles waits only once per key, and not at all after a recent failure. `retain_s`
         is how much longer the node retains the bundle. History predates this node's join.
         """
-        fetch = self._find(ref) or _Fetch(ref, origin, topic, now)
+        fetch = self._find(ref) or _Fetch(ref, origin, topic, now, is_excused=is_history)
         fetch.retained_until = max(fetch.retained_until, now + retain_s)
-        fetch.is_old &= is_replay or is_history
+        if not (is_replay or is_history):
+            fetch.is_old = False
+            fetch.is_excused = False
+            fetch.origin_digest = self._members.policy_digest(origin)
         if ref not in self._fetches:
             has_failed = now < fetch.expires_at + MIN_DORMANT_S
             if (has_failed and (fetch.is_refused or is_replay)) or not self._start(fetch, now):
@@ -149,22 +157,33 @@ class KeyFetcher:
     def failing(self, now: float) -> set[tuple[NodeId, str]]:
         """Return the origin and topic of each key that has been missing for FAILING_AFTER_S.
 
-        The refusal of an old key is normal, because a new rule adds no readers to an earlier key.
+        A new rule adds no readers to an earlier key, and relays carry no refusals. A key therefore
+        does not count if it predates this node's join, if it is old and was refused, or if a later
+        key for its topic has arrived. Nor does it once its origin has a new policy.
         """
         return {
             (fetch.origin, fetch.topic)
             for fetch in self._all()
             if fetch.wanted_since + FAILING_AFTER_S <= now < fetch.retained_until
-            and not (fetch.was_refused and fetch.is_old)
+            and not (fetch.is_excused or self._has_new_policy(fetch))
         }
 
-    def on_fetched(self, ref: KeyRef, now: float) -> None:
+    def _has_new_policy(self, fetch: _Fetch) -> bool:
+        digest = fetch.origin_digest and self._members.policy_digest(fetch.origin)
+        return digest not in (b"", fetch.origin_digest)
+
+    def on_fetched(self, ref: KeyRef, now: float, *, is_relayed: bool = False) -> None:
         """Finish a successful fetch."""
         fetch = self._remove(ref, now)
         self.settled.append(ref)
         for other in self._all():
-            if (other.origin, other.topic) == (fetch.origin, fetch.topic):
-                other.is_old |= other.retained_until <= fetch.retained_until
+            if other.origin != fetch.origin:
+                continue
+            if other.topic == fetch.topic:
+                other.is_excused |= other.retained_until <= fetch.retained_until
+            if is_relayed:
+                # The first attempt uses no relay, so it would only delay the queued fetches.
+                other.attempts = max(other.attempts, 1)
 
     def on_refused(self, ref: KeyRef, now: float) -> None:
         """Suspend a fetch that the origin has refused. Other members' refusals are not final."""
@@ -310,7 +329,7 @@ class KeyFetcher:
         fetch.expires_at = now
         fetch.overdue_at = -inf
         fetch.is_refused = is_refused
-        fetch.was_refused |= is_refused
+        fetch.is_excused |= is_refused and fetch.is_old
         fetch.retry_at = now + min(MAX_DORMANT_S, max(MIN_DORMANT_S, now - fetch.wanted_since))
         self._next_resume_at = min(self._next_resume_at, fetch.retry_at)
         self._dormant[ref] = fetch

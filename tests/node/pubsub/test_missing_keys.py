@@ -7,6 +7,7 @@ import time
 import pytest
 
 from plumtree_quic import MemoryStore, NodeId, NotCovered, PlumtreeConfig
+from plumtree_quic.driver.auth.sealer import MAX_SINGLE_TOPIC_KEYS
 from plumtree_quic.driver.drain import FULL_COVERAGE_TIMEOUT_S
 from plumtree_quic.driver.private.key_client import KEY_GRACE_S
 from plumtree_quic.errors import LocalProtocolError
@@ -19,7 +20,7 @@ from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate
 from tests.rigs.private import filter_frames, payloads, policy_text, take_all, virtual
-from tests.rigs.topology import connected_by
+from tests.rigs.topology import allow_only, connected_by
 
 TTL_S = 20.0
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=TTL_S, max_message_size=1 << 20)
@@ -308,6 +309,64 @@ async def test_reader_reports_a_message_that_arrives_without_its_key_during_the_
         assert [(loss.reason, loss.count) for loss in losses] == [("sealed_unreadable", 1)]
 
 
+@virtual
+async def test_restart_loses_no_public_message_that_shares_a_bundle_with_a_keyless_one():
+    store, handled = SlowStore(), []
+
+    async def handle(message):
+        handled.append(message.payload)
+
+    async def publish():
+        for payload in sent:
+            await publisher.broadcast(payload, "news")
+            await publisher.broadcast(b"", "pay.eu")
+            await asyncio.sleep(0.002)
+
+    async with publisher_and_reader(store=store) as (net, publisher, reader):
+        reader.subscriber("**", handle, order="fifo", since=0)
+        withhold_key(reader)
+        await publisher.broadcast(b"", "pay.eu")
+        await asyncio.sleep(3)
+        sent = [b"%d" % number for number in range(200)]
+        publishing = asyncio.create_task(publish())
+        await asyncio.sleep(0.1)
+        await reader.shutdown()
+        assert not publishing.done()
+        await publishing
+        reader = net.node("r", store=store)
+        reader.subscriber("**", handle, order="fifo")
+        await reader.start()
+        await asyncio.sleep(TTL_S)
+        assert list(filter(None, handled)) == sent
+
+
+@virtual
+async def test_key_of_a_keepers_backlog_is_failing_between_its_offers():
+    async def handle(message):
+        handled.append(message.topic)
+
+    handled, options = [], {"group": "pay", "durable": True, "replicas": "/node/*"}
+    async with publisher_and_reader(store=None) as (net, publisher, reader):
+        reader.subscriber("**", handle, **options)
+        await asyncio.sleep(10)
+        await reader.leave()
+        await reader.shutdown()
+        for topic in ("pay.eu", "news"):
+            await publisher.broadcast(b"", topic)
+            await asyncio.sleep(1)
+        successor = await start(net, "s")
+        allow = withhold_key(successor)
+        successor.subscriber("**", handle, **options)
+        await asyncio.sleep(TTL_S + 5)
+        assert handled == ["news"]
+        for _ in range(20):
+            assert "failing to get the key of 'pay.eu'" in " ".join(successor.health().reasons)
+            await asyncio.sleep(5)
+        allow()
+        await asyncio.sleep(120)
+        assert (handled, successor.health().reasons) == (["news", "pay.eu"], ())
+
+
 @small_and_large
 @virtual
 async def test_late_key_reaches_only_unordered_subscriptions_that_read_the_store(store, payload):
@@ -360,6 +419,27 @@ async def test_job_that_exits_at_once_delivers_on_its_next_run(store, payload, r
         await message.ack()
         messages.close()
         assert await take_all(reader.subscribe(**DURABLE)) == []
+
+
+@virtual
+async def test_job_behind_a_hub_supplies_all_its_keys_in_one_run():
+    topics = [f"pay.{number}" for number in range(MAX_SINGLE_TOPIC_KEYS)]
+    store, job_store = MemoryStore(), MemoryStore()
+    async with cluster(0, config=CONFIG, policy=POLICY) as net, net.node("h", store=MemoryStore()):
+        allow_only(net, ("hr", "hj"))
+        async with net.node("r", store=store) as reader:
+            await reader.ready()
+            reader.subscribe(**DURABLE).close()
+        async with net.node("j", store=job_store) as job:
+            await job.ready()
+            for topic in topics:
+                await job.broadcast(b"", topic)
+        async with net.node("r", store=store) as reader:
+            messages = reader.subscribe(**DURABLE)
+            assert await take_all(messages, TTL_S + 10) == []
+            async with net.node("j", store=job_store) as job:
+                await job.ready()
+            assert {each.topic for each in await take_all(messages)} == set(topics)
 
 
 @virtual

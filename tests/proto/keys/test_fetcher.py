@@ -3,6 +3,8 @@
 from math import inf
 from random import Random
 
+import pytest
+
 from plumtree_quic.messages.keys import KeyRequest
 from plumtree_quic.proto.effects import AskThroughRelays, DialMember, Send
 from plumtree_quic.proto.keys import fetcher
@@ -31,6 +33,9 @@ class Rig:
 
     def live_readers(self, topic):
         return [node(name) for name in ("r1", "r2", "r3")]
+
+    def policy_digest(self, member):
+        return b""
 
     def want(self, now=0.0, ref=REF, origin=ORIGIN, *, is_replay=False, retain_s=0.0):
         return self.fetcher.want(ref, origin, "pay", now, is_replay=is_replay, retain_s=retain_s)
@@ -76,6 +81,18 @@ def test_relays_are_asked_once_the_first_attempt_has_failed():
         rig.step()
         relayed.append(rig.relayed)
     assert relayed == [[], ["origin"], ["origin", "r3"], ["flood"], ["origin", "r3"]]
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_queued_fetch_skips_the_first_attempt_after_a_relayed_grant(is_relayed):
+    rig = Rig("relay")
+    rig.want()
+    for number in range(fetcher.MAX_RUNNING_FETCHES):
+        rig.want(ref=(REF[0], b"%32d" % number))
+    rig.step()
+    rig.fetcher.on_fetched(REF, 0.1, is_relayed=is_relayed)
+    rig.step()
+    assert (rig.now, rig.relayed) == (0.1, ["origin"] * is_relayed)
 
 
 def test_relays_are_not_asked_if_every_holder_is_linked():
