@@ -87,7 +87,6 @@ class KeyClient:
     deadline: float = inf
     waiting: WaitingBundles = attrs.field(factory=WaitingBundles)
     _fetcher: KeyFetcher = attrs.field(init=False)
-    _may_wait: bool = True
 
     def __attrs_post_init__(self) -> None:
         members = _Members(self._driver, self._admission)
@@ -181,7 +180,7 @@ class KeyClient:
             ref, origin, topic, now, is_replay=is_replay, is_history=is_history, retain_s=retain_s
         )
         self._wake()
-        return must_wait and self._may_wait
+        return must_wait
 
     def _wake(self) -> None:
         if self._fetcher.deadline < self.deadline:
@@ -250,13 +249,9 @@ class KeyClient:
         self._driver.perform(self._fetcher.advance(now), now)
         self._release(self.waiting.expire(now))
 
-    def stop_waiting(self, *, includes_new: bool = False) -> None:
-        """End every wait now, so that a node that shuts down reports the messages it misses.
-
-        With `includes_new`, no new wait begins until the next call.
-        """
-        self._may_wait = not includes_new
-        self._fetcher.suspend_all(self._driver.loop.time())
+    def stop_waiting(self) -> None:
+        """End every wait now, so that a node that shuts down reports the messages it misses."""
+        self._fetcher.abandon_all(self._driver.loop.time())
         self._release(self.waiting.expire(inf))
 
     def _release(self, bundles: Iterable[WaitingBundle]) -> None:

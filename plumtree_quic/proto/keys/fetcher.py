@@ -72,7 +72,7 @@ class _Fetch:
         retained_until: when the last message that needs the key expires.
         retry_at: when the next attempt is due, or a dormant fetch resumes.
         is_old: only history or a replay needs the key.
-        is_excused: the key's absence shows no current problem; see `KeyFetcher.failing`.
+        is_ignored_by_health: see `KeyFetcher.failing`.
         origin_digest: the origin's policy digest when a new message last needed the key.
     """
 
@@ -86,8 +86,9 @@ class _Fetch:
     retry_at: float = 0.0
     attempts: int = 0
     is_refused: bool = False
+    is_abandoned: bool = False
     is_old: bool = True
-    is_excused: bool = False
+    is_ignored_by_health: bool = False
     origin_digest: bytes = b""
 
 
@@ -128,12 +129,14 @@ class KeyFetcher:
         stored bundles waits only once per key, and not at all after a recent failure. `retain_s`
         is how much longer the node retains the bundle. History predates this node's join.
         """
-        fetch = self._find(ref) or _Fetch(ref, origin, topic, now, is_excused=is_history)
+        fetch = self._find(ref) or _Fetch(ref, origin, topic, now, is_ignored_by_health=is_history)
         fetch.retained_until = max(fetch.retained_until, now + retain_s)
         if not (is_replay or is_history):
             fetch.is_old = False
-            fetch.is_excused = False
+            fetch.is_ignored_by_health = False
             fetch.origin_digest = self._members.policy_digest(origin)
+        if fetch.is_abandoned:
+            return False
         if ref not in self._fetches:
             has_failed = now < fetch.expires_at + MIN_DORMANT_S
             if (has_failed and (fetch.is_refused or is_replay)) or not self._start(fetch, now):
@@ -157,15 +160,19 @@ class KeyFetcher:
     def failing(self, now: float) -> set[tuple[NodeId, str]]:
         """Return the origin and topic of each key that has been missing for FAILING_AFTER_S.
 
-        A new rule adds no readers to an earlier key, and relays carry no refusals. A key therefore
-        does not count if it predates this node's join, if it is old and was refused, or if a later
-        key for its topic has arrived. Nor does it once its origin has a new policy.
+        A new rule adds no readers to an earlier key, so some keys never arrive although nothing is
+        wrong. A key is left out if:
+
+        - only messages from before this node's join need it,
+        - only a replay needs it, and its origin has refused it,
+        - a later key for its topic has arrived, or
+        - its origin has a new policy.
         """
         return {
             (fetch.origin, fetch.topic)
             for fetch in self._all()
             if fetch.wanted_since + FAILING_AFTER_S <= now < fetch.retained_until
-            and not (fetch.is_excused or self._has_new_policy(fetch))
+            and not (fetch.is_ignored_by_health or self._has_new_policy(fetch))
         }
 
     def _has_new_policy(self, fetch: _Fetch) -> bool:
@@ -180,7 +187,7 @@ class KeyFetcher:
             if other.origin != fetch.origin:
                 continue
             if other.topic == fetch.topic:
-                other.is_excused |= other.retained_until <= fetch.retained_until
+                other.is_ignored_by_health |= other.retained_until <= fetch.retained_until
             if is_relayed:
                 # The first attempt uses no relay, so it would only delay the queued fetches.
                 other.attempts = max(other.attempts, 1)
@@ -189,9 +196,10 @@ class KeyFetcher:
         """Suspend a fetch that the origin has refused. Other members' refusals are not final."""
         self._suspend(ref, now, is_refused=True)
 
-    def suspend_all(self, now: float) -> None:
-        """Suspend every fetch, as if it had timed out."""
-        for ref in list(self._fetches):
+    def abandon_all(self, now: float) -> None:
+        """Suspend every fetch as if it had timed out. No later bundle waits for these keys."""
+        for ref, fetch in list(self._fetches.items()):
+            fetch.is_abandoned = True
             self._suspend(ref, now, is_refused=False)
 
     def retry(self, now: float, member: NodeId | None = None) -> None:
@@ -329,7 +337,7 @@ class KeyFetcher:
         fetch.expires_at = now
         fetch.overdue_at = -inf
         fetch.is_refused = is_refused
-        fetch.is_excused |= is_refused and fetch.is_old
+        fetch.is_ignored_by_health |= is_refused and fetch.is_old
         fetch.retry_at = now + min(MAX_DORMANT_S, max(MIN_DORMANT_S, now - fetch.wanted_since))
         self._next_resume_at = min(self._next_resume_at, fetch.retry_at)
         self._dormant[ref] = fetch

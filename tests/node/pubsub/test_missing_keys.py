@@ -341,6 +341,34 @@ async def test_restart_loses_no_public_message_that_shares_a_bundle_with_a_keyle
 
 
 @virtual
+async def test_stopping_reader_still_waits_for_a_new_key_while_it_rereads_its_store():
+    class SlowerStore(SlowStore):
+        def read_from(self, at, bytes_max, done):
+            call_later = asyncio.get_running_loop().call_later
+            super().read_from(at, bytes_max, lambda page: call_later(0.2, done, page))
+
+    async def handle(message):
+        handled.append(message.topic)
+
+    handled = []
+    async with publisher_and_reader(store=SlowerStore()) as (_, publisher, reader):
+        reader.subscriber("pay.eu", handle, since=0)
+        reader.subscriber("pay.us", handle)
+        await asyncio.sleep(1)
+        withhold_key(reader)
+        await publisher.broadcast(b"", "pay.eu")
+        await asyncio.sleep(3)
+        stopping = asyncio.create_task(reader.shutdown())
+        await asyncio.sleep(0.1)
+        allow = withhold_key(reader, "pay.us")
+        await publisher.broadcast(b"", "pay.us")
+        await asyncio.sleep(0.2)
+        allow()
+        await stopping
+        assert handled == ["pay.us"]
+
+
+@virtual
 async def test_key_of_a_keepers_backlog_is_failing_between_its_offers():
     async def handle(message):
         handled.append(message.topic)
