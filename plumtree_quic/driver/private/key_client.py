@@ -149,6 +149,7 @@ class KeyClient:
         """Fetch the keys that a stored bundle lacks. Return the topics that are worth a wait."""
         bundle = stored.bundle
         self._keyring.add_topics(bundle)
+        self._retain_keys(bundle)
         return [
             topic
             for ref, topic in self._missing_keys(bundle)

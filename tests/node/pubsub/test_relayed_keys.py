@@ -17,7 +17,15 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.relayed_keys import build_key_request
 from tests.rigs import inside
-from tests.rigs.private import filter_frames, payloads, policy_text, read_rule, take_all, virtual
+from tests.rigs.private import (
+    drop_keys,
+    filter_frames,
+    payloads,
+    policy_text,
+    read_rule,
+    take_all,
+    virtual,
+)
 from tests.rigs.topology import allow_only, connected_by
 
 HUB = ("hp", "hr")
@@ -306,3 +314,18 @@ async def test_holder_remembers_the_topics_of_a_shared_key_after_a_restart(
             received = await take_all(reader.subscribe(since=0), 20)
             assert reader.stats()["store_messages"] == 2
             assert len(received) == (0 if denied == "pay.second" else 2)
+
+
+@virtual
+async def test_replay_saves_the_topics_of_a_shared_key_that_arrived_late(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.driver.auth.sealer.MAX_SINGLE_TOPIC_KEYS", 0)
+    store, config = MemoryStore(), PlumtreeConfig.lan(message_cache_ttl=20)
+    async with cluster(1, policy=policy(), config=config) as net, net.node("r", store=store) as r:
+        await net.converged()
+        messages, restore = r.subscribe(since=0), drop_keys(r)
+        for topic in ("pay.first", "pay.second"):
+            await net[0].broadcast(b"4.20", topic)
+        assert await take_all(messages, 25) == []
+        restore()
+        assert len(await take_all(messages, 70)) == 2
+        assert [key.topics for key in store._topic_keys.values()] == [("pay.second",)]
