@@ -1,7 +1,8 @@
 """Holds back a publisher's messages while a keeper has earlier ones to send.
 
 A barrier applies to one publisher, and its messages wait outside the schedule. A keeper can
-therefore delay only the messages that it keeps.
+therefore delay only the messages that it keeps. A replica also sets barriers for itself, at the
+messages that FIFO order holds back.
 """
 
 import heapq

@@ -19,7 +19,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.groups import pack_report
 from tests.rigs import clients, inside
-from tests.rigs.private import policy_text, virtual
+from tests.rigs.private import filter_frames, policy_text, virtual
 from tests.rigs.workers import Worker, publish, start
 
 LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
@@ -287,3 +287,31 @@ async def test_owner_moves_only_the_keys_of_a_departed_member():
         assert net[0].owner(b"key", among=[nodes[2].id]) is None
         with pytest.raises(ConfigError):
             nodes[0].owner(17)
+
+
+@virtual
+async def test_message_from_a_new_replica_waits_for_those_that_fifo_holds_back():
+    options = {"order": "fifo", "key": lambda message: str(int(message.payload) % 8)}
+    handled = []
+    async with cluster(1) as net:
+        (publisher,) = net
+        old = await start(net, "w#1", handled=handled, **options)
+        await asyncio.sleep(5)
+        restore = filter_frames(
+            old.node, lambda _, frame: not (hasattr(frame, "bundle") and frame.bundle.first == 1)
+        )
+        sent = await publish(publisher, 1)
+        await asyncio.sleep(0.5)
+        sent += await publish(publisher, 15, first=1)
+        await asyncio.sleep(1)
+        new = Worker(net.node("w#2"), handled=handled, **options)
+        await new.node.start()
+        await asyncio.sleep(0.3)
+        sent += await publish(publisher, 16, first=16)
+        await asyncio.sleep(4)
+        assert old.group.replica.active_peers()
+        assert handled == []
+        restore()
+        await asyncio.sleep(40)
+    for key in range(8):
+        assert [each for each in handled if int(each) % 8 == key] == sent[key::8]
