@@ -407,3 +407,22 @@ def test_origin_that_returns_before_removal_keeps_its_state():
     assert seqs(rig.put(2)) == [2, 3]
     assert rig.queue.removed == []
     assert rig.put(1) == [MissingRange(A, 1, 1, 1)], "it is late"
+
+
+def test_extra_wait_also_covers_an_epoch_that_the_queue_has_not_seen():
+    origin, asked = bytes(16), set()
+    queue = HoldBackQueue(gap_timeout_s=10, quiet_s=1, max_items=9)
+    assert queue.put(origin, 1, 1, 1, ["old"], 0.0) == ["old"]
+    assert queue.put(origin, 3, 2, 2, ["new"], 0.0) == []
+
+    def release(now):
+        return queue.release_ready(
+            lambda _origin, _epoch, seq: seq - 1,
+            lambda *_: True,
+            now,
+            extra_wait=lambda *position: asked.add(position) or 5.0,
+        )
+
+    assert release(14.0) == []
+    assert queue.put(origin, 2, 1, 1, ["between"], 14.0, (1, 1)) == ["between"]
+    assert (asked, queue.late) == ({(origin, 3, 2)}, 0)

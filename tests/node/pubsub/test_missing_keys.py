@@ -145,6 +145,35 @@ async def test_fifo_waits_only_for_a_topic_that_it_wants_and_only_for_its_origin
         assert await take_all(news) == []
 
 
+@live_and_durable
+@pytest.mark.parametrize("gap_timeout", [None, 10])
+@virtual
+async def test_fifo_does_not_skip_a_late_bundle_that_waits_for_its_key(options, gap_timeout):
+    def accept(_, frame):
+        is_delayed = hasattr(frame, "bundle") and frame.bundle.first == 2
+        if is_delayed:
+            delayed.append(frame)
+        return not is_delayed
+
+    delayed = []
+    async with publisher_and_reader() as (_, publisher, reader):
+        messages = reader.subscribe(order="fifo", gap_timeout=gap_timeout, **options)
+        withhold_key(reader)
+        restore = filter_frames(reader, accept)
+        for topic in ("first", "news", "pay.eu"):  # the last two share a bundle
+            await publisher.broadcast(topic.encode(), topic)
+        await asyncio.sleep(0.5)
+        await publisher.broadcast(b"last", "news")
+        await asyncio.sleep(2)
+        restore()
+        inside.send(publisher, reader.id, delayed[0])
+        await asyncio.sleep(1)
+        assert reader.stats()["sealed_waiting"] == 1
+        received = payloads(await take_all(messages, gap_timeout or TTL_S))
+        skipped = [(2, 3)] if gap_timeout else [b"news", (3, 3)]
+        assert received == [b"first", *skipped, b"last"]
+
+
 @small_and_large
 @virtual
 async def test_delegate_sees_each_message_once(payload):
