@@ -21,7 +21,6 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import Deliver, Send
-from plumtree_quic.proto.groups.forwarder import REFORWARD_INTERVAL_S
 from plumtree_quic.proto.keys.fetcher import KeyFetcher
 from plumtree_quic.security.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
@@ -29,8 +28,8 @@ from plumtree_quic.store.contract import StoredBundle
 # A new key normally arrives within this time, even through relays. Until then, its publisher is
 # subject to backpressure, or a fast one would overflow the subscriptions when the key arrives.
 KEY_GRACE_S = 1.0
-# A keeper repeats its offer of a group's message, and the key must stay wanted in between.
-MIN_REPLAY_RETENTION_S = 2 * REFORWARD_INTERVAL_S
+# A keeper repeats its offer of a group's message every 30 s. The key must stay wanted in between.
+MIN_REPLAY_RETENTION_S = 60.0
 
 
 @attrs.frozen
