@@ -314,6 +314,19 @@ def test_hub_excuses_key_order_only_while_fifo_waits_after_a_start(at, violated)
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(("is_private", "violated"), [(True, []), (False, ["key order"])])
+def test_fifo_may_hold_a_publisher_back_while_it_waits_for_a_lost_key(is_private, violated):
+    story = Story("groups keys fifo private", "worker#1")
+    lost = story.publish(1.0)
+    story.end("api-1", 1.0, is_graceful=False, back_at=2.0)
+    story.processes["api-1"] = story.history.processes[-1]
+    if is_private:
+        story.history.audiences[lost.id] = frozenset()
+    story.call("worker#1", story.publish(50.0), 62.0)
+    story.call("worker#1", story.publish(51.0, "api-2"), 60.0)
+    assert [each for each, _ in checks.check_key_order(story.history)] == violated
+
+
 @pytest.mark.parametrize(
     ("outcome", "runs", "violated"),
     [

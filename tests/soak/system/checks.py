@@ -231,7 +231,16 @@ def availability(history):
             name = sent.publisher.name
             latest[name] = max(latest[name], times[sent.number])
             times[sent.number] = latest[name]
+            if has_lost_key(history, sent):
+                latest[name] = max(latest[name], sent.began_at + history.plan.cache_ttl_s)
     return times
+
+
+def has_lost_key(history, sent):
+    """Whether a private message's publisher crashed before any replica could read it."""
+    is_read = any(sent.number in each.arrivals for each in history.processes_of(GROUP))
+    has_crashed = sent.publisher.crashed_at < sent.began_at + SPREAD_S
+    return sent.id in history.audiences and has_crashed and not is_read
 
 
 def is_in_blackout(history, at):

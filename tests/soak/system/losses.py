@@ -75,9 +75,12 @@ def check_false_reports(history):
     for process in history.processes:
         for _, reason, count in process.losses:
             if reason.startswith(("kept_", "group_dropped_")):
-                reported[process.name][reason] += count
+                # Without a store, a keeper gets its predecessor's messages back from its peers'
+                # caches, and cannot know that they were reported.
+                started_at = 0.0 if history.plan.has_store(process.name) else process.started_at
+                reported[process.name, started_at][reason] += count
     orders = [each for each in history.sent if each.topic.startswith("orders.")]
-    for name, counts in reported.items():
+    for (name, _), counts in reported.items():
         at_risk = sum(may_report(history, name, sent) for sent in orders)
         if counts.total() > at_risk:
             yield "no false reports", f"{name} reports {dict(counts)}, with {at_risk} at risk"
