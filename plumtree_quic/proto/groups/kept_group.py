@@ -24,7 +24,7 @@ from plumtree_quic.messages.groups import MarkRanges, Positions, Process
 from plumtree_quic.messages.keepers import MAX_QUESTIONS, MAX_RANGES, Answer, Offer, Question
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.forwarder import REFORWARD_INTERVAL_S
-from plumtree_quic.proto.groups.ledger import Ledger
+from plumtree_quic.proto.groups.ledger import Ledger, TopicIndex
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.replica import FORWARD_DELAY_S
 from plumtree_quic.proto.groups.sets import SeqSets
@@ -330,6 +330,14 @@ class KeptGroup:
         return WITNESS_INTERVAL_S if answer.awaits_confirmation else POLL_INTERVAL_S
 
     # --- what to offer ----------------------------------------------------------------------------
+
+    def add(self, index: TopicIndex) -> None:
+        """Note retained messages. A large one can lie within a span that was offered before it."""
+        self.ledger.add(index)
+        for (stream, topic), seqs in index.items():
+            if topic is not None and self.ledger.topics.find(topic):
+                for session in self.replicas.values():
+                    session.offered.remove(stream, seqs.ranges())
 
     def _pending_outside(
         self, stream: Process, sets: Iterable[SeqSets[Process]], last: float = inf

@@ -18,6 +18,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Shape
 from plumtree_quic.proto.groups.kept_group import KeptGroup
 from plumtree_quic.proto.groups.ledger import Ledger
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, key_of, logged, problems, refusal
@@ -615,6 +616,28 @@ def test_keeper_stays_with_a_leaving_replica_before_it_tries_a_doubtful_one(has_
     assert target(9.0) == leaving
     group.on_answer(group.make_offer(leaving, 9.0), Answer(counter=1, room=0, is_leaving=True), 9.0)
     assert [target(11.0), target(20.0)] == [leaving, crashed]
+
+
+def test_large_message_is_offered_although_later_ones_were_offered_before_its_last_chunk():
+    replica, stream = (b"billing", 1), (b"web", 1)
+    identity = NodeId.parse("spiffe://test/node/billing")
+    ledger = Ledger("keep:g:00000000", identity, Shape(("orders",), (), False), Counter())
+    ledger.finish_loading(1)
+    group = KeptGroup(ledger, b"web", 0.0)
+    group.set_replicas({replica: identity}, 0.0)
+
+    def add(*seqs):
+        index = SeqSets()
+        index.add((stream, "orders"), [(seq, seq) for seq in seqs])
+        group.add(index)
+
+    add(1, 9)
+    group.choose(0.0, lambda _: True)
+    group.on_answer(group.make_offer(replica, 0.0), Answer(counter=1, room=10), 0.0)
+    group.on_offered(replica, stream, (1, 9), 0.0)
+    assert group.next_due() is None
+    add(2)
+    assert group.next_due()[1].ranges() == [(2, 2)]
 
 
 @virtual
