@@ -120,7 +120,7 @@ def watch(state_dir: str, name: str, pattern: str) -> None:
 @state_dir_option
 @click.argument("name")
 def export(state_dir: str, name: str) -> None:
-    """Print the map as a JSON object that `import` restores exactly.
+    """Print the map as a JSON object from which `import` restores the exact values.
 
     Values are strings, or {"$base64": "..."} if they are not UTF-8.
     """
@@ -132,7 +132,7 @@ def export(state_dir: str, name: str) -> None:
 @state_dir_option
 @click.option("--replace", is_flag=True, help="Also delete the keys that are not in the file.")
 @click.option(
-    "--typed", is_flag=True, help="Store strings as JSON too, for readers that use a type."
+    "--typed", is_flag=True, help="Store strings as JSON, for typed readers. Not for exports."
 )
 @click.argument("name")
 @click.argument("file", type=click.Path(allow_dash=True))

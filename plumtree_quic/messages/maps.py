@@ -89,7 +89,12 @@ class Comparison:
 
 @attrs.frozen
 class MapPage:
-    """The reply to a `Comparison`. `withheld` counts the entries that the caller may not read."""
+    """The reply to a `Comparison`.
+
+    Attributes:
+        withheld: the number of entries that the caller may not read.
+        is_incomplete: whether the copy rejects or is refused entries that a writer has.
+    """
 
     root: int
     is_ready: bool
@@ -97,6 +102,7 @@ class MapPage:
     items: MapItems = attrs.field(factory=list, repr=False)
     attributions: Attributions = attrs.field(factory=dict, repr=False)
     withheld: int = 0
+    is_incomplete: bool = False
 
 
 def size_of(key: str, entry: MapEntry | None) -> int:

@@ -3,8 +3,8 @@
     entry      = key length (1 byte) | key | version (varint) | value length + 1 (varint) | value
     comparison = root (8 bytes), then optionally: 256 hashes (8 bytes each) | last key received,
                  then 0xFF if it asks for attributions
-    page       = root (8 bytes) | flags (1 is_ready, 2 has_more) | entries, or with flag 4:
-                 root | flags | withheld (varint) | attributed entries
+    page       = root (8 bytes) | flags (1 is_ready, 2 has_more, 8 is_incomplete) | entries,
+                 or with flag 4: root | flags | withheld (varint) | attributed entries
 
 An attributed entry is two entries with the same key. The version of the first is the index of an
 attribution, in order of appearance, and its value is that attribution where it first appears.
@@ -172,7 +172,7 @@ def read_comparison(data: bytes) -> Comparison:
 
 def pack_page(page: MapPage) -> bytes:
     """Encode a page."""
-    flags = page.is_ready | page.has_more << 1
+    flags = page.is_ready | page.has_more << 1 | page.is_incomplete << 3
     if page.attributions or page.withheld:
         flags |= 4
         body = varint(page.withheld) + pack_attributed(page.items, page.attributions)
@@ -187,7 +187,9 @@ def read_page(data: bytes) -> MapPage:
         raise WireError("truncated map page")
     root = int.from_bytes(data[: maps.HASH_BYTES])
     flags = data[maps.HASH_BYTES]
-    page = MapPage(root, is_ready=bool(flags & 1), has_more=bool(flags & 2))
+    page = MapPage(
+        root, is_ready=bool(flags & 1), has_more=bool(flags & 2), is_incomplete=bool(flags & 8)
+    )
     if not flags & 4:
         return attrs.evolve(page, items=read_items(data, maps.HASH_BYTES + 1))
     withheld, offset = pull_varint(data, maps.HASH_BYTES + 1)

@@ -74,7 +74,7 @@ class EntryChecks:
         return accepted, rejections
 
     def _is_valid(self, author: NodeId, key: str, entry: MapEntry) -> bool:
-        if self._validate is None or author == self._copy.node.node_id:
+        if self._validate is None:
             return True
         message = Message(
             origin=author,

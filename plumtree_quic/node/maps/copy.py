@@ -19,7 +19,7 @@ from plumtree_quic.node.maps.file import MapFile
 from plumtree_quic.node.maps.types import MapTypes
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.state import NodeState
-from plumtree_quic.proto.maps.state import DEFAULT_VERSION, MapState
+from plumtree_quic.proto.maps.state import DEFAULT_VERSION, MAX_TOMBSTONES, MapState
 from plumtree_quic.wire.maps import change_headers, read_change
 
 
@@ -29,6 +29,7 @@ class MapCopy:
 
     Attributes:
         file: None until the node has started, and if it has no state directory.
+        has_file: whether it started from a saved copy.
         refused: the entries that were not applied, by reason.
         changed: woken by each change, when the copy becomes ready, and when the node closes.
     """
@@ -38,12 +39,18 @@ class MapCopy:
     _broadcaster: Broadcaster
     state: MapState = attrs.field(factory=MapState)
     file: MapFile | None = None
+    has_file: bool = False
     is_ready: bool = False
     refused: Counter[str] = attrs.field(factory=Counter)
     was_full_at: float = float("-inf")
     types: MapTypes = attrs.field(factory=MapTypes)
     changed: Waiters = attrs.field(factory=Waiters)
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
+
+    @property
+    def handler(self) -> str:
+        """The name of the built-in handler, by which member records show who has a copy."""
+        return f"map:{self.name}"
 
     def may_read(self, member: NodeId) -> bool:
         """Whether the policy allows the member to have a copy."""
@@ -103,6 +110,12 @@ class MapCopy:
         self._check_writable()
         await self.wait_ready(timeout_s)
         self._check_writable()
+        if sum(value is None for value in changes.values()) > MAX_TOMBSTONES:
+            # The first tombstones would be evicted at once, so other copies could restore the keys.
+            raise MapFull(
+                f"cannot delete more than {MAX_TOMBSTONES:,} keys of map {self.name!r} at once: "
+                "delete them in two steps"
+            )
         if not is_rewrite:
             self.types.check(changes)
         attribution = Attribution(self.node.node_id, self.audience())

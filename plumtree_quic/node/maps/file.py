@@ -5,6 +5,7 @@ attributed entries as in wire/maps.py. It is not encrypted, even if the map is p
 """
 
 import asyncio
+import errno
 import hashlib
 import logging
 from functools import partial
@@ -60,7 +61,8 @@ class MapFile:
         except FileNotFoundError:
             return False
         except (OSError, ValueError, WireError) as error:
-            if isinstance(error, OSError) and not is_damage(error):
+            # ELOOP is a symbolic link, which is not followed, but may lead to an intact file.
+            if isinstance(error, OSError) and (error.errno == errno.ELOOP or not is_damage(error)):
                 raise
             aside = self._path.replace(self._path.with_name(f"{self._path.name}.damaged"))
             logger.warning(

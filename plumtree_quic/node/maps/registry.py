@@ -39,7 +39,12 @@ def subscription_for(name: str) -> SubscribeOptions:
 
 @attrs.define(eq=False, repr=False)
 class Maps:
-    """The open maps of one node, by name."""
+    """The open maps of one node, by name.
+
+    Attributes:
+        is_stopping: set when the node begins to leave or close. Work then waits even for an overdue
+            map, because it would only fail on messages that the next process can handle.
+    """
 
     _state: NodeState
     _rpc: RpcService
@@ -48,12 +53,14 @@ class Maps:
     _validate: Callable[[Message], bool] | None
     _signal_gap: Callable[[str], None]
     by_name: dict[str, MapSync] = attrs.field(factory=dict)
+    is_stopping: bool = False
     # The arguments of `MapSync.run`, once the node has started.
     _checks: tuple[Callable[[], bool], Callable[[], bool]] | None = None
 
     def add(self, name: str) -> MapSync:
         """Open a map. The caller subscribes it to its topic. Raises ConfigError."""
         from plumtree_quic.node.maps.checks import EntryChecks
+        from plumtree_quic.node.maps.comparisons import Comparisons
         from plumtree_quic.node.maps.copy import MapCopy
         from plumtree_quic.node.maps.sync import MapSync
 
@@ -61,8 +68,9 @@ class Maps:
             raise ConfigError(f"shared maps need a max_message_size of {MAX_PAYLOAD_BYTES} or more")
         copy = MapCopy(name, self._state, self._broadcaster)
         checks = EntryChecks(copy, self._validate)
-        sync = MapSync(copy, self._rpc.requests, checks, partial(self._signal_gap, name))
-        self._rpc.handlers.add_builtins({sync.handler: Builtin(sync.copy.may_read, sync.respond)})
+        signal_gap = partial(self._signal_gap, name)
+        sync = MapSync(copy, Comparisons(copy, self._rpc.requests, checks, signal_gap))
+        self._rpc.handlers.add_builtins({copy.handler: Builtin(copy.may_read, sync.respond)})
         self.by_name[name] = sync
         self._start(sync)
         return sync
@@ -78,7 +86,7 @@ class Maps:
         for sync in list(self.by_name.values()):
             file = sync.copy.file = self._file_of(sync)
             with contextlib.suppress(OSError):  # `MapSync.run` reports it and retries
-                sync.has_file = file is not None and file.load()
+                sync.copy.has_file = file is not None and file.load()
 
     def _file_of(self, sync: MapSync) -> MapFile | None:
         from plumtree_quic.node.maps.file import MapFile
@@ -90,17 +98,21 @@ class Maps:
     def _start(self, sync: MapSync) -> None:
         if self._checks is None:
             return
-        sync.copy.file = sync.copy.file or self._file_of(sync)
-        self._state.tasks.append(SupervisedTask(sync.handler, partial(sync.run, *self._checks)))
-        self._state.tasks.append(SupervisedTask(sync.handler, sync.report_if_overdue))
+        copy = sync.copy
+        copy.file = copy.file or self._file_of(sync)
+        self._state.tasks.append(SupervisedTask(copy.handler, partial(sync.run, *self._checks)))
+        self._state.tasks.append(SupervisedTask(copy.handler, sync.report_if_overdue))
 
     def hold_work(self) -> None:
         """Keep application code from running until each open map is loaded or overdue."""
         state = self._state
         syncs = list(self.by_name.values())
 
+        def is_awaited(sync: MapSync) -> bool:
+            return not sync.copy.is_ready and (self.is_stopping or not sync.is_overdue)
+
         async def release() -> None:
-            while not all(sync.copy.is_ready or sync.is_overdue for sync in syncs):
+            while any(map(is_awaited, syncs)):
                 await state.peer_waiters.wait()
             state.work_allowed.set()
             state.peer_waiters.wake()
@@ -170,7 +182,7 @@ class Maps:
                     "lost data, run `map export` here and `map import --replace` on a writer"
                 )
             problems += copy.types.problems(copy.state.values)
-            problems += sync.refusal_problems(now)
+            problems += sync.comparisons.problems(now)
             issues += [CallbackIssue(f"map {name!r}", problem=each) for each in problems]
         return issues
 
@@ -185,7 +197,7 @@ class Maps:
                 is_ready=sync.copy.is_ready,
                 writers=self._writer_count(sync),
                 last_comparison_s=round(now - sync.planner.compared_at, 3) if sync.planner else 0.0,
-                repaired=sync.repaired,
+                repaired=sync.comparisons.repaired,
                 refused={reason: sync.copy.refused[reason] for reason in REFUSAL_REASONS},
             )
             for name, sync in list(self.by_name.items())

@@ -158,6 +158,10 @@ class Planner:
             self._answers[writer] = is_ready
         self._note_difference(roots[0] ^ roots[1], now)
 
+    def has_seen_difference(self, difference: int) -> bool:
+        """Whether an earlier comparison ended with this XOR of root hashes too."""
+        return difference in self._differences
+
     def _note_difference(self, difference: int, now: float) -> None:
         # A root is the XOR of its entries' hashes, so changes that reach both copies cancel out.
         if not difference:

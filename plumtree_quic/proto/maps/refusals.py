@@ -21,7 +21,7 @@ MAX_REJECTIONS = 50_000
 
 
 class Rejection(NamedTuple):
-    """A rejected entry. `digest` is its hash, as its supplier computes it.
+    """A rejected entry. `digest` is its hash, as its supplier computes it, or 0 if that has none.
 
     `reason` is empty if the copy misses nothing without the entry.
     """
@@ -39,6 +39,8 @@ class Supplier:
     Attributes:
         withheld: how many entries the writer refused to release, as of `answered_at`.
         roots: both root hashes after the last comparison.
+        is_ahead: whether the last comparison had entries from too far in the future.
+        has_hidden_tombstones: whether `rejections` has the tombstones that the writer lacks.
     """
 
     retry_at: float
@@ -46,6 +48,8 @@ class Supplier:
     withheld: int = 0
     answered_at: float = -inf
     roots: tuple[int, int] | None = None
+    is_ahead: bool = False
+    has_hidden_tombstones: bool = False
 
 
 @attrs.define(eq=False, repr=False)
@@ -61,6 +65,7 @@ class Refusals:
             supplier.retry_at = now + RETRY_S
             supplier.rejections = {}
             supplier.roots = None
+            supplier.has_hidden_tombstones = False
         return supplier
 
     def reject(self, supplier: Supplier, rejections: Mapping[str, Rejection]) -> None:
@@ -86,6 +91,11 @@ class Refusals:
         suppliers = list(self._suppliers.values())
         recent = (each.withheld for each in suppliers if now < each.answered_at + WITHHELD_S)
         return max(recent, default=0)
+
+    def writer_ahead(self) -> NodeId | None:
+        """Return a writer that has entries from too far in the future, if there is one."""
+        suppliers = self._suppliers.copy()
+        return min((writer for writer, each in suppliers.items() if each.is_ahead), default=None)
 
     def rejected(self, entries: Mapping[str, MapEntry]) -> dict[str, Rejection]:
         """Return the rejections that none of `entries` has superseded."""

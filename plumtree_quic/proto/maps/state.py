@@ -10,7 +10,6 @@ from typing import Literal
 
 import attrs
 
-from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import (
     BUCKETS,
@@ -34,6 +33,8 @@ MAX_TOMBSTONES = 10_000
 MAX_AHEAD_US = 60_000_000
 # Older than every write and deletion.
 DEFAULT_VERSION = 0
+# The least that a write adds to a version. A concurrent rewrite adds 1, and must lose to it.
+MIN_VERSION_STEP = 100
 
 Outcome = Literal["merged", "attributed", "stale", "ahead", "full"]
 
@@ -49,9 +50,13 @@ def _bucket_of(key: str) -> int:
     return blake2b(key.encode(), digest_size=1).digest()[0]
 
 
+def is_far_ahead(time_us: int, now_us: int) -> bool:
+    """Whether a version or a stamp must come from a wrong clock."""
+    return time_us > now_us + 2 * MAX_AHEAD_US
+
+
 def _stamp_after(attribution: Attribution, now_us: int) -> int:
-    is_far_ahead = attribution.stamp > now_us + 2 * MAX_AHEAD_US
-    return now_us if is_far_ahead else max(now_us, attribution.stamp + 1)
+    return now_us if is_far_ahead(attribution.stamp, now_us) else max(now_us, attribution.stamp + 1)
 
 
 @attrs.define(eq=False, repr=False)
@@ -83,7 +88,7 @@ class MapState:
     def _held(self, key: str, now_us: int) -> MapEntry | None:
         """Return the key's entry, unless a wrong clock has left it far in the future."""
         entry = self.entries.get(key)
-        return entry if entry is not None and entry.version <= now_us + 2 * MAX_AHEAD_US else None
+        return None if entry is None or is_far_ahead(entry.version, now_us) else entry
 
     def write(
         self,
@@ -97,7 +102,7 @@ class MapState:
         items = []
         for key, value in changes.items():
             held = self._held(key, now_us)
-            version = max(now_us, held.version + 1 if held else 0)
+            version = max(now_us, held.version + MIN_VERSION_STEP if held else 0)
             entry = MapEntry(
                 DEFAULT_VERSION if is_default else version, value is None, value or b""
             )
@@ -125,22 +130,17 @@ class MapState:
         self.load(items, dict.fromkeys(keys, attribution))
         return items
 
-    def set_audience(self, identity: NodeId, audience: Audience, now_us: int) -> bool:
-        """Give `audience` to the entries that `identity` wrote. Return whether any had another."""
-        revision = self.revision
-        for old, keys in list(self.keys_by_attribution.items()):
-            if old.author and old.author.identity == identity and old.audience != audience:
-                new = Attribution(old.author, audience, _stamp_after(old, now_us))
-                for key in list(keys):
-                    self._reattribute(key, new)
-        return self.revision > revision
+    def set_audience(self, key: str, audience: Audience, now_us: int) -> None:
+        """Give an entry another audience, with a stamp that wins against the previous one."""
+        old = self.attributions[key]
+        self._reattribute(key, Attribution(old.author, audience, _stamp_after(old, now_us)))
 
     def is_newer(self, key: str, entry: MapEntry, now_us: int, attribution: Attribution) -> bool:
         """Whether an entry, or else its attribution, wins against what this copy has."""
         if entry == self.entries.get(key):
             old = self.attributions[key]
             # A stamp that a wrong clock has left far in the future loses to any other update.
-            is_wrong = old.stamp > now_us + 2 * MAX_AHEAD_US and attribution.stamp > 0
+            is_wrong = is_far_ahead(old.stamp, now_us) and attribution.stamp > 0
             return attribution != old and (is_wrong or attribution.rank > old.rank)
         # A default loses even to an entry that is far in the future.
         held = (
@@ -155,7 +155,7 @@ class MapState:
         old = self.entries.get(key)
         if not self.is_newer(key, entry, now_us, attribution):
             return "stale"
-        if max(entry.version, attribution.stamp) > now_us + MAX_AHEAD_US:
+        if (attribution.stamp if entry == old else entry.version) > now_us + MAX_AHEAD_US:
             return "ahead"
         if self._exceeds([(key, entry)], MAX_MERGED_BYTES) or not self._fits(attribution):
             return "full"

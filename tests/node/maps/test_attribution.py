@@ -1,66 +1,21 @@
 """Authors and audiences of map entries, on nodes whose policies differ."""
 
 import asyncio
-import contextlib
 
 import pytest
 
-from plumtree_quic import Delegate, MapNotReady, Node
+from plumtree_quic import Delegate, MapNotReady
 from plumtree_quic.admin import client_maps
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.proto.maps.state import MapState
-from plumtree_quic.testing import cluster
 from tests.rigs import inside
+from tests.rigs.map_policies import NAME, nodes_in
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.site import ALLOW_ALL
 
-NAME = "pay.limits"
 DENY_W = ALLOW_ALL + '[[deny]]\nidentities = ["/node/w"]\nmay = ["publish"]\n'
-
-
-class Nodes(dict):
-    """Running nodes by name, each with its own policy file and state directory."""
-
-    def __init__(self, net, directory):
-        self.net, self.directory = net, directory
-
-    def set_policy(self, name, text):
-        (self.directory / f"{name}.toml").write_text(text)
-
-    async def start(self, name, policy, **options):
-        self.set_policy(name, policy)
-        environ = self.net.env(name) | {
-            "PLUMTREE_STATE_DIR": str(self.directory / name),
-            "PLUMTREE_POLICY": str(self.directory / f"{name}.toml"),
-            "PLUMTREE_PRESET": "lan",
-        }
-        node = self[name] = Node.from_env(environ, join=True, **options)
-        shared = node.shared_map(NAME)
-        await node.start()
-        await asyncio.sleep(5.0)
-        return shared
-
-    async def stop(self, name):
-        await asyncio.sleep(2.0)
-        await self[name].leave()
-        await self.pop(name).shutdown()
-
-    def copy(self, name):
-        return inside.map_copies(self[name])[NAME]
-
-    def problems(self, name):
-        return " ".join(each for each in self[name].health().reasons if each.startswith("map"))
-
-
-@contextlib.asynccontextmanager
-async def nodes_in(directory):
-    async with cluster(0) as net:
-        nodes = Nodes(net, directory)
-        try:
-            yield nodes
-        finally:
-            await asyncio.gather(*(node.shutdown() for node in nodes.values()))
+DENY_R = '[[deny]]\nidentities = ["/node/r"]\nmay = ["publish"]\n'
 
 
 @virtual
@@ -222,8 +177,8 @@ async def test_entries_become_public_only_when_they_are_written_again(tmp_path):
 
 def count_fetched(nodes, name):
     """Return a list that gets the key of each entry that the node fetches from now on."""
-    sync, keys = nodes[name]._lifecycle.maps.by_name[NAME], []
-    checks = sync._checks
+    comparisons, keys = nodes[name]._lifecycle.maps.by_name[NAME].comparisons, []
+    checks = comparisons._checks
 
     class Counting:
         withheld_from = checks.withheld_from
@@ -232,7 +187,7 @@ def count_fetched(nodes, name):
             keys.extend(key for key, _ in page.items)
             return checks.screen(page, *args, **options)
 
-    sync._checks = Counting()
+    comparisons._checks = Counting()
     return keys
 
 
@@ -322,3 +277,52 @@ async def test_change_between_two_pages_is_repaired_despite_withheld_keys(tmp_pa
         monkeypatch.setattr(MapState, "answer", answer_and_write)
         await asyncio.sleep(65.0)
         assert sorted(reader) == ["a", "b", "c"]
+
+
+@virtual
+async def test_refused_copy_stays_unloaded_when_the_last_writer_stops(tmp_path):
+    policy = policy_text("wab")
+    async with nodes_in(tmp_path) as nodes:
+        await (await nodes.start("w", policy_text("wa"))).put("key", b"on")
+        await (await nodes.start("a", policy)).put("other", b"on")
+        await nodes.stop("w")
+        late = await nodes.start("b", policy)
+        await nodes.stop("a")
+        await asyncio.sleep(200.0)
+        assert not nodes.copy("b").is_ready
+        assert "by a writer that is gone" in nodes.problems("b")
+        await nodes.start("w", policy)
+        await late.ready(10.0)
+        assert late["key"] == b"on"
+
+
+@virtual
+async def test_reader_reports_private_values_that_no_writer_has(tmp_path):
+    async with nodes_in(tmp_path) as nodes:
+        shared = await nodes.start("w", policy_text("wr", DENY_R))
+        reader = await nodes.start("r", policy_text("vwr", DENY_R))
+        await shared.put("key", b"on")
+        await shared.delete("deleted")
+        await nodes.stop("w")
+        successor = await nodes.start("v", policy_text("vr", DENY_R))
+        await asyncio.sleep(150.0)
+        assert successor == {}
+        assert "differs from every writer" in nodes.problems("r")
+        await successor.put_many(reader)
+        await asyncio.sleep(35.0)
+        assert nodes.problems("r") == ""
+
+
+@virtual
+async def test_supplier_cannot_avoid_validate_by_naming_the_receiver_as_the_author(tmp_path):
+    class RejectAll(Delegate):
+        def validate(self, _message):
+            return False
+
+    async with nodes_in(tmp_path) as nodes:
+        await nodes.start("a", ALLOW_ALL)
+        strict = await nodes.start("b", ALLOW_ALL, delegate=RejectAll())
+        nodes.copy("a").state.write({"key": b"on"}, 1, Attribution(nodes["b"].id))
+        await asyncio.sleep(35.0)
+        assert strict == {}
+        assert "Delegate.validate" in nodes.problems("b")

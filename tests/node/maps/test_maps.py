@@ -114,6 +114,20 @@ async def test_later_write_wins_against_a_clock_that_is_ahead(skew_s):
 
 
 @virtual
+async def test_entry_from_the_future_degrades_health_until_it_is_rewritten():
+    async with fleet_of("w1", "w2", "w3", "r1") as fleet:
+        await (await fleet.start("w4", 3_600.0)).put("key", b"on")
+        await asyncio.sleep(125.0)
+        for _ in range(60):
+            await asyncio.sleep(5.0)
+            assert "w4 from more than a minute in the future" in str(fleet.nodes["r1"].health())
+        fleet.copy("w4").wall_us = fleet.copy("r1").wall_us
+        await fleet.copy("w4").write({"key": b"on"}, 10.0, is_rewrite=True)
+        await asyncio.sleep(125.0)
+        assert (fleet.maps["r1"], fleet.nodes["r1"].health().reasons) == ({"key": b"on"}, ())
+
+
+@virtual
 async def test_change_that_was_saved_but_never_broadcast_spreads_after_a_restart():
     async with fleet_of("w1", "r1") as fleet:
         with fleet.net.partition("w1"):
@@ -139,6 +153,33 @@ async def test_damaged_file_is_set_aside_and_the_map_fetched_again(damage, caplo
         assert file.with_suffix(".map.damaged").read_bytes() == damaged
         assert "fetching the map again" in caplog.text
         assert "SECRET" not in caplog.text
+
+
+@virtual
+async def test_symbolic_link_is_reported_and_not_set_aside():
+    async with fleet_of("w1") as fleet:
+        await fleet.maps["w1"].put("key", b"on")
+        await fleet.crash("w1")
+        file = fleet.file("w1")
+        target = file.replace(fleet.directory / "elsewhere")
+        file.symlink_to(target)
+        shared = await fleet.start("w1")
+        await asyncio.sleep(5.0)
+        assert "is not loaded: cannot read" in str(fleet.nodes["w1"].health().reasons)
+        target.replace(file)
+        await shared.ready(5.0)
+        assert shared == {"key": b"on"}
+
+
+@virtual
+async def test_write_cannot_delete_more_keys_than_there_are_tombstones(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.maps.copy.MAX_TOMBSTONES", 2)
+    async with fleet_of("w1") as fleet:
+        await fleet.maps["w1"].put_many(dict.fromkeys("abc", b"on"))
+        with pytest.raises(MapFull, match="cannot delete more than 2 keys"):
+            await fleet.copy("w1").write(dict.fromkeys("abc"), 10.0)
+        await fleet.copy("w1").write(dict.fromkeys("ab"), 10.0)
+        assert fleet.maps["w1"] == {"c": b"on"}
 
 
 @virtual

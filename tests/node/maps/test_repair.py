@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from random import Random
 
+import attrs
 import pytest
 
 from plumtree_quic import ConfigError, NodeId, Policy
@@ -23,10 +24,18 @@ def linked(node):
     return {peer.node_id for peer in node.peers()}
 
 
+def seniority(node):
+    return inside.driver(node).signer.epoch, node.id
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("has_one_writer", [True, False])
+@pytest.mark.parametrize(
+    ("has_one_writer", "does_senior_reject"), [(True, False), (False, False), (True, True)]
+)
 @virtual
-async def test_copies_that_are_linked_only_to_each_other_are_repaired(has_one_writer):
+async def test_copies_that_are_linked_only_to_each_other_are_repaired(
+    has_one_writer, does_senior_reject
+):
     async with cluster(1) as (sample,):
         policy = Policy.from_toml(ONE_WRITER, "policy", sample.id) if has_one_writer else None
     async with cluster(22, policy=policy) as net:
@@ -35,12 +44,16 @@ async def test_copies_that_are_linked_only_to_each_other_are_repaired(has_one_wr
         await asyncio.sleep(60.0)
         far = [node for node in others if node.id not in linked(writer)]
         pair = next((a, b) for a in far for b in far if b.id in linked(a))
-        copies = [node.shared_map("flags") for node in pair]
+        copies = [node.shared_map("flags") for node in sorted(pair, key=seniority)]
         await asyncio.sleep(100.0)
+        if does_senior_reject:
+            comparisons = min(pair, key=seniority)._lifecycle.maps.by_name["flags"].comparisons
+            comparisons._checks = attrs.evolve(comparisons._checks, validate=lambda _: False)
         copy = inside.map_copies(writer)["flags"]
         copy.state.write({"key": b"off"}, copy.wall_us())  # as if the broadcast were lost
-        await asyncio.sleep(MAX_PAUSE_S + 2.0)
-        assert copies == [{"key": b"off"}] * 2
+        # The senior rejects the change, the junior learns of that, and then dials the writer.
+        await asyncio.sleep((3 if does_senior_reject else 1) * MAX_PAUSE_S + 2.0)
+        assert copies == [{"key": b"on" if does_senior_reject else b"off"}, {"key": b"off"}]
 
 
 @pytest.mark.parametrize("has_linked_senior", [True, False])
@@ -97,6 +110,28 @@ async def test_divergence_is_reported_while_another_key_changes_and_ends_with_a_
         await shared.put("lost", b"on")
         await asyncio.sleep(MAX_PAUSE_S + 1.0)
         assert fleet.nodes["r1"].health().reasons == ()
+
+
+@virtual
+async def test_restoring_the_values_ends_divergence_although_writers_lack_a_tombstone():
+    async with fleet_of("w1", "r1") as fleet:
+        await fleet.maps["w1"].put("kept", b"on")
+        await fleet.maps["w1"].put("deleted later", b"on")
+        backup = fleet.file("w1").read_bytes()
+        for key in ("deleted later", "never saved"):
+            await fleet.maps["w1"].delete(key)
+        await asyncio.sleep(1.0)
+        await fleet.crash("w1")
+        fleet.file("w1").write_bytes(backup)
+        shared = await fleet.start("w1")
+        await asyncio.sleep(150.0)
+        assert "differs from every writer" in str(fleet.nodes["r1"].health().reasons)
+        await shared.delete("deleted later")
+        await asyncio.sleep(2 * MAX_PAUSE_S)
+        for _ in range(70):  # beyond the time for which a copy remembers what a writer lacks
+            await asyncio.sleep(10.0)
+            assert fleet.nodes["r1"].health().reasons == ()
+        assert fleet.copy("r1").state.entries["never saved"].is_deleted
 
 
 @virtual

@@ -13,6 +13,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import UNKNOWN, Attribution, Comparison, MapEntry, MapPage
 from plumtree_quic.proto.maps import state as state_module
+from plumtree_quic.proto.maps.audiences import AudienceUpdate
 from plumtree_quic.proto.maps.state import MapState
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 from plumtree_quic.wire import maps as codec
@@ -65,9 +66,17 @@ def test_write_is_later_than_what_it_has_seen_unless_that_is_far_ahead():
     state = MapState()
     assert state.merge("a", MapEntry(NOW + 61_000_000, False, b"x"), NOW) == "ahead"
     assert state.merge("a", MapEntry(NOW + 50_000_000, False, b"x"), NOW) == "merged"
-    assert state.write({"a": b"y"}, NOW) == [("a", MapEntry(NOW + 50_000_001, False, b"y"))]
+    assert state.write({"a": b"y"}, NOW) == [("a", MapEntry(NOW + 50_000_100, False, b"y"))]
     state.write({"a": b"wrong clock"}, NOW + 3_600_000_000)
     assert state.merge("a", MapEntry(NOW, False, b"z"), NOW) == "merged"
+
+
+def test_rewrite_loses_to_a_concurrent_write_by_a_slower_clock():
+    ahead, behind = MapState(), MapState()
+    behind.load(ahead.write({"a": b"on"}, NOW + 20_000_000))
+    [(_, written)] = behind.write({"a": b"off"}, NOW)
+    [(_, rewritten)] = ahead.rewrite(["a"], NOW + 20_000_001, Attribution(A))
+    assert written > rewritten
 
 
 def test_writers_stop_at_the_limit_and_receivers_at_twice_that():
@@ -92,7 +101,10 @@ def test_key_stays_deleted_until_its_tombstone_is_displaced(monkeypatch):
 
 @given(ITEMS)
 def test_codec_round_trips(items):
-    page, request = MapPage(7, True, False, items), Comparison(1, tuple(range(256)), "é")
+    page, request = (
+        MapPage(7, True, False, items, is_incomplete=True),
+        Comparison(1, tuple(range(256)), "é"),
+    )
     assert codec.read_page(codec.pack_page(page)) == page
     assert codec.read_comparison(codec.pack_comparison(request)) == request
     for key, entry in items:
@@ -131,8 +143,10 @@ def test_audience_update_changes_no_entry_and_only_those_of_one_identity():
     state.write({"b": b"1"}, NOW, Attribution(B))
     entries, revision = dict(state.entries), state.revision
     before = state.summary({}, is_attributed=True)
-    assert state.set_audience(A, AUDIENCES[1], NOW + 5)
-    assert not state.set_audience(A, AUDIENCES[1], NOW + 6)
+    update = AudienceUpdate(state, A, AUDIENCES[1])
+    update.begin(NOW)
+    assert update.apply([B], NOW + 5)
+    assert not update.apply([B], NOW + 6)
     assert state.attributions == {
         "a": Attribution(A.with_instance("old"), AUDIENCES[1], NOW + 5),
         "b": Attribution(B),
