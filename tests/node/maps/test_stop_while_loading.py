@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import LinkError, MemoryStore, PlumtreeConfig
-from tests.node.maps.test_startup import make_node, recorder, without_writer
+from tests.node.maps.test_startup import events, make_node, recorder, without_writer
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.private import virtual
 
@@ -80,3 +80,52 @@ async def test_saved_copy_catches_up_right_after_a_late_join():
         while not fleet.nodes["r1"].peers():
             await asyncio.sleep(0.1)
         assert await fleet.agree({"key": b"new"}) < 3.0
+
+
+@virtual
+async def test_end_of_the_wait_does_not_start_subscribers_during_shutdown(caplog):
+    async with without_writer() as (fleet, peer):
+        (node, flags), seen = make_node(fleet, "r1"), []
+        node.subscriber("orders", recorder(flags, seen))
+        await node.start()
+        await asyncio.sleep(2.0)
+        await peer.broadcast(b"1", "orders")
+        await asyncio.sleep(6.0)
+        await node.leave()
+        await node.shutdown()
+        assert "subscriber.error" not in events(caplog)
+        await peer.shared_map("flags").ready()
+        node, flags = make_node(fleet, "r1")
+        node.subscriber("orders", recorder(flags, seen))
+        await node.start()
+        await asyncio.sleep(10.0)
+        assert seen == [(b"1", 0)]
+
+
+@virtual
+async def test_wait_of_a_drained_node_still_ends():
+    async with without_writer() as (fleet, peer):
+        (node, _), seen = make_node(fleet, "r1"), []
+        node.subscriber("orders", recorder({}, seen))
+        await node.start()
+        await asyncio.sleep(2.0)
+        await node.drain()
+        await peer.broadcast(b"1", "orders")
+        await asyncio.sleep(10.0)
+        assert seen == [(b"1", 0)]
+
+
+@virtual
+async def test_waiting_replica_reports_the_messages_that_a_later_one_lacks():
+    async with without_writer() as (fleet, peer):
+        (node, flags), seen = make_node(fleet, "r1#waiting"), []
+        node.subscriber("orders", recorder(flags, seen), group="g")
+        await node.start()
+        await asyncio.sleep(1.0)
+        await peer.broadcast_many([b"early"] * 20, "orders")
+        await asyncio.sleep(1.0)
+        async with fleet.net.node("r1#later") as later:
+            later.subscriber("orders", recorder({}, seen), group="g")
+            await asyncio.sleep(3.0)
+            await node.leave()
+        assert (seen, node.stats()["group_dropped_abandoned"]) == ([], 20)
