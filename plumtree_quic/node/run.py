@@ -117,6 +117,8 @@ async def lifespan(node: "Node", state: NodeState, service: AdminService) -> Asy
         try:
             while not state.work_allowed.is_set():
                 state.driver()  # fails the web server's startup if the node has stopped
+                if state.is_stopping:
+                    raise NodeClosed("the node was stopped before its shared maps had loaded")
                 await state.peer_waiters.wait()
             yield
         finally:

@@ -37,6 +37,7 @@ class NodeState:
         peers_writer: saves the known peers periodically, and a last time after `links_closed`.
         are_clients_busy: returns True while control socket clients are still acking messages.
         accepts_broadcasts: set to False when shutdown starts to flush the accepted broadcasts.
+        is_stopping: whether `leave` or `shutdown` was called. `drain` does not set it.
         work_allowed: set once application code may run, which waits for the shared maps to load.
         links_closed: set when shutdown has closed the links and the store.
         closed: set when shutdown is complete.
@@ -56,6 +57,7 @@ class NodeState:
     peers_writer: "SupervisedTask | None" = None
     are_clients_busy: Callable[[], bool] = lambda: False
     accepts_broadcasts: bool = True
+    is_stopping: bool = False
     work_allowed: asyncio.Event = attrs.field(factory=asyncio.Event)
     links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)

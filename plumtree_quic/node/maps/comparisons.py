@@ -63,8 +63,8 @@ class Comparisons:
             )
         elif self.is_refused and not self._copy.is_ready:
             problems.append(
-                "was refused entries by a writer that is gone: start it again, or restart this "
-                "node to do without them"
+                "was refused entries by a writer that is gone: start it again, or to do without "
+                "them, stop all waiting nodes and then start them"
             )
         if (writer := self.refusals.writer_ahead()) is not None:
             problems.append(
@@ -119,6 +119,8 @@ class Comparisons:
             self.is_refused = bool(supplier.withheld)
         roots = (page.root if page.withheld else root) ^ unshared, page.root
         planner.on_compared(writer, roots, time.monotonic(), is_ready=first.is_ready)
+        if first.is_incomplete and not first.is_ready:
+            planner.on_failed(writer)  # it knows of entries, so this copy is not the map's first
 
     def _hide_tombstones(self, writer: NodeId, supplier: Supplier) -> None:
         """Leave each tombstone out of the hashes, until the writer sends an entry for its key.

@@ -39,12 +39,7 @@ def subscription_for(name: str) -> SubscribeOptions:
 
 @attrs.define(eq=False, repr=False)
 class Maps:
-    """The open maps of one node, by name.
-
-    Attributes:
-        is_stopping: set when the node begins to leave or close. Work then waits even for an overdue
-            map, because it would only fail on messages that the next process can handle.
-    """
+    """The open maps of one node, by name."""
 
     _state: NodeState
     _rpc: RpcService
@@ -53,7 +48,6 @@ class Maps:
     _validate: Callable[[Message], bool] | None
     _signal_gap: Callable[[str], None]
     by_name: dict[str, MapSync] = attrs.field(factory=dict)
-    is_stopping: bool = False
     # The arguments of `MapSync.run`, once the node has started.
     _checks: tuple[Callable[[], bool], Callable[[], bool]] | None = None
 
@@ -109,7 +103,8 @@ class Maps:
         syncs = list(self.by_name.values())
 
         def is_awaited(sync: MapSync) -> bool:
-            return not sync.copy.is_ready and (self.is_stopping or not sync.is_overdue)
+            # During shutdown, work would only fail on messages that the next process can handle.
+            return not sync.copy.is_ready and (state.is_stopping or not sync.is_overdue)
 
         async def release() -> None:
             while any(map(is_awaited, syncs)):

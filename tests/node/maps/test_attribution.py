@@ -288,8 +288,10 @@ async def test_refused_copy_stays_unloaded_when_the_last_writer_stops(tmp_path):
         await nodes.stop("w")
         late = await nodes.start("b", policy)
         await nodes.stop("a")
-        await asyncio.sleep(200.0)
-        assert not nodes.copy("b").is_ready
+        await asyncio.sleep(100.0)
+        await nodes.start("b#2", policy)
+        await asyncio.sleep(100.0)
+        assert not any(nodes.copy(name).is_ready for name in ("b", "b#2"))
         assert "by a writer that is gone" in nodes.problems("b")
         await nodes.start("w", policy)
         await late.ready(10.0)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import LinkError, MemoryStore, PlumtreeConfig
+from plumtree_quic import LinkError, MemoryStore, NodeClosed, PlumtreeConfig
 from tests.node.maps.test_startup import events, make_node, recorder, without_writer
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.private import virtual
@@ -129,3 +129,33 @@ async def test_waiting_replica_reports_the_messages_that_a_later_one_lacks():
             await asyncio.sleep(3.0)
             await node.leave()
         assert (seen, node.stats()["group_dropped_abandoned"]) == ([], 20)
+
+
+@virtual
+async def test_waiting_replica_reports_nothing_after_one_active_replica_replaced_another():
+    async with without_writer() as (fleet, peer), fleet.net.node("r1#old") as old:
+        (node, flags), seen = make_node(fleet, "r1#waiting"), []
+        node.subscriber("orders", recorder(flags, seen), group="g")
+        old.subscriber("orders", recorder({}, seen), group="g")
+        await old.ready()
+        await node.start()
+        await asyncio.sleep(1.0)
+        await peer.broadcast(b"1", "orders")
+        async with fleet.net.node("r1#new") as new:
+            new.subscriber("orders", recorder({}, seen), group="g")
+            await asyncio.sleep(2.0)
+            await old.leave()
+            await asyncio.sleep(1.0)
+            await node.leave()
+        assert (seen, node.stats()["group_dropped_abandoned"]) == ([(b"1", 0)], 0)
+
+
+@virtual
+async def test_leaving_during_the_wait_fails_lifespan():
+    async with without_writer() as (fleet, _):
+        node, _ = make_node(fleet, "r1")
+        serving = asyncio.create_task(node.lifespan(None).__aenter__())
+        await asyncio.sleep(1.0)
+        await node.leave()
+        with pytest.raises(NodeClosed, match="before its shared maps had loaded"):
+            await asyncio.wait_for(serving, 30.0)
