@@ -118,11 +118,12 @@ def certs(
     existing_certs = {name: None if force else ca.issued(name) for name in names}
     for name in names:
         issued = existing_certs[name] or ca.issue(name, key_type=key_type, days=days, force=force)
+        stem = Path(out, name)
         click.echo(
-            f"{issued.cert_path}  {issued.key_path}  {issued.node_id}  "
+            f"{stem}.crt  {stem}.key  {issued.node_id}  "
             f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if existing_certs[name] else ''}"
         )
-    click.echo(f"CA: {ca.directory / 'ca.crt'} (trust domain {ca.trust_domain})")
+    click.echo(f"CA: {Path(out, 'ca.crt')} (trust domain {ca.trust_domain})")
 
 
 @click.command(no_args_is_help=True)
@@ -140,7 +141,7 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     names. Requires the CA key, DIR/ca.key.
     """
     path = DevCa.open(out).revoke(*names, days=days)
-    click.echo(f"{path}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
+    click.echo(f"{Path(out, path.name)}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
 
 
 @click.command(no_args_is_help=True)

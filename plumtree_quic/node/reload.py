@@ -83,7 +83,7 @@ class Reloader:
         if isinstance(policy, Policy):
             self.policy = policy
         elif policy is not None:
-            self._policy_path = Path(policy)
+            self._policy_path = Path(policy).absolute()
             self._policy_text = read_text(self._policy_path, MAX_POLICY_BYTES, "policy")
             self.policy = Policy.from_toml(self._policy_text, str(self._policy_path), quic.node_id)
         self.policy.check_requirement(require_private)

@@ -56,7 +56,7 @@ class DevCa:
         cert: x509.Certificate,
         key: ec.EllipticCurvePrivateKey,
     ) -> None:
-        self.directory = directory
+        self.directory = directory.absolute()
         self.trust_domain = trust_domain
         self.cert = cert
         self._key = key

@@ -139,7 +139,7 @@ class QuicConfig:
         ConfigError: Another argument is invalid, or Python is running with -O.
     """
 
-    _paths: tuple[Path, Path, Path] | None
+    _paths: tuple[Path, ...] | None
     _crl_path: Path | None = None
     _crl_on_stale: str = "open"
     _contents: _FileContents
@@ -173,8 +173,10 @@ class QuicConfig:
             raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
             raise ConfigError("crl_on_stale is 'closed' but there are no CRLs; set crl_path")
-        self._paths = (Path(cert_path), Path(key_path), Path(ca_path))
-        self._crl_path = Path(crl_path) if crl_path is not None else None
+        # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
+        self._paths = tuple(Path(path).absolute() for path in (cert_path, key_path, ca_path))
+        self._file_names = (cert_path, key_path, ca_path)
+        self._crl_path = Path(crl_path).absolute() if crl_path is not None else None
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
         if self._crl_path is not None:
@@ -182,7 +184,7 @@ class QuicConfig:
         contents, key_status = self._read_files(PIPE_TIMEOUT_S)
         self._load(
             contents,
-            file_names=(cert_path, key_path, ca_path),
+            file_names=self._file_names,
             key_password=key_password,
             trust_domain=trust_domain,
             cluster=cluster,
@@ -413,9 +415,10 @@ class QuicConfig:
         """
         assert self._paths is not None
         cert_path, key_path, ca_path = self._paths
-        cert, _ = _read(cert_path, "cert_path", timeout_s)
-        key, key_status = _read(key_path, "key_path", timeout_s)
-        ca, _ = _read(ca_path, "ca_path", timeout_s)
+        cert_name, key_name, ca_name = self._file_names
+        cert, _ = _read(cert_path, f"{cert_name} (cert_path)", timeout_s)
+        key, key_status = _read(key_path, f"{key_name} (key_path)", timeout_s)
+        ca, _ = _read(ca_path, f"{ca_name} (ca_path)", timeout_s)
         return _FileContents(cert, key, ca, *self._crls), key_status
 
     def _load(
@@ -551,8 +554,8 @@ def _pem_bytes(name: str, value: object) -> bytes:
     raise invalid_argument(name, type(value).__name__, "PEM data, as a string or bytes")
 
 
-def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
-    """Return a file's contents and `stat` result. Errors cite `argument`, such as "ca_path"."""
+def _read(path: Path, name: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
+    """Return a file's contents and `stat` result. Errors refer to the file as `name`."""
     try:
         content = read_bytes(path, MAX_FILE_BYTES + 1, timeout_s)
         status = path.stat()
@@ -568,7 +571,7 @@ def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_r
         if len(content) <= MAX_FILE_BYTES:
             return content, status
         problem = "is larger than 1 MiB; is it the right file?"
-    raise CredentialsError(f"{path} ({argument}) {problem}") from None
+    raise CredentialsError(f"{name} {problem}") from None
 
 
 def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]:

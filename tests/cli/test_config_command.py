@@ -187,7 +187,7 @@ def test_revoked_certificate_fails(capsys, ca):
     assert run_check(capsys, "--crl", "certs/ca.crl")["revocation"][0][0] == "pass"
     ca.revoke("a")
     assert run_check(capsys, "--crl", "certs/ca.crl")["revocation"] == [
-        ("failure", "certs/ca.crl revokes the certificate; issue a new one")
+        ("failure", f"{ca.directory}/ca.crl revokes the certificate; issue a new one")
     ]
 
 
