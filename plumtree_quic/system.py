@@ -14,13 +14,41 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
+from plumtree_quic.errors import ConfigError, quote
+
 _IS_LINUX = sys.platform == "linux"
 _IS_MACOS = sys.platform == "darwin"
+
+# --- Paths ----------------------------------------------------------------------------------------
+
+
+class AbsolutePath(str):
+    """An absolute path. The limit on socket paths applies to `given`, its original form."""
+
+    given: str
+
+
+def absolute_path(path: str | os.PathLike[str]) -> AbsolutePath:
+    """Make `path` absolute, so that `os.chdir` does not affect it. Raises ConfigError."""
+    if isinstance(path, AbsolutePath):
+        return path
+    try:
+        # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
+        result = AbsolutePath(Path(path).absolute())
+    except OSError as error:
+        raise ConfigError(
+            f"{quote(path)} is relative to a working directory that cannot be used "
+            f"({error.strerror}); use an absolute path"
+        )
+    result.given = os.fspath(path)
+    return result
+
 
 # --- Unix sockets ---------------------------------------------------------------------------------
 
@@ -37,6 +65,30 @@ _DEFAULT_OVERFLOW_ID = 65_534  # user_namespaces(7)
 _SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2  # bsd/sys/un.h
 _XUCRED = struct.Struct("IIh16I")  # version, uid, number of groups, groups: bsd/sys/ucred.h
 _INT = struct.Struct("i")
+
+
+@contextlib.contextmanager
+def socket_address(path: Path) -> Iterator[str]:
+    """Yield an address with which to bind or connect a Unix socket to `path`. Raises OSError.
+
+    If `path` is too long, the address uses a short alias of its directory, which is valid only
+    inside the block. Changing the working directory instead would affect other threads.
+    """
+    if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
+        yield str(path)
+    elif _IS_LINUX and os.path.isdir("/proc/self/fd"):
+        fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{fd}/{path.name}"
+        finally:
+            os.close(fd)
+    else:
+        import tempfile  # slow to import
+
+        with tempfile.TemporaryDirectory(dir="/tmp") as private_dir:  # $TMPDIR may be too long
+            alias = Path(private_dir, "alias")
+            alias.symlink_to(path.absolute().parent)
+            yield str(alias / path.name)
 
 
 class PeerCredentials(NamedTuple):
