@@ -23,10 +23,15 @@ def upload_timeout(size: int) -> float:
 
 
 class MemoryBudget:
-    """A byte-counting semaphore for large calls, shared by all clients of one privilege level."""
+    """A byte-counting semaphore for large calls, shared by all clients of one privilege level.
+
+    Attributes:
+        share_bytes: the most that one connection should hold.
+    """
 
     def __init__(self, max_payload_bytes: int) -> None:
         self._available_bytes = _LIMIT_IN_FRAMES * max(max_payload_bytes, _MIN_FRAME_BYTES)
+        self.share_bytes = self._available_bytes // 2
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def acquire(self, size: int) -> None:

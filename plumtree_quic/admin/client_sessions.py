@@ -217,6 +217,10 @@ class _ClientSession:
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._call_bytes = self.acks_in_progress = 0
         self._call_ended = asyncio.Event()
+        # A large call counts against the client's share until its reply is sent, but keeps its
+        # reservation in the shared budget only until its work is done.
+        self._large_call_bytes = 0
+        self._reservations: dict[int, int] = {}
         self.forwarders: dict[int, Forwarder] = {}
         self._forward_tasks: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
@@ -291,20 +295,28 @@ class _ClientSession:
 
     async def _read_large_call(self, size: int) -> None:
         """Reserve memory for a large call, then read and dispatch it."""
+        share_bytes = self._memory_budget.share_bytes
+        while self._large_call_bytes and self._large_call_bytes + size > share_bytes:
+            self._call_ended.clear()
+            await self._call_ended.wait()
         try:
             frame = await read_upload(self._memory_budget, size, self._frame_reader.next)
         except TimeoutError:
             raise ValueError(f"timed out waiting for an announced frame of {size} bytes")
         task = None
         try:
-            task = self._dispatch(*frame)
+            task = self._dispatch(*frame, reserved_bytes=size)
         finally:
             if task is None:
                 self._memory_budget.release(size)
-            else:
-                task.add_done_callback(lambda _: self._memory_budget.release(size))
 
-    def _dispatch(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
+    def _release_reservation(self, number: int) -> None:
+        if number in self._reservations:
+            self._memory_budget.release(self._reservations.pop(number))
+
+    def _dispatch(
+        self, fields: dict[str, Any], payload: bytes, reserved_bytes: int = 0
+    ) -> asyncio.Task[None] | None:
         """Start a call and return its task, or return None for the two ops that need no task.
 
         "cancel" ends a call. "read" reports how many bytes of a subscription the client consumed.
@@ -333,17 +345,23 @@ class _ClientSession:
             return None
         if number in self._calls or number in self._forward_tasks:
             raise ValueError(f"call number {number} is in use")
+        if reserved_bytes:
+            self._reservations[number] = reserved_bytes
+            self._large_call_bytes += reserved_bytes
         task = asyncio.create_task(self._execute(number, fields, payload))
         self._calls[number] = task
         size = (
             self._frame_reader.last_size if self._frame_reader.last_size <= LARGE_FRAME_BYTES else 0
         )
         self._call_bytes += size
-        task.add_done_callback(partial(self._on_call_done, number, size))
+        task.add_done_callback(partial(self._on_call_done, number, size, reserved_bytes))
         return task
 
-    def _on_call_done(self, number: int, size: int, _: object) -> None:
+    def _on_call_done(self, number: int, size: int, reserved_bytes: int, _: object) -> None:
         del self._calls[number]
+        if reserved_bytes:
+            self._release_reservation(number)
+            self._large_call_bytes -= reserved_bytes
         self._call_bytes -= size
         self._call_ended.set()
 
@@ -358,10 +376,12 @@ class _ClientSession:
                 self._permissions.check(fields["op"])
                 result, result_payload = await handler(number, fields, payload)
             except _RetryLater:
+                self._release_reservation(number)
                 # "later" tells the client to retry the call after it reconnects.
                 await self._writer.send(pack({"number": number, "later": True}))
                 return
             except Exception as error:
+                self._release_reservation(number)
                 if not isinstance(error, PlumtreeError | ValueError | TypeError | KeyError):
                     if self._writer.is_closed:
                         return
@@ -372,6 +392,7 @@ class _ClientSession:
                     error = ReplyLost("the node stopped during this call and may have executed it")
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
+            self._release_reservation(number)
             await self._send_reply({"number": number, "answer": result}, result_payload)
             if len(self._calls) == 1:
                 # This is the client's only call, so flush now. The client can then prepare its next
@@ -510,6 +531,7 @@ class _ClientSession:
                     reply_payload = b"" if error else reply.payload
                     send = self._send_reply({"number": number, "reply": header}, reply_payload)
                     send_tasks.append(asyncio.create_task(send))
+            self._release_reservation(number)
             await asyncio.gather(*send_tasks)
         finally:
             for task in send_tasks:

@@ -10,7 +10,6 @@ import contextlib
 import logging
 import math
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import Context
 from functools import partial
@@ -42,6 +41,7 @@ from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, Rejec
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.node.rpc.builtins import Builtin, Builtins
+from plumtree_quic.node.rpc.caller_queue import CallerQueue
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import HANDLER_REASONS, CallStats
 from plumtree_quic.wire.calls import is_builtin_name
@@ -57,6 +57,8 @@ logger = logging.getLogger("plumtree_quic")
 DEFAULT_CONCURRENCY = 100
 MAX_WAITING = 1_000
 """The maximum number of queued requests per handler."""
+MIN_UNSENT_BYTES = 64 << 20
+"""The smallest `max_unsent_bytes` of a handler: ten frozen callers with the default settings."""
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
 
@@ -124,9 +126,12 @@ class _Handler:
     Attributes:
         label: the handler and function names, for logs.
         threads: the thread pool that runs a plain `def`; None for an `async def`.
+        max_unsent_bytes: above this many `unsent_bytes`, each caller gets one slot at most.
         running: the requests that hold a concurrency slot.
         waiting: the requests queued for a slot.
         arriving: large requests whose pieces are still being received.
+        unsent: finished requests whose responses wait for their callers to read.
+        unsent_bytes: the size of those requests and responses.
         overdue: requests that are still running long after their caller stopped waiting.
         health: recent successes, errors and stalls.
         queued_since: the monotonic time at which `waiting` became non-empty.
@@ -137,9 +142,12 @@ class _Handler:
     concurrency: int
     threads: DaemonThreadPool | None
     health: CallbackMonitor
+    max_unsent_bytes: int
     running: set["_Job"] = attrs.field(factory=set)
-    waiting: deque["_Job"] = attrs.field(factory=deque)
-    arriving: set["_Job"] = attrs.field(factory=set)
+    waiting: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
+    arriving: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
+    unsent: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
+    unsent_bytes: int = 0
     overdue: set["_Job"] = attrs.field(factory=set)
     queued_since: float = 0.0
     stats: CallStats = attrs.field(factory=partial(CallStats.zero, HANDLER_REASONS))
@@ -148,14 +156,22 @@ class _Handler:
     def is_full(self) -> bool:
         return len(self.running) >= self.concurrency
 
-    @property
-    def is_queue_full(self) -> bool:
-        return len(self.waiting) + len(self.arriving) >= MAX_WAITING
+    def has_slot_for(self, caller: NodeId) -> bool:
+        """Return whether a request can start. Unsent responses count against their caller only."""
+        if not self.unsent.size:
+            return len(self.running) < self.concurrency
+        unsent_count = len(self.unsent.of(caller))
+        if self.unsent_bytes > self.max_unsent_bytes and (
+            unsent_count or any(job.request.origin == caller for job in self.running)
+        ):
+            return False
+        return len(self.running) + unsent_count < self.concurrency
 
     def health_issue(self, now: float) -> CallbackIssue | None:
         """Return the handler's current health issue, or None."""
         issue = self.health.check(now, is_overdue=bool(self.overdue))
-        queued_count = len(self.waiting)
+        # Requests that wait only for their callers to read do not show a lack of slots.
+        queued_count = self.waiting.size if self.is_full or not self.unsent.size else 0
         if queued_count and now - self.queued_since > SATURATED_S:
             issue = issue or CallbackIssue(self.health.label)
             issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=queued_count)
@@ -175,13 +191,14 @@ class _Handler:
 
 @attrs.define(eq=False)
 class _Job:
-    """One request, from its arrival until its handler returns.
+    """One request, from its arrival until its response is sent.
 
     Attributes:
         deadline: when the caller stops waiting, in event loop time.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
         transfer: receives a large request, and reserves its memory until the handler starts.
+        queue: the handler's `waiting` or `arriving`, while the request is in one of them.
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
     """
@@ -195,8 +212,17 @@ class _Job:
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
     transfer: "IncomingTransfer | None" = None
+    queue: CallerQueue["_Job"] | None = None
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
+
+    def move_to(self, queue: CallerQueue["_Job"] | None) -> None:
+        """Leave the current queue, if any, and join `queue`."""
+        if self.queue is not None:
+            self.queue.remove(self.request.origin, self)
+        if queue is not None:
+            queue.add(self.request.origin, self)
+        self.queue = queue
 
 
 @attrs.define
@@ -262,7 +288,9 @@ class Handlers:
         threads = None if is_async else DaemonThreadPool(concurrency, f"handler {name}")
         label = f"{name!r} ({name_of(function)})"
         health = CallbackMonitor(f"handler {label}")
-        self._handlers[name] = _Handler(label, function, concurrency, threads, health)
+        # One caller alone cannot exceed this, even with requests and replies of the maximum size.
+        unsent_limit = max(MIN_UNSENT_BYTES, 2 * concurrency * self._max_bytes)
+        self._handlers[name] = _Handler(label, function, concurrency, threads, health, unsent_limit)
 
     def add_builtins(self, builtins: Mapping[str, Builtin]) -> None:
         """Register built-in handlers, all or none. Raises ConfigError if the names do not fit."""
@@ -306,13 +334,13 @@ class Handlers:
         return {
             **attrs.asdict(self._counters),
             "handlers_running": sum(len(handler.running) for handler in handlers),
-            "handlers_waiting": sum(len(handler.waiting) for handler in handlers),
+            "handlers_waiting": sum(handler.waiting.size for handler in handlers),
         }
 
     def stats_by_name(self) -> dict[str, CallStats]:
         """Return a snapshot of each handler's counters. Thread-safe."""
         handlers = self._handlers.copy().items()
-        return {name: handler.stats.snapshot(len(handler.waiting)) for name, handler in handlers}
+        return {name: handler.stats.snapshot(handler.waiting.size) for name, handler in handlers}
 
     def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the handlers' health issues, for `Node.health`. Thread-safe."""
@@ -342,9 +370,9 @@ class Handlers:
             self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
         elif (announced_size or len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
-        elif not (announced_size or self.is_paused or handler.is_full):
+        elif not (announced_size or self.is_paused) and handler.has_slot_for(peer):
             self._start(self._accept(handler, peer, message.seq, call))
-        elif handler.is_queue_full:
+        elif not self._make_room(handler, peer):
             handler.stats.failed["unanswered"] += 1
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         elif announced_size:
@@ -396,11 +424,21 @@ class Handlers:
             job.span = self._spans.serve(call.trace, call.name, peer)
         return job
 
+    def _make_room(self, handler: _Handler, caller: NodeId) -> bool:
+        """Return whether a request can be queued. A caller that has more loses its newest."""
+        if handler.waiting.size + handler.arriving.size < MAX_WAITING:
+            return True
+        longest = max(handler.waiting.longest(), handler.arriving.longest(), key=len)
+        if len(longest) <= len(handler.waiting.of(caller)) + len(handler.arriving.of(caller)) + 1:
+            return False
+        self._reject(longest[-1], RejectReason.BUSY)
+        return True
+
     def _start_or_queue(self, job: _Job) -> None:
-        if job.handler.is_full or self.is_paused:
-            if not job.handler.waiting:
+        if self.is_paused or not job.handler.has_slot_for(job.request.origin):
+            if not job.handler.waiting.size:
                 job.handler.queued_since = time.monotonic()
-            job.handler.waiting.append(job)
+            job.move_to(job.handler.waiting)
         else:
             self._start(job)
 
@@ -408,14 +446,14 @@ class Handlers:
         caller = job.request.origin
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        job.handler.arriving.add(job)
+        job.move_to(job.handler.arriving)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
         if job.caller_state.is_gone:
             return
-        job.handler.arriving.remove(job)
+        job.move_to(None)
         if payload is None:
             self._reject(job, RejectReason.BUSY)
             return
@@ -492,6 +530,7 @@ class Handlers:
         del self._jobs[job.request.origin, job.seq]
         job.handler.stats.failed["unanswered"] += 1
         job.caller_state.is_gone = True
+        job.move_to(None)
         self._release_memory(job)
         self._send_rejection(job.request.origin, job.seq, reason)
         if job.span is not None:
@@ -525,13 +564,15 @@ class Handlers:
         response = Direct(kind, job.seq, payload)
         if not is_large and self._transport.try_send(caller, response, unless_full=True):
             self._finish_answered(job)
-            self._release_slot(job)
         else:
-            # Hold the slot until the response is sent, to limit the number of unsent responses.
+            unsent_bytes = len(job.request.payload) + len(payload)
+            job.handler.unsent.add(caller, job)
+            job.handler.unsent_bytes += unsent_bytes
             job.future = self._transport.loop.create_task(
                 self._respond_later(job, response, is_large=is_large)
             )
-            job.future.add_done_callback(lambda _: self._release_slot(job))
+            job.future.add_done_callback(lambda _: self._release_unsent(job, unsent_bytes))
+        self._release_slot(job)
 
     async def _respond_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
         caller = job.request.origin
@@ -580,17 +621,23 @@ class Handlers:
             job.overdue_timer.cancel()
             job.handler.overdue.discard(job)
         job.handler.running.remove(job)
-        if job.handler.waiting:
+        if job.handler.waiting.size:
             self._start_waiting(job.handler)
 
+    def _release_unsent(self, job: _Job, size: int) -> None:
+        job.handler.unsent.remove(job.request.origin, job)
+        job.handler.unsent_bytes -= size
+        self._start_waiting(job.handler)
+
     def _start_waiting(self, handler: _Handler) -> None:
-        while handler.waiting and not handler.is_full:
-            self._start(handler.waiting.popleft())
+        while not handler.is_full and (job := handler.waiting.pop(handler.has_slot_for)):
+            job.queue = None
+            self._start(job)
 
     # --- abandoned requests -----------------------------------------------------------------------
 
     def _expire(self, job: _Job) -> None:
-        if job not in job.handler.arriving:
+        if job.queue is not job.handler.arriving:
             extra = {"event": "handler.late", "peer": job.request.origin}
             logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
         self._abandon(job)
@@ -604,14 +651,10 @@ class Handlers:
         self._release_memory(job)
         if job.span is not None:
             job.span.end("ABANDONED")
-        if job in job.handler.arriving:
-            job.handler.arriving.remove(job)
-            return
-        if job.future is None:
-            job.handler.waiting.remove(job)
-            return
-        loop = self._transport.loop
-        job.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
+        job.move_to(None)
+        if job in job.handler.running:
+            loop = self._transport.loop
+            job.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
         if cancel and isinstance(job.future, asyncio.Task):
             job.future.cancel()
 
@@ -639,12 +682,12 @@ class Handlers:
             self._advertise(self._advertised_names())
 
     def calls(self) -> Iterator[UserCall | None]:
-        """Yield the unfinished calls, and None for each large request still being received.
+        """Yield the running and unanswered calls, and None for each large request still arriving.
 
         Queued requests are omitted: they wait for a call that is yielded, or for `resume`.
         """
         for handler in self._handlers.values():
-            yield from (job.call for job in (*handler.running, *handler.arriving))
+            yield from (job.call for job in (*handler.running, *handler.unsent, *handler.arriving))
 
     def reject_waiting(self) -> None:
         """Reject all queued and future requests, so that their callers can fail over."""
@@ -653,10 +696,7 @@ class Handlers:
 
     def _reject_queued(self) -> None:
         for handler in self._handlers.values():
-            jobs = (*handler.waiting, *handler.arriving)
-            handler.waiting.clear()
-            handler.arriving.clear()
-            for job in jobs:
+            for job in (*handler.waiting, *handler.arriving):
                 self._reject(job, RejectReason.LEAVING)
 
     def close(self, exempt: Collection[UserCall] = ()) -> None:

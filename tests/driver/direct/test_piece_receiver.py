@@ -92,6 +92,17 @@ async def test_peer_with_many_transfers_is_limited_to_its_share(rig):
     assert rig.requested[4:] == [transfers[3]]
 
 
+async def test_peers_with_many_transfers_leave_room_for_the_first_of_others(rig):
+    peers = [NodeId(f"spiffe://test/node/{number}") for number in range(20)]
+    for peer in peers:
+        for seq in range(10):
+            rig.start(MAX, seq, peer)
+    assert [each.peer for each in rig.requested] == [*peers[:1] * 3, *peers[1:6]]
+    assert rig.receiver.reserved_bytes() == 8 * MAX
+    rig.receiver.release(rig.requested[0], 0.0)
+    assert [each.peer for each in rig.requested[8:]] == [peers[6]]
+
+
 async def test_stalled_transfer_loses_its_reservation(rig):
     slow, silent = rig.start(MAX), rig.start(MAX, peer=B)
     waiting = rig.start(3 * MAX, seq=2, peer=B)
@@ -115,7 +126,7 @@ async def test_replies_are_received_while_requests_use_all_their_memory(rig):
 
 
 async def test_small_requests_do_not_starve_a_large_one(rig):
-    small = [rig.start(MAX // 2, seq, NodeId(f"spiffe://test/node/{seq}")) for seq in range(8)]
+    small = [rig.start(MAX // 2, seq, NodeId(f"spiffe://test/node/{seq}")) for seq in range(16)]
     largest = rig.start(MAX)
     later = rig.start(MAX // 2, peer=B)
     rig.receiver.release(small[0], 0.0)

@@ -5,6 +5,7 @@ These tests use virtual time and a fake transport. test_requests.py uses real no
 
 import asyncio
 import contextlib
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -304,7 +305,7 @@ def test_invalid_reply_is_reported_to_both_sides(handlers, transport, caplog, re
     run(main())
 
 
-def test_reply_blocked_by_a_full_link_keeps_its_slot(handlers, transport):
+def test_reply_blocked_by_a_full_link_holds_back_its_caller(handlers, transport):
     async def main():
         gate = Gate()
         gate.open.set()
@@ -313,6 +314,8 @@ def test_reply_blocked_by_a_full_link_keeps_its_slot(handlers, transport):
         send_calls(handlers, b"a", b"b")
         await asyncio.sleep(1)
         assert gate.started == [b"a"]
+        assert not handlers.stats()["handlers_running"]
+        assert len(list(handlers.calls())) == 1  # a graceful shutdown waits for the reply
         transport.writable.set()
         await asyncio.sleep(1)
         assert [payload for *_, payload in transport.sent()] == [b"A", b"B"]
@@ -331,7 +334,60 @@ def test_blocked_reply_is_dropped_at_the_deadline(handlers, transport):
         transport.writable.set()
         await asyncio.sleep(1)
         assert not transport.frames
-        assert not handlers.stats()["handlers_running"]
+        await asyncio.sleep(OVERDUE_S)
+        assert not list(handlers.calls())
+        assert not handlers.stats()["handlers_overdue"]
+
+    run(main())
+
+
+def test_callers_get_one_slot_each_once_unsent_replies_fill_their_budget(
+    handlers, transport, monkeypatch
+):
+    async def reply(_request):
+        return bytes(50_000)
+
+    async def main():
+        monkeypatch.setattr("plumtree_quic.node.rpc.handlers.MIN_UNSENT_BYTES", 0)
+        handlers.add("price", reply, 10)  # the budget is 40 such replies
+        transport.writable.clear()
+        for caller in range(20):
+            for seq in range(30):
+                handlers.on_call(NodeId(f"{CALLER}{caller}"), call(seq))
+            await asyncio.sleep(0.01)
+        assert len(list(handlers.calls())) == 5 * 10 + 15
+        transport.writable.set()
+        await asyncio.sleep(1)
+        assert handlers.stats()["requests_answered"] == 20 * 30
+
+    run(main())
+
+
+@pytest.mark.parametrize("make_call", [call, large_call])
+def test_full_queue_is_shared_evenly_between_callers(handlers, transport, make_call):
+    async def main():
+        handlers.add("price", Gate(), 1)
+        handlers.on_call(CALLER, call(MAX_WAITING))
+        for seq in range(MAX_WAITING):
+            handlers.on_call(CALLER, make_call(seq))
+        for seq in range(2 * MAX_WAITING, 3 * MAX_WAITING):
+            handlers.on_call(NodeId(f"{CALLER}2"), call(seq))
+        half = MAX_WAITING // 2
+        rejected = [*reversed(range(half, 2 * half)), *range(5 * half, 6 * half)]
+        assert transport.sent() == [refusal(seq, RejectReason.BUSY) for seq in rejected]
+        assert len(transport.released) == (half if make_call is large_call else 0)
+
+    run(main())
+
+
+def test_caller_that_does_not_read_does_not_make_the_handler_look_saturated(handlers, transport):
+    async def main():
+        handlers.add("price", answer, 1)
+        transport.writable.clear()
+        send_calls(handlers, b"a", b"b")
+        await asyncio.sleep(1)
+        assert handlers.stats()["handlers_waiting"] == 1
+        assert not handlers.health_issues(time.monotonic() + 2 * SATURATED_S)
 
     run(main())
 

@@ -1,0 +1,53 @@
+"""A queue of requests in which the callers take turns, so that one cannot delay all the others."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Generic, TypeVar
+
+import attrs
+
+from plumtree_quic.ids import NodeId
+
+_T = TypeVar("_T")
+
+
+@attrs.define(eq=False, repr=False)
+class CallerQueue(Generic[_T]):
+    """One FIFO queue per caller, served round-robin. `size` is their total length."""
+
+    size: int = 0
+    _queues: dict[NodeId, deque[_T]] = attrs.field(factory=dict)
+
+    def __iter__(self) -> Iterator[_T]:
+        return chain.from_iterable(self._queues.values())
+
+    def of(self, caller: NodeId) -> Sequence[_T]:
+        """Return a caller's items, oldest first."""
+        return self._queues.get(caller, ())
+
+    def longest(self) -> Sequence[_T]:
+        """Return the items of the caller that has the most."""
+        return max(self._queues.values(), key=len, default=())
+
+    def add(self, caller: NodeId, item: _T) -> None:
+        """Append an item to its caller's queue."""
+        self._queues.setdefault(caller, deque()).append(item)
+        self.size += 1
+
+    def remove(self, caller: NodeId, item: _T) -> None:
+        """Remove an item, which must be in the queue."""
+        self._queues[caller].remove(item)
+        self.size -= 1
+        if not self._queues[caller]:
+            del self._queues[caller]
+
+    def pop(self, is_eligible: Callable[[NodeId], bool]) -> _T | None:
+        """Remove and return the oldest item of the next eligible caller, if there is one."""
+        caller = next(filter(is_eligible, self._queues), None)
+        if caller is None:
+            return None
+        queue = self._queues[caller] = self._queues.pop(caller)  # moves the caller to the end
+        item = queue[0]
+        self.remove(caller, item)
+        return item
