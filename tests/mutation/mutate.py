@@ -225,8 +225,8 @@ ALSO = (
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
     (_PULL, "self._entry_state(link, key).backoff.record_failure(now, debounce_s)", "False"),
-    (_COVERAGE, "len(self._queries) < MAX_OPEN_QUERIES and rate.take(now)", "True"),
-    (_COVERAGE, "len(self._queries) < MAX_OPEN_QUERIES and ", ""),
+    (_COVERAGE, "rate.take(now) and self._has_room_for(peer)", "True"),
+    (_COVERAGE, " and self._has_room_for(peer)", ""),
     (
         _COVERAGE,
         "len(query.keys) >= MAX_KEYS_PER_QUERY or self._key_count >= MAX_TOTAL_KEYS",

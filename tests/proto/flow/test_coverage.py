@@ -253,16 +253,14 @@ def test_reply_may_span_several_frames(monkeypatch):
 
 def test_queries_over_the_rate_or_open_limit_get_empty_replies():
     rig = Rig()
-    peers = [f"p{number}" for number in range(MAX_OPEN_QUERIES)]
-    empty = 0
-    for number in range(200):
-        empty += len(replies(rig.query(peers[0], number=1 + number)))
-    assert empty == 200 - coverage.QUERIES_BURST
-    for number, peer in enumerate(peers[1:]):
-        empty += len(replies(rig.query(peer, number=1_000 + number)))
-        empty += len(replies(rig.query(peer, number=2_000 + number)))
-    assert len(rig.queries._queries) == MAX_OPEN_QUERIES
-    assert empty == 200 + 2 * (MAX_OPEN_QUERIES - 1) - MAX_OPEN_QUERIES
+    admitted = []
+    for peer in range(5):
+        numbers = range(1_000 * peer, 1_000 * peer + 200)
+        admitted.append(sum(not replies(rig.query(f"p{peer}", number=each)) for each in numbers))
+    burst = coverage.QUERIES_BURST
+    reserve = coverage.RESERVED_QUERIES_PER_LINK
+    assert admitted == [burst, burst, MAX_OPEN_QUERIES - 2 * burst, reserve, reserve]
+    assert len(rig.queries._queries) == MAX_OPEN_QUERIES + 2 * reserve
 
 
 def test_keys_are_limited_per_query_and_in_total(monkeypatch):
