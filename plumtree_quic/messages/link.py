@@ -10,7 +10,7 @@ from plumtree_quic.messages.signed import Record
 class Lane(IntEnum):
     """The unidirectional streams of a link, in priority order: lower numbers are sent first.
 
-    Each stream starts with one byte, its lane number.
+    Each stream starts with one byte, its lane number. No lane starves (net/engine/shares.py).
     """
 
     CONTROL = 0

@@ -1,11 +1,13 @@
 """Links on the virtual network behave like QUIC connections."""
 
+from itertools import combinations
 from random import Random
 
 import attrs
 import pytest
 
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages import LANE_OF
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane, LinkWanted
@@ -226,6 +228,22 @@ def test_bandwidth_is_shared_and_lanes_are_sent_by_priority():
     assert pair.b.frames[-1][0] - 100.0 == pytest.approx(2.0, abs=0.1)
     # It follows the frame in transmission and overtakes the queue. Jitter may swap the two.
     assert LinkWanted in [type(message) for message in pair.b.messages()[:2]]
+
+
+@pytest.mark.parametrize("sizes", [(500, 30_000), (30_000, 500), (8_000, 8_000)])
+@pytest.mark.parametrize("lanes", [*combinations(list(Lane)[1:], 2), list(Lane)[1:]])
+def test_each_lane_gets_its_share_of_the_bandwidth(monkeypatch, lanes, sizes):
+    pair = Pair(attrs.evolve(LAN_CONDITIONS, bandwidth=1e6), window=10**7)
+    for lane in lanes:
+        monkeypatch.setitem(LANE_OF, Direct, lane)
+        size = sizes[lane is not lanes[0]]
+        for _ in range(1_000_000 // size):
+            pair.end.send(Direct(DirectKind.MESSAGE, 1, bytes(size)))
+    monkeypatch.setattr(pair.network, "decode", lambda *_: None)
+    pair.time.run(1.0)
+    shares = [pair.end.acknowledged(lane) / 1e6 for lane in lanes]
+    assert min(shares) >= 0.1
+    assert max(shares) == shares[0]
 
 
 def test_full_window_blocks_until_credit_and_signals_writable():

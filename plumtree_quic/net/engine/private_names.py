@@ -50,8 +50,8 @@ AIOQUIC_NAMES = {
         _remote_max_stream_data_uni _remote_max_streams_uni _replenish_connection_ids
         _retire_connection_ids _retry_count _retry_source_connection_id _spaces _spin_bit
         _spin_highest_pn _state _streams _streams_blocked_pending _streams_queue _update_traffic_key
-        _write_application close datagrams_to_send get_timer handle_timer next_event
-        receive_datagram send_datagram_frame send_stream_data tls
+        _write_application _write_stream_frame close datagrams_to_send get_timer handle_timer
+        next_event receive_datagram send_datagram_frame send_stream_data tls
     """,
     "aioquic.quic.connection:QuicNetworkPath": "bytes_sent",
     "aioquic.quic.crypto": """

@@ -10,6 +10,7 @@ from typing import Any
 from aioquic.quic.rangeset import RangeSet
 
 from plumtree_quic.net.engine.aioquic.recovery import SentPacket
+from plumtree_quic.net.engine.shares import UNLIMITED
 from plumtree_quic.wire import varint
 
 # A packet with less free space than this counts as full.
@@ -47,9 +48,10 @@ def write_packets(connection: Any, now: float) -> list[tuple[bytes, Any]]:
             return []
         # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1).
         flight.add_ack()
-    for stream in streams:
-        if not stream.is_blocked and not flight.add_stream(stream):
-            break
+    if len(streams) > 1:
+        flight.add_streams(streams)
+    elif streams and not streams[0].is_blocked:
+        flight.add_stream(streams[0], UNLIMITED)
     return flight.finish()
 
 
@@ -72,6 +74,8 @@ class _Flight:
         self._largest_acked = -1
         self._has_ping = False
         self._free_bytes = 0
+        # Whether pacing or the congestion window has ended the flight.
+        self._is_full = False
 
     def start_packet(self) -> bool:
         """Start a packet, if pacing and the congestion window allow it."""
@@ -110,8 +114,19 @@ class _Flight:
         space.ack_at = None
         connection.received_since_ack = connection.received_bytes_since_ack = 0
 
-    def add_stream(self, stream: Any) -> bool:
-        """Packetize the pending data of `stream`. Return False if no more can be sent now."""
+    def add_streams(self, streams: list[Any]) -> None:
+        """Packetize the pending data of several streams, which take turns."""
+        connection = self._connection
+        waiting = [stream.stream_id // 4 for stream in streams if not stream.is_blocked]
+        while waiting and not self._is_full:
+            lane, max_bytes = connection.shares.next_turn(waiting)
+            size = self.add_stream(connection.lanes[lane], max_bytes)
+            connection.shares.on_sent(lane, size, waiting)
+            if size < max_bytes:
+                waiting.remove(lane)
+
+    def add_stream(self, stream: Any, max_bytes: int) -> int:
+        """Packetize up to `max_bytes` of the pending data of `stream`, and return how many."""
         sender = stream.sender
         connection = self._connection
         pending = sender._pending
@@ -123,11 +138,11 @@ class _Flight:
         )
         prefix = _STREAM + varint(stream.stream_id)
         view = memoryview(sender._buffer)
-        can_continue = True
+        size = 0
         # Iterate over a copy, because sending removes the ranges.
         for pending_range in pending[:]:
             offset = pending_range.start
-            end = min(pending_range.stop, max_offset)
+            end = min(pending_range.stop, max_offset, offset + max_bytes - size)
             while offset < end:
                 if self._free_bytes < MIN_FREE_BYTES:
                     self._end_packet()
@@ -135,7 +150,7 @@ class _Flight:
                     if offset == end:
                         break
                     if not self.start_packet():
-                        can_continue = False
+                        self._is_full = True
                         break
                 header = prefix + varint(offset)
                 available = self._free_bytes - len(header) - _LENGTH_BYTES
@@ -146,6 +161,7 @@ class _Flight:
                 self._free_bytes -= len(header) + stop - offset
                 offset = stop
             if offset > pending_range.start:
+                size += offset - pending_range.start
                 pending.subtract(pending_range.start, offset)
                 if offset > sender.highest_offset:
                     sender.highest_offset = offset
@@ -154,7 +170,7 @@ class _Flight:
         else:
             sender.buffer_is_empty = True
         connection._remote_max_data_used += sender.highest_offset - old_highest_offset
-        return can_continue
+        return size
 
     def _fill_packets(
         self, prefix: bytes, sender: Any, view: memoryview, offset: int, end: int
