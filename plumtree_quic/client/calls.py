@@ -148,7 +148,7 @@ async def _query_publishes(
         try:
             responses.append((await connection.wait_call(call, deadline)).response)
         except (LinkError, ReplyLost):
-            if session.is_open:
+            if session.is_open and not session.is_frozen:
                 raise
             # The original error would describe this query rather than the message.
             text = "the node that accepted the message has stopped, so its coverage is unknown"

@@ -19,6 +19,7 @@ from plumtree_quic.client.protocol.frames import (
     pack,
     unpack_error,
 )
+from plumtree_quic.client.protocol.liveness import Liveness
 from plumtree_quic.errors import (
     UNKNOWN_OP,
     ConfigError,
@@ -38,7 +39,10 @@ _LEGACY_MAX_CALL_BYTES = 4 << 20
 # excess calls are queued.
 _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
 # "covered" and "accepted_by" wait for other members, so they share the limit for requests.
+# "stream" calls belong to a subscription, so they stay in order and last as long as the session.
 _KIND_BY_OP = {
+    "subscribe": "stream",
+    "ack": "stream",
     "publish": "publish",
     "covered": "request",
     "accepted_by": "request",
@@ -111,10 +115,11 @@ class Session:
     Args:
         path: the node's socket.
         on_output: called when `outgoing` becomes non-empty.
-        on_change: called when the node's hello arrives, and when the session closes.
+        on_change: called on the node's hello, when `is_frozen` changes, and when the session closes.
 
     Attributes:
         is_leaving: the node rejects new calls, but still serves subscriptions and acks.
+        is_frozen: the node has stopped responding. Subscriptions and acks continue if it resumes.
         close_reason: why the session closed.
     """
 
@@ -128,6 +133,9 @@ class Session:
         self.is_open = True
         self.has_hello = False
         self.is_leaving = False
+        self.is_frozen = False
+        self.liveness = Liveness()
+        self._awaits_pong = False
         self.close_reason = ""
         self.outgoing = bytearray(pack({"version": VERSION, "updates": True}))
         self.calls: dict[int, ClientCall] = {}
@@ -185,6 +193,10 @@ class Session:
 
     def _has_slot(self, call_group: _CallGroup, call: ClientCall) -> bool:
         kind, is_large, _ = call.group
+        if kind == "stream":
+            return True
+        if self._awaits_pong:
+            return False  # a call can only fail over as long as it has not been sent
         if not kind:
             return True
         max_calls, max_bytes = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
@@ -212,6 +224,28 @@ class Session:
         """Allow the node to send `size` more bytes on a subscription (the "read" op)."""
         self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
+    def ping(self) -> None:
+        """Make the node send something, and hold new calls until it does."""
+        if not self._awaits_pong:
+            self._awaits_pong = True
+            self._last_number += 1
+            # Nodes do not know this op. Their error is the cheapest answer, and needs no permission.
+            self._write(pack({"number": self._last_number, "op": "ping"}))
+
+    def freeze(self) -> None:
+        """Fail the calls that are waiting for a node that has not answered `ping`."""
+        text = f"the node at {self.path} is not responding"
+        for call in tuple(self.calls.values()):
+            if call.group[0] == "stream":
+                continue
+            if call.end_position:
+                self.cancel(call, ReplyLost(f"{text}; the call may still be executed"))
+            else:
+                self.cancel(call, CallNotStarted(f"{text}; nothing was sent"))
+        if not self.is_frozen:
+            self.is_frozen = True
+            self._on_change(self)
+
     def _write(self, frame: bytes) -> None:
         if self.is_open:
             if not self.outgoing:
@@ -234,7 +268,7 @@ class Session:
                 if not self.has_hello:
                     self._on_hello(fields)
                 elif (call := self.calls.get(fields["number"])) is None:
-                    continue  # the call was canceled
+                    continue  # a ping, or a call that was canceled
                 elif "message" in fields or "gap" in fields or "reply" in fields:
                     call.items.append(frame)
                     updated_calls.add(call)
@@ -244,6 +278,12 @@ class Session:
                 call.notify()
         except (ValueError, KeyError, TypeError) as error:
             self.close(str(error))
+        if self._awaits_pong:
+            self._awaits_pong = False
+            self._send_queued()
+            if self.is_frozen:
+                self.is_frozen = False
+                self._on_change(self)
 
     def _on_hello(self, fields: dict[str, Any]) -> None:
         if "refused" in fields:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
 from typing import Any
 
 from plumtree_quic.client.protocol.session import Session, WaiterSet
@@ -17,6 +18,7 @@ class AsyncioDriver(ClientDriver):
         super().__init__()
         self.loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._is_checking = False
 
     def now(self) -> float:
         """Return the event loop's time."""
@@ -76,6 +78,19 @@ class AsyncioDriver(ClientDriver):
         """Open the session's socket and watch it for input."""
         super().connect(session)
         self.loop.add_reader(self.sockets[session].fileno(), self._read, session)
+        if not self._is_checking:
+            self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        self._is_checking = bool(self.sockets)
+        if self._is_checking:
+            self.loop.call_at(self.next_check_at, self._check, context=Context())
+
+    def _check(self) -> None:
+        try:
+            self.check_liveness()
+        finally:
+            self._schedule_check()
 
     def _read(self, session: Session) -> None:
         if session in self.sockets:

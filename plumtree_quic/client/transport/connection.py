@@ -4,7 +4,6 @@ A `Session` is one socket connection to one node, and starts with a hello from t
 subscription is a long-running call on a session, and fills a `SubscriptionQueue`.
 """
 
-import contextlib
 import logging
 import math
 import os
@@ -24,7 +23,7 @@ from plumtree_quic.client.protocol.session import (
 )
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.client.transport.driver import ClientDriver
-from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
+from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
@@ -34,8 +33,10 @@ logger = logging.getLogger("plumtree_quic")
 
 _MIN_RECONNECT_DELAY_S = 0.02
 _MAX_RECONNECT_DELAY_S = 0.5
-# A node that sends no hello within this time is suspended or hung, so try another node.
+# A node that sends no hello within this time is suspended or hung, so start over.
 _HELLO_TIMEOUT_S = 5.0
+# The same while there are other sockets to try, so that several frozen nodes delay a failover less.
+_SHORT_HELLO_TIMEOUT_S = 1.0
 # A starting node creates its files before it grants group access, so permission errors are retried
 # for this long. A client that has connected before keeps retrying until its call times out, because
 # under systemd the directory is inaccessible for as long as a node is starting.
@@ -147,13 +148,15 @@ class Connection:
 
     def _usable_session(self) -> Session | None:
         session = self._session
-        if session is not None and session.is_open and session.has_hello and not session.is_leaving:
-            return session
-        return None
+        if session is None or session.is_leaving or session.is_frozen:
+            return None
+        return session if session.is_open and session.has_hello else None
 
     def _unreachable_error(self) -> LinkError:
         if not self.is_open:
             return LinkError("this client was closed; nothing was sent")
+        if frozen_paths := [session.path for session in self.driver.sockets if session.is_frozen]:
+            return LinkError(f"the node at {frozen_paths[0]} is not responding; nothing was sent")
         if leaving_paths := [session.path for session in self.driver.sockets if session.is_leaving]:
             return LinkError(f"the node at {leaving_paths[0]} is leaving; nothing was sent")
         if self._permission_denied is not None:
@@ -208,18 +211,30 @@ class Connection:
             else:
                 self._session = session
                 self._permission_denied = None
-                self._hello_deadline = now + _HELLO_TIMEOUT_S
+                timeout_s = _SHORT_HELLO_TIMEOUT_S if self._untried_paths else _HELLO_TIMEOUT_S
+                self._hello_deadline = now + timeout_s
                 return self._hello_deadline
         return self._next_attempt_at
 
     def _on_session_change(self, session: Session) -> None:
-        if session.is_open:
+        if session.is_open and session.is_frozen:
+            # Keep the session until another node answers. If this one resumes first, the
+            # subscriptions miss nothing.
+            self._warn("client.lost", "the node at %s is not responding", session.path)
+            if self._usable_session() is not None:
+                session.close("no response")
+        elif session.is_open:
+            self._session = session
+            for other in tuple(self.driver.sockets):
+                if other.is_frozen or not other.has_hello:
+                    other.close("no response")
             self._has_connected = True
             self._untried_paths = []
             self._backoff_s = _MIN_RECONNECT_DELAY_S
             self._refused_session = None
-            for queue in tuple(self._queues):
-                self._subscribe(session, queue)
+            for queue, call in tuple(self._queues.items()):
+                if call is None or call.session is not session:
+                    self._subscribe(session, queue)
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
             self._last_error = session.close_reason
@@ -323,9 +338,14 @@ class Connection:
                 await self.get_session(deadline)
                 self.add_subscription(queue)
                 if (call := self._queues.get(queue)) is not None:
-                    with contextlib.suppress(CallNotStarted):
+                    try:
                         await self.wait_call(call, deadline)
                         return
+                    except CallNotStarted:
+                        pass
+                    except ReplyLost:
+                        if call.session.is_open:
+                            raise  # otherwise the subscription has ended with its session
             queue.check_closed()  # raises the error that closed the queue
         except BaseException:
             if (call := self._queues.pop(queue, None)) is not None:

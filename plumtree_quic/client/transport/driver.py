@@ -7,12 +7,14 @@ execution between two waits.
 
 # Not `socket`, which gevent replaces with a class that is bound to one thread.
 import _socket
+import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from plumtree_quic.client.protocol.frames import RECV_BYTES
+from plumtree_quic.client.protocol.liveness import PING_AFTER_S
 from plumtree_quic.client.protocol.session import Session, WaiterSet
 from plumtree_quic.concurrency.fork import register_fork_hook
 
@@ -25,11 +27,14 @@ class ClientDriver(ABC):
 
     Attributes:
         is_forked_copy: whether this is a forked child's copy, which must not use the sockets.
+        next_check_at: when `check_liveness` is due.
     """
 
     def __init__(self) -> None:
         self.sockets: dict[Session, _socket.socket] = {}
         self.is_forked_copy = False
+        self.next_check_at = 0.0
+        self._probes: dict[Session, _socket.socket] = {}
         self._pid = os.getpid()
         register_fork_hook(self, self._after_fork)
 
@@ -63,19 +68,16 @@ class ClientDriver(ABC):
 
     def connect(self, session: Session) -> None:
         """Open the session's socket. A Unix socket connects immediately or raises OSError."""
-        sock = _socket.socket(_socket.AF_UNIX)
-        try:
-            sock.setblocking(False)
-            sock.connect(os.fspath(session.path))
-        except BaseException:
-            sock.close()
-            raise
-        self.sockets[session] = sock
+        self.sockets[session] = _open_socket(session)
         self.flush_soon(session)
 
     def disconnect(self, session: Session) -> None:
         """Close the session's socket."""
-        self.sockets.pop(session).close()
+        self._end_probe(session)
+        self._close_socket(self.sockets.pop(session))
+
+    def _close_socket(self, sock: _socket.socket) -> None:
+        sock.close()
 
     def read(self, session: Session) -> bool:
         """Pass any available bytes to `session`, and return whether there were any."""
@@ -86,6 +88,8 @@ class ClientDriver(ABC):
         except ConnectionError:
             data = b""
         if data:
+            session.liveness.on_heard(self.now())
+            self._end_probe(session)
             session.receive(data)
         elif session.is_open:
             session.close("connection closed by peer")
@@ -105,8 +109,42 @@ class ClientDriver(ABC):
                 pass  # drain the node's final responses
             session.close(str(error.strerror))
 
+    def check_liveness(self) -> None:
+        """Take the steps that are due for silent nodes. See `Liveness`."""
+        now = self.now()
+        self.next_check_at = now + PING_AFTER_S
+        for session in tuple(self.sockets):
+            # Answers may be waiting, if it was the client that did not run.
+            self.read(session)
+            self._read_probe(session)
+            match session.liveness.advance(now) if session.is_open else None:
+                case "ping":
+                    session.ping()
+                case "probe":
+                    self._start_probe(session)
+                case "freeze":
+                    self._end_probe(session)
+                    session.freeze()
+            self.next_check_at = min(self.next_check_at, session.liveness.deadline)
+
+    def _start_probe(self, session: Session) -> None:
+        with contextlib.suppress(OSError):  # the backlog of a frozen node fills up
+            self._probes[session] = _open_socket(session)
+            self._probes[session].shutdown(_socket.SHUT_WR)
+
+    def _read_probe(self, session: Session) -> None:
+        if session in self._probes:
+            with contextlib.suppress(BlockingIOError, ConnectionError):
+                self._probes[session].recv(1)
+                self._end_probe(session)
+                session.liveness.on_probe_answered()
+
+    def _end_probe(self, session: Session) -> None:
+        if session in self._probes:
+            self._probes.pop(session).close()
+
     def _all_sockets(self) -> list[_socket.socket]:
-        return list(self.sockets.values())
+        return [*self.sockets.values(), *self._probes.values()]
 
     def disown(self) -> None:
         """Close a forked child's copies of the sockets. The parent's stay open."""
@@ -119,3 +157,14 @@ class ClientDriver(ABC):
         self.sockets.clear()
 
     __del__ = disown
+
+
+def _open_socket(session: Session) -> _socket.socket:
+    sock = _socket.socket(_socket.AF_UNIX)
+    try:
+        sock.setblocking(False)
+        sock.connect(os.fspath(session.path))
+    except BaseException:
+        sock.close()
+        raise
+    return sock

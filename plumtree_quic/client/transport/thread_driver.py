@@ -110,6 +110,8 @@ class ThreadDriver(ClientDriver):
                         if sleeper is not None:
                             self._resume(sleeper)
                             self._read_all(sleeper)
+                        if time.monotonic() >= self.next_check_at:
+                            self.check_liveness()
                         waiters, deadline = coroutine.send(None)
                     except StopIteration as done:
                         self._finish_step()
@@ -172,6 +174,7 @@ class ThreadDriver(ClientDriver):
             interval_s = min(
                 _IDLE_POLL_INTERVAL_S, _FOLLOWER_POLL_INTERVAL_S * len(self._followers)
             )
+        deadline = min(deadline, self.next_check_at)
         # Logs are written between waits, because a logging handler may need to become the leader.
         return (
             0.0 if self._deferred_logs else max(0.0, min(interval_s, deadline - time.monotonic()))
@@ -280,12 +283,12 @@ class ThreadDriver(ClientDriver):
         self._poll_set_changed = True
         super().connect(session)
 
-    def disconnect(self, session: Session) -> None:
-        """Shut down the session's socket. It is closed once no leader is polling it."""
+    def _close_socket(self, sock: _socket.socket) -> None:
+        """Shut down a session's socket. It is closed once no leader is polling it."""
         self._poll_set_changed = True
         with contextlib.suppress(OSError):
-            self.sockets[session].shutdown(_socket.SHUT_RDWR)
-        self._sockets_to_close.append(self.sockets.pop(session))
+            sock.shutdown(_socket.SHUT_RDWR)
+        self._sockets_to_close.append(sock)
 
     def _all_sockets(self) -> list[_socket.socket]:
-        return [*self.sockets.values(), *self._wakeup_pair, *self._sockets_to_close]
+        return [*super()._all_sockets(), *self._wakeup_pair, *self._sockets_to_close]
