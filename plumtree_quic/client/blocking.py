@@ -53,7 +53,7 @@ class Client:
     Args:
         state_dir: the node's state directory; defaults to $PLUMTREE_STATE_DIR, then to `state_dir`
             in the $PLUMTREE_CONFIG file. If several nodes share it, the client picks one and fails
-            over to another when that one stops.
+            over to another when that one stops or freezes.
         timeout: the default timeout for all methods, in seconds.
         tracer: an OpenTelemetry tracer (requires the `tracing` extra). Within a sampled trace, the
             client creates spans for broadcasts, requests and subscribers. The node needs no tracer.
@@ -78,6 +78,7 @@ class Client:
     ) -> None:
         from plumtree_quic.client import calls, receipts
         from plumtree_quic.client.transport import thread_connection
+        from plumtree_quic.system import absolute_path
 
         self._calls = calls
         self._receipt_class = receipts.BlockingClientReceipt
@@ -85,7 +86,7 @@ class Client:
         # By process ID. Filled with `setdefault`, because a fork or signal could leave a lock held.
         self._connections: dict[int, ThreadConnection] = {}
         self._last_connection: ThreadConnection | None = None
-        self._directory = resolve_state_dir(state_dir)
+        self._directory = absolute_path(resolve_state_dir(state_dir))
         self._timeout_s = timeout
         self._spans = None
         if tracer is not None:

@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.cli import main
 from tests.compat.conftest import since
-from tests.rigs.clients import serving
+from tests.rigs.clients import answers_ping_and_probe, serving
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S
 
@@ -33,6 +33,7 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
             receipt = await client.broadcast(b"tea", "orders")
             with pytest.raises(ConfigError, match="too old for accepted_by; upgrade it"):
                 await receipt.accepted_by("billing")
+            await answers_ping_and_probe(client)
             assert (await receipt.covered()).count == 0  # only the same connection can ask this
         words = ["forget-group", "--state-dir", str(tmp_path), "billing"]
         assert await asyncio.to_thread(main.run, words) == 1

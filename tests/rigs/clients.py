@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 import sys
 
 from plumtree_quic.admin.control_server import ControlServer
@@ -57,3 +58,16 @@ async def output_of(script, *arguments):
             await process.wait()
     assert (process.returncode, errors.decode()) == (0, ""), errors.decode()
     return out.decode().strip()
+
+
+async def answers_ping_and_probe(client):
+    """Wait until the node of a connected `AsyncClient` has answered both liveness checks."""
+    driver = client._connection.driver
+    (session,) = driver.sockets
+    session.ping()
+    await client.members()  # held until the ping is answered
+    driver._start_probe(session)
+    with socket.socket(fileno=driver._probes.pop(session).detach()) as probe:
+        probe.setblocking(False)
+        async with asyncio.timeout(WAIT_S):
+            assert await asyncio.get_running_loop().sock_recv(probe, 1) == b""

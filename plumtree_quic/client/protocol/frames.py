@@ -55,7 +55,7 @@ def client_socket_path(state_dir: str | os.PathLike[str]) -> Path:
 
 def check_socket_path(path: Path) -> Path:
     """Return `path`. Raises ConfigError if it is too long for a Unix socket."""
-    if not _fits_socket_path_limit(path):
+    if len(os.fsencode(path)) > MAX_SOCKET_PATH_BYTES:
         raise ConfigError(
             f"{str(path)!r} is longer than {MAX_SOCKET_PATH_BYTES} bytes, the limit for a Unix "
             "socket; choose a shorter state directory"
@@ -67,17 +67,9 @@ def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
     """Return the sockets of all nodes that share `state_dir`, including stale ones."""
     in_subdirs: list[Path] = []
     with contextlib.suppress(OSError):  # the directory may be removed concurrently
-        in_subdirs += [
-            path
-            for path in Path(state_dir).glob(f"*/{SOCKET_NAME}")
-            if _fits_socket_path_limit(path)
-        ]
-    default = client_socket_path(state_dir)
+        in_subdirs += Path(state_dir).glob(f"*/{SOCKET_NAME}")
+    default = Path(state_dir, SOCKET_NAME)
     return [default, *in_subdirs] if os.path.exists(default) or not in_subdirs else in_subdirs
-
-
-def _fits_socket_path_limit(path: Path) -> bool:
-    return len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES
 
 
 def pack(fields: Mapping[str, Any], body: bytes = b"") -> bytes:

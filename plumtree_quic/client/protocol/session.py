@@ -115,7 +115,7 @@ class Session:
     Args:
         path: the node's socket.
         on_output: called when `outgoing` becomes non-empty.
-        on_change: called on the node's hello, when `is_frozen` changes, and when the session closes.
+        on_change: called when the hello arrives, `is_frozen` changes or the session closes.
 
     Attributes:
         is_leaving: the node rejects new calls, but still serves subscriptions and acks.
@@ -229,7 +229,7 @@ class Session:
         if not self._awaits_pong:
             self._awaits_pong = True
             self._last_number += 1
-            # Nodes do not know this op. Their error is the cheapest answer, and needs no permission.
+            # Nodes reject this op as unknown, which is their cheapest answer.
             self._write(pack({"number": self._last_number, "op": "ping"}))
 
     def freeze(self) -> None:

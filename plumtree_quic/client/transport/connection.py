@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from plumtree_quic.client.protocol.frames import client_socket_path, sockets_in
+from plumtree_quic.client.protocol.frames import SOCKET_NAME, client_socket_path, sockets_in
 from plumtree_quic.client.protocol.session import (
     CallNotStarted,
     ClientCall,
@@ -24,6 +24,7 @@ from plumtree_quic.client.protocol.session import (
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
+from plumtree_quic.system import AbsolutePath
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
@@ -63,9 +64,13 @@ class Connection:
     """
 
     def __init__(
-        self, directory: str, timeout_s: float, driver: ClientDriver, previous: "Connection | None"
+        self,
+        directory: AbsolutePath,
+        timeout_s: float,
+        driver: ClientDriver,
+        previous: "Connection | None",
     ) -> None:
-        client_socket_path(directory)  # raises ConfigError if the path is too long
+        client_socket_path(directory.given)  # raises ConfigError if the path is too long
         self.driver = driver
         self.timeout_s = timeout_s
         self.is_open = True
@@ -167,7 +172,7 @@ class Connection:
                 "and nothing was sent: see the node's log"
             )
         return LinkError(
-            f"cannot reach a node at {client_socket_path(self._directory)} ({self._last_error}), "
+            f"cannot reach a node at {self._directory / SOCKET_NAME} ({self._last_error}), "
             "and nothing was sent: start one with `plumtree-quic node --state-dir "
             f"{self._directory}`"
         )

@@ -17,6 +17,7 @@ from plumtree_quic.client.protocol.frames import RECV_BYTES
 from plumtree_quic.client.protocol.liveness import PING_AFTER_S
 from plumtree_quic.client.protocol.session import Session, WaiterSet
 from plumtree_quic.concurrency.fork import register_fork_hook
+from plumtree_quic.system import socket_address
 
 # The host application may have restored the default SIGPIPE action.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
@@ -163,7 +164,8 @@ def _open_socket(session: Session) -> _socket.socket:
     sock = _socket.socket(_socket.AF_UNIX)
     try:
         sock.setblocking(False)
-        sock.connect(os.fspath(session.path))
+        with socket_address(session.path) as address:
+            sock.connect(address)
     except BaseException:
         sock.close()
         raise

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.client.transport.thread_driver import Interrupted, ThreadDriver
 from plumtree_quic.client.transport.workers import Worker
+from plumtree_quic.system import AbsolutePath
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
@@ -17,7 +18,9 @@ class ThreadConnection(Connection):
 
     driver: ThreadDriver
 
-    def __init__(self, directory: str, timeout_s: float, previous: Connection | None) -> None:
+    def __init__(
+        self, directory: AbsolutePath, timeout_s: float, previous: Connection | None
+    ) -> None:
         super().__init__(directory, timeout_s, ThreadDriver(), previous)
         self.subscriber_workers: dict[object, Worker] = {}
         self._reader: Worker | None = None
