@@ -242,7 +242,8 @@ def test_first_call_after_an_idle_period_fails_over(host, blocking, first, secon
     assert first.ops.count("publish") == 1
 
 
-def test_answer_that_arrived_while_the_client_was_not_running_counts(host, blocking, first, second):
+def test_answer_that_arrived_while_the_client_was_not_running_counts(host, blocking, first, caplog):
+    first.path.unlink()  # so that no probe can answer instead
     first.freeze()
     with pytest.raises(TimedOut):
         blocking.broadcast(b"", timeout=10)  # ends just before the verdict
@@ -250,7 +251,7 @@ def test_answer_that_arrived_while_the_client_was_not_running_counts(host, block
     first.serve()
     host.now += 60
     assert blocking.broadcast(b"").id.origin == first.id
-    assert second.ops == []
+    assert "not responding" not in caplog.text
 
 
 def test_slow_handler_keeps_the_client(blocking, second):
