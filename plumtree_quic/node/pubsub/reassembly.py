@@ -16,7 +16,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.messages.signed import Bundle, MemberState
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.chunks import (
@@ -39,7 +39,7 @@ class Reassembler:
 
     Args:
         max_message_bytes: larger messages are discarded, and counted in `oversized`.
-        timeout_s: drop an incomplete message after this long without a new chunk.
+        timeout_s: see `ChunkBuffer`.
         callbacks: the application's delegate, which validates and receives messages.
         on_delivered: called after a chunk has been passed to the subscriptions.
         defer: see `Delivery.defer`.
@@ -91,7 +91,8 @@ class Reassembler:
     def new_buffer(self) -> ChunkBuffer[StoredBundle]:
         """Return an empty chunk buffer, which shares this reassembler's counters."""
         max_bytes = self._max_message_bytes
-        return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
+        is_alive = partial(_is_alive, self._driver)
+        return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES, is_alive)
 
     def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
@@ -249,3 +250,12 @@ class Reassembler:
                 self._driver.trust.report_inconsistent_chunks(origin, violation, time.monotonic())
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())
+
+
+def _is_alive(driver: Driver, origin: MemberKey, epoch: int) -> bool:
+    member = driver.members.get(origin)
+    is_current = member is not None and member.epoch == epoch
+    return is_current and driver.members.state_of(origin) in (
+        MemberState.ALIVE,
+        MemberState.SUSPECT,
+    )
