@@ -20,6 +20,7 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError, escape
 from plumtree_quic.security.certs import CRL_DAYS, KEY_TYPES, LEAF_DAYS, MAX_DAYS, DevCa, check_name
 from plumtree_quic.security.credentials import (
+    best_path_first,
     chain_size_problem,
     intermediates_to_send,
     load_anchors,
@@ -41,6 +42,7 @@ from plumtree_quic.security.identity import (
     Step,
     check_chain,
     check_key,
+    first_to_expire,
     is_issued_by,
     parse_identity,
 )
@@ -184,7 +186,12 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     _print_field("subject", _sanitize(leaf.subject.rfc4514_string()))
     _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
     _print_field("serial", f"{leaf.serial_number:x}")
-    _print_field("valid", _format_validity(leaf))
+    ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
+    expiring = _first_to_expire(leaf, chain, ca_path)
+    _print_field("valid", _format_validity(expiring))
+    if expiring != leaf:
+        _print_field("", f"limited by the CA {_sanitize(expiring.subject.rfc4514_string())}")
+        _print_field("leaf valid", _format_validity(leaf))
     _print_field("key", describe_key(public_key_of(leaf)))
     _print_field("usages", ", ".join(_key_usages(leaf)) or "none")
     _print_field("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
@@ -194,7 +201,6 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     if constraints is not None and constraints.ca:
         _print_field("check", "skipped: this is a CA certificate, not a node certificate")
         return True
-    ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
     if ca_file is None and not ca_path.exists():
         # Without a CA we cannot verify the issuer, but can check the rest, such as expiry.
         if not _validate(path, leaf, chain, None, None, trust_domain):
@@ -207,6 +213,17 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
         return False
     _print_field("check", f"accepted by every node that trusts {ca_path}, subject to its policy")
     return True
+
+
+def _first_to_expire(
+    leaf: x509.Certificate, chain: Sequence[x509.Certificate], ca_path: Path
+) -> x509.Certificate:
+    """Like `first_to_expire`, but consider the whole file if it has no path to a CA."""
+    try:
+        anchors, _ = load_anchors(read_file(ca_path), str(ca_path), _password_from_environment())
+        return first_to_expire(leaf, chain, anchors, datetime.datetime.now(datetime.UTC))
+    except (CredentialsError, CheckFailed):
+        return min((leaf, *chain), key=lambda cert: cert.not_valid_after_utc)
 
 
 def _validate(
@@ -254,7 +271,8 @@ def _validate(
     if crl_path is None:
         return True
     revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=verified_chain[1:])
-    result = revocation.check(verified_chain, now)
+    chain = best_path_first(leaf, chain, anchors, revocation, now)
+    result = revocation.check(check_chain(leaf, chain, anchors, now), now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
         _print_field("CRL", _sanitize(problem))
     if result.is_rejected:

@@ -167,7 +167,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     yield _check_expiry(
         "certificate",
         f"{credentials.node_id}, cluster {credentials.cluster!a}; certificate and key match",
-        credentials.leaf.not_valid_after_utc - now,
+        credentials.first_to_expire.not_valid_after_utc - now,
         "renew it, unless renewal is automated; a running node reloads the new files immediately",
     )
     for anchor in credentials.anchors:

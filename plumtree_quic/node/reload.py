@@ -29,7 +29,7 @@ logger = logging.getLogger("plumtree_quic")
 SecurityEvent = tuple[str, dict[str, object]]
 """A security event's kind and fields."""
 
-# Warn a week, a day and an hour before the node's certificate expires.
+# Warn a week, a day and an hour before the node's certificate or one of its CAs expires.
 EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
 # Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
 # certificates that last only hours or days, and renew them with a third to a half of that left.
@@ -122,7 +122,7 @@ class Reloader:
             )
         if self._quic.ca_problem:
             return f"peers reject this node's signatures: {self._quic.ca_problem}"
-        not_after = self._quic.credentials.leaf.not_valid_after_utc
+        not_after = self._quic.credentials.first_to_expire.not_valid_after_utc
         if datetime.datetime.now(datetime.UTC) <= not_after:
             return ""
         return (
@@ -174,7 +174,7 @@ class Reloader:
             {
                 "node_id": self._quic.node_id,
                 "leaf_sha256": credentials.leaf.fingerprint(SHA256()).hex(),
-                "not_after": credentials.leaf.not_valid_after_utc.isoformat(),
+                "not_after": credentials.first_to_expire.not_valid_after_utc.isoformat(),
                 "anchors": len(credentials.anchors),  # trusted CA certificates
                 "revoked": sum(len(crl.serials) for crl in credentials.revocation.crls),
             },
@@ -237,15 +237,16 @@ class Reloader:
             yield "credentials.revoked", {"node_id": driver.keys.node_id}
 
     def _check_expiry(self) -> Iterator[SecurityEvent]:
-        leaf = self._quic.credentials.leaf
-        not_after = leaf.not_valid_after_utc
+        cert = self._quic.credentials.first_to_expire
+        not_after = cert.not_valid_after_utc
         remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
-        window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
+        window_s = (not_after - cert.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
         crossed_s = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
         if crossed_s and crossed_s[-1] not in self._reported_expiry_warnings:
             self._reported_expiry_warnings.update(crossed_s)
+            subject = cert.subject.rfc4514_string()
             expiry = {"not_after": not_after.isoformat(), "left_s": int(remaining_s)}
-            yield "cert.expiring", {"node_id": self._quic.node_id, **expiry}
+            yield "cert.expiring", {"node_id": self._quic.node_id, "subject": subject, **expiry}
 
 
 Renewal = Reloader  # The name under which release 0.1.0 exported it.

@@ -22,16 +22,26 @@ from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.observe.partition import Partition, PartitionDetector
 from plumtree_quic.observe.publish_stall import PublishStall
 from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
+from plumtree_quic.observe.rejected_signers import RejectedSigners
 from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.crl import format_name
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
 
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
+
+
+def _is_peers_own_signature(refusal: dict[str, object]) -> bool:
+    """Whether a refusal counts against its sender. A relay could forge one for any other signer."""
+    if refusal["reason"] == SignatureVerdict.NOT_ALLOWED.value:
+        return False
+    # The signer of a rejected chain is unknown.
+    return refusal["signer"] == refusal["peer"] or refusal["what"] == "chain"
 
 
 @attrs.define(eq=False, repr=False)
@@ -65,6 +75,7 @@ class NodeStatus:
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
     # Publishers that stopped waiting for this node, because it was too slow.
     _lagging_behind: RecentNodes = attrs.field(factory=lambda: RecentNodes(WINDOW_S))
+    _rejected_signers: RejectedSigners = attrs.field(factory=RejectedSigners)
     _window: CounterWindow = attrs.field(factory=lambda: CounterWindow(WINDOW_S, time.monotonic()))
     _isolation: IsolationTracker = attrs.field(factory=lambda: IsolationTracker(time.monotonic()))
     access: AccessMonitor = attrs.field(init=False)
@@ -91,6 +102,8 @@ class NodeStatus:
         if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
             clock_skew.on_future_timestamp(signer, time.monotonic())
+        elif kind == "signature.refused" and _is_peers_own_signature(fields):
+            self._rejected_signers.add(NodeId(str(fields["peer"])), time.monotonic())
         if kind == "clock.jump":
             clock_skew.on_clock_step(float(str(fields["by_s"])), time.monotonic())
         if kind in ("publish.refused", "plaintext.refused") and fields["origin"]:
@@ -103,6 +116,9 @@ class NodeStatus:
         self._window.sample(self._recent_counters(), now)
         self._isolation.update(self._driver.status.live_link_count(), now)
         self.access.update(now)
+        if self._rejected_signers:
+            trees = self._driver.status.trees()
+            self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
 
     def report_losses(self) -> list[Loss]:
         """Emit and return the message losses and delays since the last call.
@@ -242,7 +258,7 @@ class NodeStatus:
         cached_s = driver.cached * window_s / new_messages if new_messages else float("inf")
         if driver.cached_bytes_share < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
-        leaf = self._quic.credentials.leaf
+        cert = self._quic.credentials.first_to_expire
         ahead = clock_skew.ahead(now)
         behind = clock_skew.behind(now)
         return NodeSnapshot(
@@ -273,8 +289,10 @@ class NodeStatus:
             files_error=self._reloader.disk_error,
             callback_issues=self._health_issues(now),
             access_problems=self.access.problems,
-            not_before=leaf.not_valid_before_utc,
-            not_after=leaf.not_valid_after_utc,
+            not_before=cert.not_valid_before_utc,
+            not_after=cert.not_valid_after_utc,
+            expiring_ca=format_name(cert.subject) if cert != self._quic.credentials.leaf else "",
+            rejected_signers=self._linked_rejected_signers(),
             utc_now=utc_now,
             clocks_ahead=ahead,
             clocks_behind=behind,
@@ -285,6 +303,11 @@ class NodeStatus:
             is_draining=is_draining,
         )
 
+    def _linked_rejected_signers(self) -> tuple[NodeId, ...]:
+        members = self._rejected_signers.members()
+        linked = {link.node_id for link in self._driver.status.links()} if members else set()
+        return tuple(member for member in members if member in linked)
+
     def _recent_counters(self) -> dict[str, int]:
         """Return the counters that `health` checks for growth over the last minute."""
         counters = self._driver.status.health_counters()
@@ -293,14 +316,14 @@ class NodeStatus:
 
     def stats(self) -> dict[str, int]:
         """See `Node.stats`."""
-        leaf = self._quic.credentials.leaf
+        cert = self._quic.credentials.first_to_expire
         return {
             **self._message_stats(),
             **self._events.stats(),
             **self._driver.status.stats(),
             "files_unusable": int(bool(self._reloader.disk_error)),
-            "certificate_not_before": int(leaf.not_valid_before_utc.timestamp()),
-            "certificate_not_after": int(leaf.not_valid_after_utc.timestamp()),
+            "certificate_not_before": int(cert.not_valid_before_utc.timestamp()),
+            "certificate_not_after": int(cert.not_valid_after_utc.timestamp()),
             "members_missing": self._partitions.lost_count,  # lost in a suspected partition
         }
 

@@ -138,6 +138,9 @@ class NodeSnapshot(DriverSnapshot):
             evicting its oldest delivered but unacknowledged message.
         callback_issues: problems with the application's handlers and subscribers.
         access_problems: the topics that a policy or a missing key keeps from this node.
+        not_before, not_after: the validity of the first certificate in the chain to expire.
+        expiring_ca: the name of that certificate, unless it is the node's own.
+        rejected_signers: the linked members whose signatures this node keeps rejecting.
         clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
         non_members: the nodes in `clocks_ahead` or `clocks_behind` that are not live members.
         clock_jump_s: the latest local clock step, negative if backward.
@@ -173,6 +176,8 @@ class NodeSnapshot(DriverSnapshot):
     access_problems: tuple[AccessProblem, ...] = ()
     not_before: datetime.datetime
     not_after: datetime.datetime
+    expiring_ca: str = ""
+    rejected_signers: tuple[NodeId, ...] = ()
     utc_now: datetime.datetime
     clocks_ahead: tuple[NodeId, ...] = ()
     clocks_behind: tuple[NodeId, ...] = ()
@@ -265,6 +270,8 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
     remaining_s = (snapshot.not_after - snapshot.utc_now).total_seconds()
     lifetime_s = (snapshot.not_after - snapshot.not_before).total_seconds()
     hint = "replace the file, and the node will reload it without a restart"
+    if snapshot.expiring_ca:
+        hint = f"its CA {snapshot.expiring_ca} expires then, so renew that CA and {hint}"
     date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
     if remaining_s <= 0:
         yield _unhealthy(f"this node's certificate expired on {date}: {hint}")
@@ -276,6 +283,14 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
         days = remaining_s / 86_400
         remaining = f"{days:.1f} days" if days >= 1 else f"{remaining_s / 3600:.1f} hours"
         yield _degraded(f"this node's certificate expires in {remaining}, on {date}: {hint}")
+
+
+def _signatures(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+    if snapshot.rejected_signers:
+        yield _degraded(
+            f"this node keeps rejecting signatures from {format_members(snapshot.rejected_signers)}"
+            ": see `signature.refused` in the log, and compare the nodes' CAs and CRLs"
+        )
 
 
 def _watched_files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
@@ -496,6 +511,7 @@ _RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] =
     _compatibility,
     _partition,
     _certificate,
+    _signatures,
     _watched_files,
     _access,
     _store,

@@ -37,9 +37,12 @@ from plumtree_quic.security.identity import (
     check_chain,
     check_clock,
     check_key,
+    first_to_expire,
     is_issued_by,
     parse_certificates,
     parse_identity,
+    path_expiry,
+    valid_paths,
 )
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
@@ -83,6 +86,10 @@ class Credentials:
     revocation: Revocation = attrs.field(factory=Revocation)
     path: tuple[x509.Certificate, ...] = attrs.field(default=(), repr=False)
     """The validated chain, from the leaf to the topmost trust anchor."""
+    first_to_expire: x509.Certificate = attrs.field(
+        default=attrs.Factory(lambda self: self.leaf, takes_self=True), repr=False
+    )
+    """The leaf, or a CA above it that expires earlier."""
 
 
 CredentialsValidator = Callable[[Credentials], None]
@@ -454,8 +461,9 @@ class QuicConfig:
         anchors, skip_warnings = load_anchors(contents.ca, ca_name, key_password)
         file_warnings += skip_warnings
         leaf, chain = _split_chain(certificates, key, cert_name, key_name)
+        now = datetime.datetime.now(datetime.UTC)
         try:
-            node_id, path = _validate_own_certificate(leaf, chain, anchors, trust_domain)
+            node_id, path = _validate_own_certificate(leaf, chain, anchors, trust_domain, now)
         except CheckFailed as failed:
             message = explain(failed, leaf, chain, anchors, cert_name, ca_name)
             raise CredentialsError(message) from None
@@ -469,6 +477,7 @@ class QuicConfig:
         if contents.crl_error:
             problems = (*revocation.problems, contents.crl_error)
             revocation = attrs.evolve(revocation, problems=problems)
+        chain = best_path_first(leaf, chain, anchors, revocation, now)
         self._credentials = Credentials(
             leaf=leaf,
             leaf_der=to_der(leaf),
@@ -481,7 +490,8 @@ class QuicConfig:
             generation=generation,
             link_generation=link_generation,
             revocation=revocation,
-            path=tuple(complete_path(path, anchors)),
+            path=tuple(complete_path(check_chain(leaf, chain, anchors, now), anchors)),
+            first_to_expire=first_to_expire(leaf, chain, anchors, now),
         )
         self._contents = self._last_read_contents = contents
         self._file_names = file_names
@@ -678,6 +688,21 @@ def intermediates_to_send(
     return chain
 
 
+def best_path_first(
+    leaf: x509.Certificate,
+    chain: Sequence[x509.Certificate],
+    anchors: Sequence[x509.Certificate],
+    revocation: Revocation,
+    now: datetime.datetime,
+) -> list[x509.Certificate]:
+    """Order a valid chain for sending. Of two versions of a CA, a handshake uses the first."""
+    best = max(
+        valid_paths(leaf, chain, anchors, now),
+        key=lambda path: (not revocation.check(path, now).is_rejected, path_expiry(path)),
+    )
+    return sorted(chain, key=lambda cert: cert not in best)
+
+
 def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
     """Return why this chain might not fit in a signed membership record, or ""."""
     # Imported lazily so that `plumtree-quic certs` does not load the codecs.
@@ -712,11 +737,11 @@ def _validate_own_certificate(
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
     trust_domain: str | None,
+    now: datetime.datetime,
 ) -> tuple[NodeId, list[x509.Certificate]]:
     """Validate the local certificate as a peer would. Return its identity and path."""
     parse_certificates([to_der(cert) for cert in (leaf, *chain)])
     check_key(public_key_of(leaf))
-    now = datetime.datetime.now(datetime.UTC)
     check_clock(now)
     path = check_chain(leaf, chain, anchors, now)
     return parse_identity(leaf, trust_domain), path

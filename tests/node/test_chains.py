@@ -1,0 +1,154 @@
+"""Running nodes keep their certificates while the CA above them is renewed, revoked or moved."""
+
+import asyncio
+
+import attrs
+import pytest
+
+from plumtree_quic import HealthStatus, Node, QuicConfig
+from tests.rigs import inside
+from tests.rigs.nodes import collect, running
+from tests.rigs.pki import Pki, crl, make_key, utc
+from tests.rigs.waiting import WAIT_S, until
+
+# Less than the tolerated clock skew, so a test can date a signature after the CA's expiry.
+SHORT_LIFE_S = 45
+
+one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+
+
+class Site:
+    """The files of nodes below one issuing CA. All versions of that CA have the same key."""
+
+    def __init__(self, folder, **options):
+        self.folder = folder
+        self.root = Pki("test")
+        self.ca_key = make_key()
+        self.old = self.issuing(**options)
+        self.leaves = {}
+        self.trust(self.root)
+        self.revoke()
+
+    def issuing(self, root=None, **options):
+        return (root or self.root).authority("issuing", key=self.ca_key, **options)
+
+    def trust(self, *roots):
+        (self.folder / "ca.crt").write_bytes(b"".join(root.ca_pem for root in roots))
+
+    def revoke(self, *cas):
+        issued_at = utc(days=len(cas) - 2)
+        revoked = (ca.cert for ca in cas)
+        (self.folder / "ca.crl").write_bytes(crl(self.root, *revoked, last_update=issued_at))
+
+    def install(self, name, ca):
+        if name not in self.leaves:
+            self.leaves[name] = self.root.node(name, issuer=ca)
+        return attrs.evolve(self.leaves[name], chain=(ca.cert,)).write(self.folder, name)
+
+    def node(self, name, ca, **options):
+        paths = self.install(name, ca)
+        quic = QuicConfig(*paths, self.folder / "ca.crt", crl_path=self.folder / "ca.crl")
+        return Node(quic, listen="127.0.0.1:0", **options)
+
+
+def reload(*nodes):
+    for node in nodes:
+        node.reload_credentials()
+
+
+def sign_after_expiry(node):
+    signer = inside.signer(node)
+    wall_ms = signer._wall_ms
+    signer._wall_ms = lambda: wall_ms() + 1000 * (SHORT_LIFE_S + 5)
+
+
+async def renew(site, publisher, reader, ca):
+    """Give the publisher a new chain, and wait until its link to the reader uses it."""
+    site.install(publisher.id.name, ca)
+    reload(publisher)
+    await until(
+        lambda: any(ca.cert in link.engine.peer_certificates for link in inside.links(reader))
+    )
+
+
+async def assert_delivered(publisher, subscription):
+    await publisher.broadcast(b"news")
+    assert [message.payload for message in await collect(subscription, 1)] == [b"news"]
+
+
+@pytest.mark.parametrize("change", ["expiry", "revocation", "new root"])
+async def test_messages_arrive_after_the_old_ca_has_become_invalid(tmp_path, change):
+    site = Site(tmp_path, not_after=utc(seconds=SHORT_LIFE_S))
+    new_root = Pki("test", common_name="new root")
+    site.trust(site.root, new_root)
+    new = site.issuing(new_root if change == "new root" else site.root)
+    async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
+        subscription = b.subscribe()
+        await assert_delivered(a, subscription)
+        await renew(site, a, b, new)
+        assert inside.core(a).record.chain[1] == new.der
+        if change == "expiry":
+            sign_after_expiry(a)
+        elif change == "revocation":
+            site.revoke(site.old)
+        else:
+            site.trust(new_root)
+        reload(a, b)
+        await assert_delivered(a, subscription)
+        assert b.stats()["gate_refused"] == 0
+
+
+@one_engine
+async def test_node_without_a_link_to_the_publisher_gets_the_chain_from_a_relay(tmp_path):
+    site = Site(tmp_path, not_after=utc(seconds=SHORT_LIFE_S))
+    new = site.issuing()
+    async with (
+        running(site.node("a", site.old), site.node("b", new)) as (a, b),
+        site.node("c", new) as c,
+    ):
+        for node, other in ((a, c), (c, a)):
+            inside.accounts(node).may_connect = lambda peer, *_, other=other: peer != other.id
+        await c.join([b.address])
+        await until(lambda: a.peer_count() == c.peer_count() == 2)
+        subscription = c.subscribe()
+        await assert_delivered(a, subscription)
+        await renew(site, a, b, new)
+        sign_after_expiry(a)
+        await assert_delivered(a, subscription)
+        assert [peer.node_id for peer in c.peers()] == [b.id]
+        assert c.stats()["gate_refused"] == 0
+
+
+@one_engine
+async def test_health_and_stats_use_the_expiry_of_the_ca(tmp_path):
+    site = Site(tmp_path, not_before=utc(days=-30), not_after=utc(seconds=600))
+    async with site.node("a", site.old) as a:
+        assert a.stats()["certificate_not_after"] == site.old.cert.not_valid_after_utc.timestamp()
+        assert a.health().status is HealthStatus.UNHEALTHY
+        assert "its CA 'CN=issuing' expires" in a.health().reasons[0]
+        site.install("a", site.issuing())
+        reload(a)
+        assert "certificate" not in "".join(a.health().reasons)
+
+
+@one_engine
+async def test_health_is_degraded_while_a_linked_members_signatures_are_rejected(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("plumtree_quic.observe.rejected_signers.REPORT_AFTER_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
+    site = Site(tmp_path, not_after=utc(seconds=SHORT_LIFE_S))
+    new = site.issuing()
+
+    async def publish_until(*, is_reported):
+        async with asyncio.timeout(WAIT_S):
+            while (f"rejecting signatures from {a.id}" in str(b.health().reasons)) != is_reported:
+                await a.broadcast(b"news")
+                await asyncio.sleep(0.05)
+
+    async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
+        sign_after_expiry(a)
+        await publish_until(is_reported=True)
+        assert b.health().status is HealthStatus.DEGRADED
+        await renew(site, a, b, new)
+        await publish_until(is_reported=False)
