@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import attrs
+from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic.config.textfiles import read_text
@@ -138,7 +139,9 @@ class Reloader:
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Apply changed files. Report an invalid file once, after it fails two polls in a row."""
-        yield from self._check_expiry()
+        yield from self._check_expiry(self._quic.credentials.first_to_expire)
+        # A short-lived CA that is not yet due for renewal must not hide an overdue leaf.
+        yield from self._check_expiry(self._quic.credentials.leaf)
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
         before = self._file_state
@@ -236,8 +239,7 @@ class Reloader:
         if self.revocation_reason and not previous_reason:
             yield "credentials.revoked", {"node_id": driver.keys.node_id}
 
-    def _check_expiry(self) -> Iterator[SecurityEvent]:
-        cert = self._quic.credentials.first_to_expire
+    def _check_expiry(self, cert: x509.Certificate) -> Iterator[SecurityEvent]:
         not_after = cert.not_valid_after_utc
         remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
         window_s = (not_after - cert.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION

@@ -17,7 +17,13 @@ from plumtree_quic.node.events import Events
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.callback_health import CallbackIssue
-from plumtree_quic.observe.health import UNREAD_S, Health, NodeSnapshot, evaluate_health
+from plumtree_quic.observe.health import (
+    UNREAD_S,
+    Health,
+    NodeSnapshot,
+    evaluate_health,
+    expires_soon,
+)
 from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.observe.partition import Partition, PartitionDetector
 from plumtree_quic.observe.publish_stall import PublishStall
@@ -258,7 +264,8 @@ class NodeStatus:
         cached_s = driver.cached * window_s / new_messages if new_messages else float("inf")
         if driver.cached_bytes_share < 1.0:
             cached_s = max(cached_s, REPAIR_WINDOW_S)
-        cert = self._quic.credentials.first_to_expire
+        credentials = self._quic.credentials
+        cert = credentials.first_to_expire if self._is_chain_overdue(utc_now) else credentials.leaf
         ahead = clock_skew.ahead(now)
         behind = clock_skew.behind(now)
         return NodeSnapshot(
@@ -291,7 +298,7 @@ class NodeStatus:
             access_problems=self.access.problems,
             not_before=cert.not_valid_before_utc,
             not_after=cert.not_valid_after_utc,
-            expiring_ca=format_name(cert.subject) if cert != self._quic.credentials.leaf else "",
+            expiring_ca=format_name(cert.subject) if cert != credentials.leaf else "",
             rejected_signers=self._linked_rejected_signers(),
             utc_now=utc_now,
             clocks_ahead=ahead,
@@ -302,6 +309,13 @@ class NodeStatus:
             ca_error=self._quic.ca_problem,
             is_draining=is_draining,
         )
+
+    def _is_chain_overdue(self, utc_now: datetime.datetime) -> bool:
+        """Whether the first certificate to expire is overdue for renewal."""
+        cert = self._quic.credentials.first_to_expire
+        remaining_s = (cert.not_valid_after_utc - utc_now).total_seconds()
+        lifetime_s = (cert.not_valid_after_utc - cert.not_valid_before_utc).total_seconds()
+        return expires_soon(remaining_s, lifetime_s, self._config.health)
 
     def _linked_rejected_signers(self) -> tuple[NodeId, ...]:
         members = self._rejected_signers.members()

@@ -138,7 +138,7 @@ class NodeSnapshot(DriverSnapshot):
             evicting its oldest delivered but unacknowledged message.
         callback_issues: problems with the application's handlers and subscribers.
         access_problems: the topics that a policy or a missing key keeps from this node.
-        not_before, not_after: the validity of the first certificate in the chain to expire.
+        not_before, not_after: the validity of the node's certificate, or of a CA that is due first.
         expiring_ca: the name of that certificate, unless it is the node's own.
         rejected_signers: the linked members whose signatures this node keeps rejecting.
         clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
