@@ -55,8 +55,14 @@ def test_systemd_restarts_only_after_transient_errors(error, status):
     assert (str(status) in never.split()) == (status != FAILED)
 
 
+def test_systemd_restarts_after_sighup():
+    """The node exits with 0 or, while Python starts, dies of the signal. Both count as clean."""
+    assert systemd_unit()["Restart"] == ["always"]
+    (never,) = systemd_unit()["RestartPreventExitStatus"]
+    assert not {"0", "SIGHUP"} & set(never.split())
+
+
 def test_systemd_never_stops_restarting():
-    assert systemd_unit()["Restart"] == ["on-failure"]
     assert systemd_unit()["StartLimitIntervalSec"] == ["0"]
 
 
