@@ -34,10 +34,18 @@ class AbsolutePath(str):
     given: str
 
 
+class PinnedPath(str):
+    """A path that is displayed as it was written, but refers to `absolute` even after a chdir."""
+
+    absolute: AbsolutePath
+
+
 def absolute_path(path: str | os.PathLike[str]) -> AbsolutePath:
     """Make `path` absolute, so that `os.chdir` does not affect it. Raises ConfigError."""
     if isinstance(path, AbsolutePath):
         return path
+    if isinstance(path, PinnedPath):
+        return path.absolute
     try:
         # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
         result = AbsolutePath(Path(path).absolute())

@@ -41,7 +41,9 @@ class NodeUnresponsive(LinkError):
 
 def socket_path(state_dir: str | Path) -> Path:
     """Return the path of the socket in `state_dir`. Raises ConfigError if it is too long."""
-    return check_socket_path(Path(state_dir) / SOCKET_NAME)
+    directory = system.absolute_path(state_dir)
+    check_socket_path(Path(directory.given, SOCKET_NAME))
+    return Path(directory, SOCKET_NAME)
 
 
 def check_condition(text: str) -> None:
@@ -194,7 +196,8 @@ def _open_socket(path: Path, ping_timeout_s: float) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.settimeout(ping_timeout_s)
     try:
-        connection.connect(str(path))
+        with system.socket_address(path) as address:
+            connection.connect(address)
     except OSError as error:
         connection.close()
         raise _connect_error(error, path)

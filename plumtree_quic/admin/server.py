@@ -8,6 +8,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -137,7 +138,7 @@ class AdminServer:
             if server.address
         ]
         if self.control is not None:
-            sockets += [self.control.path, self.control.client_socket_path]
+            sockets += map(Path, self.control.socket_addresses())
         return sockets
 
 

@@ -11,11 +11,13 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
+from pathlib import Path
 from typing import Any, TypeVar
 
 from plumtree_quic.config.normalize import expand_path, looks_like_pem
 from plumtree_quic.errors import ConfigError, TimedOut, looks_like_file_contents, quote, redact
 from plumtree_quic.ids import NodeId, check_text
+from plumtree_quic.system import PinnedPath, absolute_path
 
 MAX_TOPIC_BYTES = 255
 
@@ -182,6 +184,8 @@ def check_choice(name: str, value: object, choices: Sequence[str]) -> str:
 
 def check_path(name: str, value: object) -> str:
     """Convert a string or path-like to a path, expanding ``~`` and ``$NAME`` where possible."""
+    if isinstance(value, PinnedPath):
+        return value  # already checked, and expanding it again would unpin it
     if isinstance(value, str):
         with contextlib.suppress(ConfigError):
             value = expand_path(value).path
@@ -197,6 +201,11 @@ def check_path(name: str, value: object) -> str:
     if (looks_like_file_contents(path) or redact(path) != path) and not os.path.lexists(path):
         raise invalid_argument(name, path, "a file path, not file contents or a password")
     return path
+
+
+def check_absolute_path(name: str, value: object) -> Path:
+    """Like `check_path`, for a path that is used later, possibly after `os.chdir`."""
+    return Path(absolute_path(check_path(name, value)))
 
 
 def check_isinstance(name: str, value: Any, cls: type[_T], requirement: str) -> _T:

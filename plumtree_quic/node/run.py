@@ -27,6 +27,7 @@ from plumtree_quic.config.arguments import invalid_argument
 from plumtree_quic.errors import LocalProtocolError, NodeClosed
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.observe.callback_health import CallbackIssue
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.server import AdminServer
@@ -46,12 +47,14 @@ class AdminService:
         has_own_server: whether the application created its own `AdminServer`.
         automatic: the server that `run` or `lifespan` starts if the application has none.
         on_leave: called when an operator runs `plumtree-quic leave`.
+        socket_issues: why the deleted Unix sockets cannot be restored, for `Node.health`.
     """
 
     settings: Settings | None = None
     has_own_server: bool = False
     automatic: "AdminServer | None" = None
     on_leave: Callable[[], None] = lambda: None
+    socket_issues: tuple[CallbackIssue, ...] = ()
 
     async def create_automatic(self, node: "Node") -> "AdminServer | None":
         """Create the configured admin servers, unless the application runs its own."""

@@ -1,6 +1,7 @@
 """`cluster`: real nodes on 127.0.0.1, with throwaway certificates and fault injection."""
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Sequence
 from math import inf
@@ -13,6 +14,7 @@ from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.concurrency.loop_thread import LoopThread, running_loop, wait_for
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.arguments import (
+    check_absolute_path,
     check_count,
     check_number,
     check_timeout,
@@ -343,7 +345,8 @@ class cluster:  # noqa: N801 - it is used like a function
             expected = f"at most {MAX_NODES} nodes, because they share a thread"
             raise invalid_argument("count", count, expected)
         self._config = config
-        self._policy = policy
+        is_path = isinstance(policy, str | os.PathLike)
+        self._policy = check_absolute_path("policy", policy) if is_path else policy
 
     async def __aenter__(self) -> Net:
         self._harness = harness = _Harness(self._config, self._policy)
