@@ -35,6 +35,12 @@ from plumtree_quic.testing.faults import Faults
 HOST = "127.0.0.1"
 FIRST_PORT = 20_000
 HANDSHAKE_TIMEOUT_S = NetSettings().handshake_s
+# Each iteration of a virtual-time loop advances the clock by this much, so time also passes for a
+# test that polls.
+ITERATION_DURATION_S = 1e-5
+# Between real nodes on one event loop, each flight of a handshake takes one iteration. A handshake
+# without faults does so here too, so that a node that stops at once still reaches its seed.
+HANDSHAKE_FLIGHTS = 6
 
 
 @attrs.define(eq=False)
@@ -351,6 +357,8 @@ class World:
             self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail_dial, dialer, link)
             return
         handshake_s = path.handshake_s(dialer.id, listener.id)
+        if self.path(dialer, listener) == (0.0, 0.0):
+            handshake_s = min(handshake_s, HANDSHAKE_FLIGHTS * ITERATION_DURATION_S)
         self.clock.after(handshake_s, self._complete_handshake, dialer, listener, link, path)
 
     def _complete_handshake(

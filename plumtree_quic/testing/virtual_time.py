@@ -21,12 +21,10 @@ from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.executor_jobs import STUCK_AFTER_S, Job, JobTracker, thread_state
-from plumtree_quic.testing.sim_transport import World
+from plumtree_quic.testing.sim_transport import ITERATION_DURATION_S, World
 
 _T = TypeVar("_T")
 
-# Each loop iteration advances the clock by this much, so time also passes for a test that polls.
-ITERATION_DURATION_S = 1e-5
 # A test that polls for this many consecutive iterations is considered stuck.
 MAX_BUSY_ITERATIONS = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.

@@ -49,6 +49,17 @@ def test_pushes_after_the_peers_last_activity_may_be_missing():
     assert stats.final_state(link, 0, "", 20.0, by_peer=False) == (True, 9.0)
 
 
+def test_recent_acknowledgment_does_not_cover_pushes_that_are_still_queued():
+    """The link carries one push in the time in which three are written."""
+    link, stats = quiet_link(last_ack_at=0.0), LinkStats()
+    for second in range(10):
+        link.written = lambda _, count=3 * second: count
+        link.acknowledged = lambda _, count=second: count
+        link.last_ack_at = float(second)
+        stats.check_before_push(link, float(second))
+    assert stats.final_state(link, 0, "", 9.0, by_peer=True) == (True, 3.0)
+
+
 @pytest.mark.parametrize(
     ("silent_s", "by_peer", "has_exited"),
     [

@@ -3,6 +3,10 @@
 Such a peer restarts with no record of any message. Its first neighbor sends it a baseline: the list
 of old messages to skip. The neighbor leaves out everything that arrived during the outage, so the
 peer fetches those messages like any others that it is missing.
+
+A peer may also stop while it is behind: soon after a restart, a partition or a pause. Its outage
+then starts when it fell behind. A peer counts as behind until it confirms that it has caught up
+(sync/confirmations.py), or until the messages that it missed have expired.
 """
 
 from math import inf
@@ -11,29 +15,27 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 
-# How long a restarted peer may still be fetching missed messages. Not tuned.
-CATCH_UP_S = 10.0
-
 
 @attrs.frozen
 class _Outage:
     """A stopped peer's outage. The peer had received all messages up to time `synced_until`.
 
-    The peer stopped `unread_s` later than that, if its subscribers closed before it did.
+    `was_behind` is true if it lacked messages when it stopped, which other members may not know.
     """
 
     synced_until: float
-    unread_s: float = 0.0
+    stopped_at: float
     is_estimate: bool = False
+    was_behind: bool = False
 
 
 @attrs.define
 class _Lapse:
-    """The period in which a suspected process may be missing messages."""
+    """Until `end`, a peer may lack messages received since `start`. Noticed at `noticed_at`."""
 
-    epoch: int
     start: float
-    end: float = inf
+    end: float
+    noticed_at: float
 
 
 @attrs.define(eq=False, repr=False)
@@ -52,35 +54,41 @@ class RestartRecovery:
     # The last two members to start, and when this node learned of each. Two are enough, because
     # `on_returned_elsewhere` needs only the latest start by a member other than the returning peer.
     _started_at: dict[NodeId, float] = attrs.field(factory=dict)
-    # When each recently restarted peer returned, and the `synced_until` of its outage.
-    _returns: dict[NodeId, tuple[float, float]] = attrs.field(factory=dict)
-    _lapses: dict[NodeId, _Lapse] = attrs.field(factory=dict)
+    # Ordered by each peer's latest lapse. Those that have ended are kept, because a leaving peer
+    # may report that its subscribers closed during one.
+    _lapses: dict[NodeId, list[_Lapse]] = attrs.field(factory=dict)
 
-    def on_suspected(self, peer: NodeId, epoch: int, heard_at: float | None, now: float) -> None:
-        """Record that `peer` may have missed messages since `heard_at`, if that time is known."""
-        start = now - self.detection_s if heard_at is None else heard_at
-        start = min(start, self.behind_since(peer, now))
-        self._lapses.pop(peer, None)
-        self._lapses[peer] = _Lapse(epoch, start)
+    def on_behind(self, peer: NodeId, since: float, now: float) -> None:
+        """Record that `peer` may lack messages received since `since`."""
+        since = min(since, self.behind_since(peer, now))
+        ended = [each for each in self._lapses.pop(peer, ()) if now - self.ttl_s < each.end <= now]
+        self._lapses[peer] = [*ended, _Lapse(since, now + self.ttl_s, now)]
         while (oldest := next(iter(self._lapses))) != peer:
-            if self._lapses[oldest].start + 2 * self.ttl_s > now:
+            if self._lapses[oldest][-1].noticed_at + 2 * self.ttl_s > now:
                 break
             del self._lapses[oldest]
 
-    def on_alive(self, peer: NodeId, epoch: int, now: float) -> None:
-        """Record that `peer` is reachable, and will soon have caught up."""
-        lapse = self._lapses.get(peer)
-        if lapse is not None and lapse.epoch != epoch:
-            del self._lapses[peer]
-        elif lapse is not None:
-            lapse.end = min(lapse.end, now + CATCH_UP_S)
+    def on_caught_up(self, peer: NodeId, as_of: float, now: float) -> None:
+        """Record that `peer` has confirmed the messages that this node had at time `as_of`."""
+        if peer in self._lapses:
+            lapse = self._lapses[peer][-1]
+            lapse.end = min(lapse.end, now)
+            if lapse.noticed_at > as_of:
+                self.on_behind(peer, as_of, now)
+
+    def on_suspected(self, peer: NodeId, epoch: int, heard_at: float | None, now: float) -> None:  # noqa: ARG002
+        """Record that `peer` may have missed messages since `heard_at`, if that time is known."""
+        self.on_behind(peer, now - self.detection_s if heard_at is None else heard_at, now)
+        self._lapses[peer][-1].end = inf
+
+    def on_alive(self, peer: NodeId, epoch: int, now: float) -> None:  # noqa: ARG002
+        """Record that `peer` is reachable, so that it misses no further messages."""
+        for lapse in self._lapses.get(peer, ()):
+            lapse.end = min(lapse.end, now + self.ttl_s)
 
     def behind_since(self, peer: NodeId, at: float) -> float:
         """Return since when `peer` may have been missing messages at time `at`, at most `at`."""
-        lapse = self._lapses.get(peer)
-        since = min(lapse.start, at) if lapse is not None and at < lapse.end else at
-        returned_at, synced_until = self._returns.get(peer, (-inf, inf))
-        return min(since, synced_until) if at - returned_at < CATCH_UP_S else since
+        return min([at, *(lapse.start for lapse in self._lapses.get(peer, ()) if at < lapse.end)])
 
     def has_outage(self, peer: NodeId) -> bool:
         """Return whether `peer` stopped recently."""
@@ -92,16 +100,30 @@ class RestartRecovery:
         return inf if outage is None else outage.synced_until
 
     def on_stopped(
-        self, peer: NodeId, synced_until: float, now: float, unread_s: float = 0.0
+        self,
+        peer: NodeId,
+        synced_until: float,
+        now: float,
+        unread_s: float = 0.0,
+        *,
+        has_unacked: bool = False,
     ) -> None:
         """Record that `peer` stopped at `synced_until`, and had ignored messages for `unread_s`."""
-        self._add(peer, _Outage(synced_until - unread_s, unread_s), now)
+        unread_since = synced_until - unread_s
+        since = self.behind_since(peer, unread_since)
+        was_behind = has_unacked or since < unread_since
+        if (earlier := self._outages.get(peer)) is not None:
+            was_behind = was_behind or earlier.was_behind
+        self._add(peer, _Outage(since, synced_until, was_behind=was_behind), now)
 
     def on_failed(self, peer: NodeId, now: float) -> None:
         """Record that `peer` failed. Unless an outage is already recorded, estimate its start."""
+        failed_at = now - self.detection_s
         outage = self._outages.get(peer)
         if outage is None or self._is_expired(outage, now):
-            self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
+            outage = _Outage(self.behind_since(peer, failed_at), failed_at, is_estimate=True)
+        # The recorded outage may be an earlier one, if the peer has not linked to this node since.
+        self._add(peer, attrs.evolve(outage, stopped_at=max(outage.stopped_at, failed_at)), now)
 
     def on_started(self, peer: NodeId, now: float) -> None:
         """Record that `peer` joined or restarted, and so knows nothing of earlier outages."""
@@ -115,24 +137,19 @@ class RestartRecovery:
         outage = self._outages.pop(peer, None)
         if outage is None or self._is_expired(outage, now):
             return None
-        self._returns = {**self._recently_returned(now), peer: (now, outage.synced_until)}
+        self.on_behind(peer, outage.synced_until, now)
         return outage.synced_until
 
     def recovering_peers(self, now: float) -> list[NodeId]:
-        """Return the peers that may be missing messages: those offline or recently restarted."""
-        outages = self._outages.items()
-        offline = [peer for peer, outage in outages if not self._is_expired(outage, now)]
-        return [*offline, *self._recently_returned(now)]
-
-    def _recently_returned(self, now: float) -> dict[NodeId, tuple[float, float]]:
-        return {peer: each for peer, each in self._returns.items() if now - each[0] < CATCH_UP_S}
+        """Return the peers that may be missing messages: those offline or not yet caught up."""
+        return [peer for peer in self._lapses if self.behind_since(peer, now) < now]
 
     def on_returned_elsewhere(self, peer: NodeId, now: float) -> float | None:
         """End the outage of a peer that got its baseline from another member.
 
         Returns `synced_until` if this node must tell the peer what it missed, and None otherwise.
-        It must if `synced_until` is not an estimate and another member started during the outage.
-        That member is unaware of the outage, so a baseline from it would skip the missed messages.
+        It must if `synced_until` is not an estimate and that member may not know it: the peer was
+        behind, or another member started during the outage.
         """
         outage = self._outages.get(peer)
         synced_until = self.on_returned(peer, now)
@@ -141,9 +158,11 @@ class RestartRecovery:
         start_times = [
             started_at for member, started_at in self._started_at.items() if member != peer
         ]
-        return synced_until if max(start_times, default=-inf) >= synced_until else None
+        has_new_member = max(start_times, default=-inf) >= synced_until
+        return synced_until if outage.was_behind or has_new_member else None
 
     def _add(self, peer: NodeId, outage: _Outage, now: float) -> None:
+        self.on_behind(peer, outage.synced_until, now)
         self._outages.pop(peer, None)
         self._outages[peer] = outage
         while (oldest := next(iter(self._outages))) != peer:
@@ -152,4 +171,4 @@ class RestartRecovery:
             del self._outages[oldest]
 
     def _is_expired(self, outage: _Outage, now: float) -> bool:
-        return outage.synced_until + outage.unread_s + self.ttl_s <= now
+        return outage.stopped_at + self.ttl_s <= now

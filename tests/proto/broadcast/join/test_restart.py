@@ -78,20 +78,58 @@ def test_messages_after_a_leave_are_new_to_the_next_run():
 
 
 @pytest.mark.parametrize(
-    ("epoch", "stopped_at", "baseline"),
-    [(1, 9.5, [(1, 2)]), (1, 20.0, [(1, 10)]), (2, 10.5, [(1, 10)])],
+    ("stopped_at", "has_confirmed", "baseline"),
+    [
+        (9.5, False, [(1, 2)]),
+        (20.0, False, [(1, 2)]),
+        (10.5, True, [(1, 10)]),
+    ],
 )
-def test_peer_that_stops_soon_after_a_partition_had_not_caught_up(epoch, stopped_at, baseline):
+def test_peer_is_behind_after_a_partition_until_it_confirms(stopped_at, has_confirmed, baseline):
     me, back = core(), node("back")
     for each in (node("other"), back):
         me.link_up(each, 0.0)
     for seq in range(1, 11):
         me.receive(node("other"), Gossip(1, bundle(seq)), float(seq))
     me.baseline.recovery.on_suspected(back, 1, 2.5, 5.0)
-    me.baseline.recovery.on_alive(back, epoch, 9.0)
+    me.baseline.recovery.on_alive(back, 1, 9.0)
+    if has_confirmed:
+        me.baseline.recovery.on_caught_up(back, 10.0, 10.2)
     me.baseline.on_peer_stopped(back, stopped_at, stopped_at)
     me.link_down(back, stopped_at)
     assert baseline_for(me, back) == baseline
+
+
+def test_peer_whose_link_closes_while_it_is_behind_may_return_as_another_process():
+    me, back = core(), node("back")
+    for each in (node("other"), back):
+        me.link_up(each, 0.0)
+    for seq in range(1, 11):
+        me.receive(node("other"), Gossip(1, bundle(seq)), float(seq))
+    me.baseline.recovery.on_behind(back, 2.5, 5.0)
+    me.link_down(back, 10.0)
+    assert baseline_for(me, back) == [(1, 2)]
+
+
+def test_second_failure_of_a_non_neighbor_renews_its_outage():
+    recovery = RestartRecovery(30.0, 4.0)
+    recovery.on_stopped(node("a"), synced_until=10.0, now=10.0)
+    recovery.on_failed(node("a"), 35.0)
+    assert recovery.on_returned(node("a"), 50.0) == 10.0
+
+
+def test_sync_with_a_peer_that_has_left_does_not_end_its_outage():
+    me, back = core(), node("back")
+    for each in (node("other"), back):
+        me.link_up(each, 0.0)
+    me.baseline.mark_rejoined()
+    me.baseline.on_peer_stopped(back, 5.5, 5.5)
+    me.receive(back, DigestHashes(me.seen_hashes, 1), 5.6)
+    for seq in range(1, 11):
+        me.receive(node("other"), Gossip(1, bundle(seq)), 5.6 + seq / 10)
+    me.baseline.on_peer_stopped(back, 9.5, 9.5, has_left=True)
+    me.link_down(back, 9.5)
+    assert baseline_for(me, back) == []
 
 
 def test_all_earlier_messages_are_old_to_a_new_node():
@@ -156,7 +194,21 @@ def test_former_neighbor_reports_messages_since_the_observed_stop():
     (page,) = rejoin_elsewhere(me, back)
     assert [entry.held for entry in page.entries] == [((6, 10),)]
     me.link_down(back, 11.0)
-    assert rejoin_elsewhere(me, back) == []  # reported only once
+    assert rejoin_elsewhere(me, back) == [page]  # it may have been lost with the link
+    me.baseline.recovery.on_caught_up(back, 11.0, 11.0)
+    me.link_down(back, 11.0)
+    assert rejoin_elsewhere(me, back) == []
+
+
+def test_former_neighbor_reports_to_a_peer_that_was_behind_when_it_left():
+    me, back = core(), node("back")
+    me.link_up(node("other"), 0.0)
+    me.receive(node("other"), Gossip(1, bundle(1)), 3.0)
+    me.baseline.recovery.on_behind(back, 2.0, 4.0)
+    me.baseline.on_peer_stopped(back, 6.0, 6.0)
+    me.baseline.on_peer_stopped(back, 6.5, 6.5, has_left=True)
+    (page,) = rejoin_elsewhere(me, back)
+    assert [entry.held for entry in page.entries] == [((1, 1),)]
 
 
 def test_former_neighbor_reports_more_bundles_than_an_entry_has_ranges():
