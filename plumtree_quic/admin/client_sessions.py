@@ -113,7 +113,9 @@ class ClientListener:
         self._clients: set[_ClientSession] = set()
 
     async def start(self, sock: socket.socket) -> None:
-        """Start accepting clients on `sock`."""
+        """Start accepting clients on `sock`, in place of any previous socket."""
+        if self._server is not None:
+            self._server.close()  # its connections stay open
         self._server = await start_unix_server(self._serve, sock=sock, limit=READ_BYTES)
 
     def memory_budget(self, permissions: Permissions) -> MemoryBudget:

@@ -165,10 +165,7 @@ class ControlServer:
         if self._control_file in missing:
             await self._listen(self._control_file.bind(self._access))
         if self._client_file in missing:
-            sock = self._client_file.bind(self._access)
-            if (previous := self._client_listener._server) is not None:
-                previous.close()
-            await self._client_listener.start(sock)
+            await self._client_listener.start(self._client_file.bind(self._access))
         return True
 
     async def _listen(self, sock: socket.socket) -> None:

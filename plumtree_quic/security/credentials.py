@@ -46,6 +46,7 @@ from plumtree_quic.security.identity import (
 )
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
+from plumtree_quic.system import absolute_path
 
 logger = logging.getLogger("plumtree_quic.security")
 
@@ -180,10 +181,9 @@ class QuicConfig:
             raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
             raise ConfigError("crl_on_stale is 'closed' but there are no CRLs; set crl_path")
-        # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
-        self._paths = tuple(Path(path).absolute() for path in (cert_path, key_path, ca_path))
+        self._paths = tuple(Path(absolute_path(path)) for path in (cert_path, key_path, ca_path))
         self._file_names = (cert_path, key_path, ca_path)
-        self._crl_path = Path(crl_path).absolute() if crl_path is not None else None
+        self._crl_path = Path(absolute_path(crl_path)) if crl_path is not None else None
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
         if self._crl_path is not None:

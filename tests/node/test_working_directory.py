@@ -74,8 +74,8 @@ async def test_store_and_state_directory_stay_in_place(pki, home):
 @pytest.mark.parametrize("more", [{}, {"INSTANCE": "auto"}])
 async def test_settings_refer_to_the_directory_in_which_they_were_read(pki, home, more):
     settings = read_settings(CRL="secret/ca.crl", POLICY="policy.toml", SECURITY_LOG="log", **more)
-    node = Node.from_settings(settings)
     os.chdir("elsewhere")
+    node = Node.from_settings(settings)
     async with AdminServer(node, settings) as admin, node:
         await admin.start()
         rotate_secret(home, pki, "..2")
