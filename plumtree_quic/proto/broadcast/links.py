@@ -35,6 +35,8 @@ class TreeLink:
         lag_s: mean time by which this peer's push trails another peer's IHAVE for the same message.
         lag_deviation_s, lag_at: the deviation of that lag, and when it was last sampled.
         pushed_at: when the peer last pushed a new bundle as our parent.
+        repair_wait_s: the longest recent wait for one of the peer's repairs.
+        busy_at: when the peer last rejected a graft as BUSY.
         repair_cursor: where the last retransmission to the peer ended, as ((origin, epoch), seq).
     """
 
@@ -54,6 +56,8 @@ class TreeLink:
     lag_deviation_s: float = 0.0
     lag_at: float = -inf
     pushed_at: float = -inf
+    repair_wait_s: float = 0.0
+    busy_at: float = -inf
     repair_cursor: tuple[StreamKey, int] | None = None
     last_frame_at: float = -inf
     checked_at: float = -inf

@@ -2,8 +2,9 @@
 
 A digest has one entry per stream (the messages of one publisher between restarts), listing the
 ranges of sequence numbers (IDs) that the peer holds. These are requested in pages. A page is about
-PAGE_BYTES of messages, or a few chunks of a large message. Two pages are kept in flight per link to
-hide the round trip. Links take turns, and pages are paced by their measured processing cost.
+PAGE_BYTES of messages, or a few chunks of a large message. Enough pages are kept in flight per link
+to hide the round trip, and at least two. Links and streams take turns. Pages are paced by their
+measured processing cost, and by the time that is left before peers evict the messages.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
@@ -33,6 +34,7 @@ from plumtree_quic.proto.broadcast.sync.anti_entropy import (
     AntiEntropy,
     SyncStream,
 )
+from plumtree_quic.rates import TokenBucket
 
 # How far beyond the highest seen sequence number messages are requested or awaited.
 MAX_AHEAD_IDS = 65_536
@@ -49,10 +51,22 @@ MAX_PAGE_IDS = 4_096
 # messages may be chunks, so MIN_PAGE_IDS is used instead; two such pages queue 256 KiB at the peer.
 INITIAL_PAGE_IDS = 64
 MAX_UNCHUNKED_BYTES = 65_536
+# How much more is requested than a link carries in a round trip. It queues at the peer, so it must
+# stay well below REPAIR_BACKLOG_BYTES (driver/driver.py).
+MAX_QUEUED_BYTES = 128 << 10
+# Streams take turns because the oldest messages of all of them expire first. A turn is several
+# pages, because a bundle that straddles two turns can be sent twice.
+TURN_BYTES = 256 << 10
+# Rate and burst of the bundles pulled from one peer. They leave room for its pushes within
+# SIGNATURES_PER_S (driver/auth/quota.py), beyond which this node would drop what it asked for.
+BUNDLES_PER_S = (1_400.0, 10_000.0)
 # After each page, the node pauses for this multiple of the page's processing time, so that catch-up
 # does not hog a shared CPU or the peers. The multiple decays to zero over PAUSE_DECAY_S.
 PAUSE_FACTOR = 19.0
 PAUSE_DECAY_S = 20.0
+# Pauses are shortened so that catch-up takes at most this share of the time until the oldest
+# message expires. The rest is a margin for clock skew, retries and new traffic.
+DEADLINE_SHARE = 0.5
 # Cap on each pause, because catching up on 100,000 individually signed messages is already slow: it
 # takes half a minute.
 MAX_PAUSE_S = 0.1
@@ -117,6 +131,10 @@ class _PullLink:
         backlog: per stream, the ranges to request and the arrival time of their digest entry.
         truncated: whether the digests offered more than fits in the backlog.
         requested_at, served_at: time of the last request and of the last reply.
+        turn_bytes: bytes received since a stream last moved to the end of the backlog.
+        bundles: rate limit for the bundles pulled from the peer.
+        window_ids: how many messages may be in flight, if that is more than two pages.
+        round_started_at, round_ids: start of the current round trip, and the messages since then.
     """
 
     peer: NodeId
@@ -124,12 +142,30 @@ class _PullLink:
     full_page_ids: int
     backlog: dict[StreamKey, tuple[list[Range], float]] = attrs.field(factory=dict)
     backlog_ranges: int = 0
+    backlog_ids: int = 0
+    turn_bytes: int = 0
+    window_ids: int = 0
+    min_rtt_s: float = inf
+    round_started_at: float = -inf
+    round_ids: int = 0
+    bundles: TokenBucket = attrs.field(factory=lambda: TokenBucket(*BUNDLES_PER_S))
     truncated: bool = False
     requested_at: float = -inf
     bytes_per_id: float = 0.0
     served_at: float = -inf
     backoff: _Backoff = attrs.field(factory=_Backoff)
     entries: dict[StreamKey, _EntryState] = attrs.field(factory=dict)
+
+    def update_window(self, count: int, now: float) -> None:
+        """Count received messages, and set the window somewhat above the measured throughput."""
+        self.round_ids += count
+        elapsed_s = now - self.round_started_at
+        if elapsed_s > self.min_rtt_s:
+            ids_per_rtt = self.round_ids * self.min_rtt_s / elapsed_s
+            queued_ids = min(ids_per_rtt, MAX_QUEUED_BYTES / self.bytes_per_id)
+            self.window_ids = int(ids_per_rtt + queued_ids)
+            self.round_started_at = now
+            self.round_ids = 0
 
 
 @attrs.define(eq=False)
@@ -141,6 +177,7 @@ class PullPacer:
     Attributes:
         cost_s: average processing time per page, `spent_s / spent_pages` (both decaying sums).
         catch_up_started_at: start of the current series of pages.
+        finish_by: when that series should be complete.
         last_page_ids: messages in the last page; each delays the next page by `delay_per_id_s`.
     """
 
@@ -149,6 +186,7 @@ class PullPacer:
     spent_pages: float = 0.0
     received_pages: float = 0.0
     catch_up_started_at: float = 0.0
+    finish_by: float = inf
     requested_at: float = -inf
     last_page_ids: int = 0
     delay_per_id_s: float = 0.0
@@ -168,18 +206,23 @@ class PullPacer:
             self.cost_s = self.spent_s / self.spent_pages
             self.received_pages = 0.0
 
-    def record_request(self, id_count: int, full_page_ids: int, now: float) -> float:
-        """Record a request for `id_count` messages, and return the earliest time for the next."""
+    def record_expiry(self, remaining_s: float, now: float) -> None:
+        """Record that peers keep a message that was just fetched for `remaining_s` more."""
+        self.finish_by = min(self.finish_by, now + DEADLINE_SHARE * remaining_s)
+
+    def record_request(self, id_count: int, link: _PullLink, now: float) -> None:
+        """Record a request for `id_count` messages, which sets `resume_at`."""
         if now - self.requested_at > PAGE_TIMEOUT_S:
             self.catch_up_started_at = now
+            self.finish_by = inf
         pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.catch_up_started_at) / PAUSE_DECAY_S)
         self.requested_at = now
         self.last_page_ids = id_count
         # An enlarged page (see `_PullLink.page_ids`) costs no more than a normal one.
-        cost_s = self.cost_s * min(1.0, id_count / full_page_ids)
-        interval_s = cost_s + min(pause_factor * cost_s, MAX_PAUSE_S)
+        cost_s = self.cost_s * min(1.0, id_count / link.full_page_ids)
+        available_s = (self.finish_by - now) * id_count / (id_count + link.backlog_ids)
+        interval_s = max(cost_s, min(cost_s + min(pause_factor * cost_s, MAX_PAUSE_S), available_s))
         self.delay_per_id_s = interval_s / id_count
-        return now + interval_s
 
 
 @attrs.define(eq=False, repr=False)
@@ -211,7 +254,7 @@ class Puller:
         del self._links[peer]
 
     def add(self, peer: NodeId, entry: DigestEntry, now: float) -> None:
-        """Add the unseen ranges of a digest entry to the peer's backlog."""
+        """Merge the unseen ranges of a digest entry into the peer's backlog."""
         key = (entry.origin, entry.epoch)
         link = self._links[peer]
         state = link.entries.get(key)
@@ -220,23 +263,25 @@ class Puller:
         if state is not None and now < state.backoff.retry_at:
             return
         stream = self._streams.get(key)
-        ranges = [span for span in entry.held if stream is None or not stream.seen.covers(*span)]
+        pending, received_at = link.backlog.get(key, ([], now))
+        self._drop_stream_backlog(link, key)
+        held = Intervals.of([*pending, *entry.held]).ranges()
+        ranges = [span for span in held if stream is None or not stream.seen.covers(*span)]
         if state is not None and state.gone:
             ranges = [span for span in ranges if not state.gone.covers(*span)]
-        received_at = self._drop_stream_backlog(link, key)
         capacity = MAX_BACKLOG_RANGES - link.backlog_ranges
         if capacity < len(ranges):
             link.truncated = True
             ranges = ranges[:capacity]
         if ranges:
-            # A newer entry replaces the older one but keeps its arrival time.
-            link.backlog[key] = (ranges, now if received_at is None else received_at)
+            link.backlog[key] = (ranges, received_at)
             link.backlog_ranges += len(ranges)
+            link.backlog_ids += _count_ids(ranges)
 
-    def _drop_stream_backlog(self, link: _PullLink, key: StreamKey) -> float | None:
-        ranges, received_at = link.backlog.pop(key, ([], None))
+    def _drop_stream_backlog(self, link: _PullLink, key: StreamKey) -> None:
+        ranges, _ = link.backlog.pop(key, ([], None))
         link.backlog_ranges -= len(ranges)
-        return received_at
+        link.backlog_ids -= _count_ids(ranges)
 
     def has_pending(self, peer: NodeId) -> bool:
         """Return whether `next_requests` has work to do for `peer`."""
@@ -264,39 +309,53 @@ class Puller:
         """Whether a peer offers more than its backlog lists."""
         return any(link.truncated for link in self._links.values())
 
-    def next_requests(self, peer: NodeId, now: float) -> list[PullRequest]:
+    def next_requests(self, peer: NodeId, rtt_s: float, now: float) -> list[PullRequest]:
         """Remove and return the next ranges to request from `peer`.
 
-        Returns nothing during a pause, while more than one page is in flight, or while more than
+        Returns nothing during a pause, while the window has no room for a page, or while more than
         `max_batch_size / 2` ranges are in flight. Waiting keeps requests batched: sending a graft
         each time a single range completes would exceed the peer's rate limit.
         """
         pacer = self.pacer
         if now < pacer.resume_at:
-            self.pull_at = pacer.resume_at
+            self._wake_at(pacer.resume_at, now)
             return []
         link = self._links[peer]
+        link.min_rtt_s = min(link.min_rtt_s, rtt_s or inf)
+        link.bundles.refill(now)
+        if link.bundles.level < 0:
+            self._wake_at(now + (1 - link.bundles.level) / link.bundles.rate, now)
+            return []
         max_ranges = self._config.sync.max_batch_size
         range_budget = max_ranges - self._missing.digest_range_count(peer)
-        id_budget = 2 * link.page_ids - self._missing.digest_id_count(peer)
+        id_budget = max(2 * link.page_ids, link.window_ids) - self._missing.digest_id_count(peer)
         if range_budget * 2 < max_ranges or id_budget < link.page_ids:
             return []
         if pacer.cost_s:
             id_budget = link.page_ids
-        requests, unused_ids = self._pop_backlog(link, range_budget, id_budget)
+        requests = self._pop_backlog(link, range_budget, id_budget)
         if requests and pacer.cost_s:
-            link.requested_at = now
-            self.pull_at = pacer.record_request(link.page_ids - unused_ids, link.full_page_ids, now)
+            # For a range that is in flight on another link, this peer is only a fallback.
+            new = [
+                part for key, span, _ in requests for part in self._missing.untracked(key, *span)
+            ]
+            if new:
+                link.requested_at = now
+                pacer.record_request(_count_ids(new), link, now)
+            self._wake_at(pacer.resume_at, now)
         if not (requests or link.backlog or self._missing.digest_range_count(peer)):
             if link.truncated and self._sync.made_progress(peer):
                 self._sync.schedule(peer, now, 0.0)
             link.truncated = False
         return requests
 
-    def _pop_backlog(
-        self, link: _PullLink, range_budget: int, id_budget: int
-    ) -> tuple[list[PullRequest], int]:
-        """Pop requests within both budgets, and return them with what is left of `id_budget`."""
+    def _wake_at(self, when: float, now: float) -> None:
+        """Set `pull_at`, unless another link needs an earlier call."""
+        if when > now and not now < self.pull_at < when:
+            self.pull_at = when
+
+    def _pop_backlog(self, link: _PullLink, range_budget: int, id_budget: int) -> list[PullRequest]:
+        """Pop requests within both budgets."""
         requests: list[PullRequest] = []
         while link.backlog and range_budget > 0 and id_budget > 0:
             key = next(iter(link.backlog))
@@ -314,11 +373,12 @@ class Puller:
                 if end < last:
                     remaining.append((end + 1, last))
             link.backlog_ranges += len(remaining) - len(ranges)
+            link.backlog_ids += _count_ids(remaining) - _count_ids(ranges)
             if remaining:
                 link.backlog[key] = (remaining, received_at)
             else:
                 del link.backlog[key]
-        return requests, id_budget
+        return requests
 
     def _requestable_ranges(
         self, link: _PullLink, key: StreamKey, ranges: list[Range]
@@ -366,7 +426,13 @@ class Puller:
             8 if link.bytes_per_id else 1
         )
         page_ids = min(MAX_PAGE_IDS, int(PAGE_BYTES / link.bytes_per_id))
-        link.page_ids = link.full_page_ids = max(MIN_PAGE_IDS, page_ids)
+        link.page_ids = link.full_page_ids = max(MIN_PAGE_IDS, page_ids, count)
+        link.update_window(count, now)
+        link.bundles.spend(1, now)
+        link.turn_bytes += size
+        if link.turn_bytes >= TURN_BYTES and key in link.backlog:
+            link.turn_bytes = 0
+            link.backlog[key] = link.backlog.pop(key)
         self.pacer.received_pages += count / link.full_page_ids
         state = link.entries.get(key)
         if state is not None:
@@ -376,6 +442,8 @@ class Puller:
         """Record that `peer` no longer holds `span`."""
         self.on_reply(peer, now)
         link = self._links[peer]
+        # Whatever the clocks say, the peer is already evicting the backlog.
+        self.pacer.record_expiry(0.0, now)
         # "Gone" replies are cheap, so skip their pause, and enlarge pages until messages arrive.
         self.pacer.last_page_ids = max(0, self.pacer.last_page_ids - (span[1] - span[0] + 1))
         link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
@@ -406,6 +474,7 @@ class Puller:
         self._counters.rows_disbelieved += 1
         link.backlog.clear()
         link.backlog_ranges = 0
+        link.backlog_ids = 0
         self._missing.discard_digest(link.peer, now)
 
     def _entry_state(self, link: _PullLink, key: StreamKey) -> _EntryState:
@@ -417,3 +486,7 @@ class Puller:
         # Reinsert to maintain LRU order.
         link.entries[key] = state
         return state
+
+
+def _count_ids(ranges: list[Range]) -> int:
+    return sum(last - first + 1 for first, last in ranges)
