@@ -11,6 +11,7 @@ import base64
 import contextlib
 import json
 import logging
+import os
 import socket
 import time
 from collections import OrderedDict, defaultdict, deque
@@ -78,6 +79,7 @@ MAX_BUFFERED_BYTES = 8 << 20
 # The "covered" and "accepted_by" ops ask who has received a broadcast. They need its receipt, and
 # the node keeps only this many receipts per client.
 MAX_RECEIPTS = 1_024
+DISCONNECT_CHECK_INTERVAL_S = 1.0
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
 _CONNECTION_BOUND_OPS = ("ack", "covered", "accepted_by")
@@ -214,6 +216,7 @@ class _ClientSession:
         # A batch of small messages may be larger than the maximum message size.
         self._max_payload_bytes = max(node.config.max_message_size, MAX_BATCH_BYTES)
         self._writer = FrameWriter(writer)
+        self._socket = writer.get_extra_info("socket")
         self._is_leaving = is_leaving
         # Calls and subscriptions are keyed by call number.
         self._calls: dict[int, asyncio.Task[None]] = {}
@@ -257,6 +260,9 @@ class _ClientSession:
             ValueError: the client violated the protocol.
         """
         max_size = self._node.config.max_message_size
+        session_task = asyncio.current_task()
+        assert session_task is not None
+        watchdog = asyncio.create_task(self._cancel_on_disconnect(session_task))
         try:
             hello, _ = await self._frame_reader.next()
             server_hello = {
@@ -283,6 +289,7 @@ class _ClientSession:
                 else:
                     await self._read_large_call(size)
         finally:
+            watchdog.cancel()
             tasks = [*self._calls.values(), *self._forward_tasks.values()]
             for task in tasks:
                 # Let the task start first, so that an ack we have received is still processed.
@@ -292,6 +299,15 @@ class _ClientSession:
             for task in self._forward_tasks.values():
                 task.cancel()
             self._writer.close()
+
+    async def _cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
+        """End `run` after a disconnect, which it cannot see while a limit keeps it from reading."""
+        with contextlib.suppress(OSError):
+            while not self._writer.is_closed:
+                os.write(self._socket.fileno(), b"")  # fails once the client has closed its end
+                await asyncio.sleep(DISCONNECT_CHECK_INTERVAL_S)
+        await asyncio.sleep(DISCONNECT_CHECK_INTERVAL_S)  # `run` may still be reading the last acks
+        task.cancel()
 
     # --- calls ----------------------------------------------------------------------------------
 
