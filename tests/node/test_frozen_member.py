@@ -5,8 +5,11 @@ To its peers, a member that is partitioned off looks like one that is frozen.
 
 import asyncio
 
+import pytest
+
 from plumtree_quic import MemoryStore
 from plumtree_quic.node.maps.comparisons import REQUEST_TIMEOUT_S
+from plumtree_quic.node.pubsub.receipt import ROUND_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import MAX_OPEN_QUERIES
 from plumtree_quic.proto.groups.kept_group import CALL_TIMEOUT_S
 from plumtree_quic.testing import cluster
@@ -26,6 +29,26 @@ async def test_coverage_queries_that_wait_for_a_frozen_member_leave_room_for_oth
         for task in waiting:
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
+
+
+@pytest.mark.parametrize("enough", [1, 2, 0.5])
+@virtual
+async def test_frozen_member_does_not_delay_coverage_that_the_others_provide(enough):
+    async with cluster(4) as net:
+        net.partition(net[3])
+        receipt = await net[0].broadcast(b"")
+        async with asyncio.timeout(ROUND_TIMEOUT_S / 4):
+            assert (await receipt.covered(enough)).missing == (net[3].id,)
+
+
+@virtual
+async def test_coverage_waits_for_a_slow_member_only_if_it_is_needed():
+    async with cluster(3) as net:
+        net.delay(0.3, net[2])
+        receipt = await net[0].broadcast(b"")
+        assert (await receipt.covered(1)).missing == (net[2].id,)
+        assert (await receipt.covered(2, timeout=1)).count == 2
+        assert (await receipt.covered(timeout=1)).count == 2
 
 
 @virtual

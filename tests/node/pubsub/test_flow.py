@@ -66,7 +66,7 @@ async def test_drain_waits_until_every_member_has_the_last_messages(pki):
         # A publisher normally waits only for members that it has known for 2 s.
         inside.core(a).tracker.flow.receivers.refresh_required(0.0)
         inside.core(a).tracker.flow.receivers._receivers.clear()
-        coverage = inside.core(c).tracker._coverage
+        coverage = inside.core(c).tracker.coverage
         has, queries = coverage._has_range, []
         coverage._has_range = lambda *run: queries.append(run) or (len(queries) > 5 and has(*run))
         await a.broadcast(b"the last one")
