@@ -8,6 +8,7 @@ from tests.rigs import engines
 from tests.rigs.nodes import silent_address
 
 ON_BOTH_ENGINES = {
+    "test_chains",
     "test_flow",
     "test_large",
     "test_leave",
