@@ -20,7 +20,9 @@ class StubNode:
 
     Attributes:
         frozen_until: the node does nothing before this time.
+        hello_delay_s: how long each connection waits for its hello.
         is_reading: if false, the node ignores established connections, as under backpressure.
+        accepted_at: when the node accepted each connection that it has ever had.
         ops: the op of each frame that the node has read.
     """
 
@@ -29,6 +31,8 @@ class StubNode:
         self.id = f"spiffe://test/node/{directory.name}"
         self.path = directory / SOCKET_NAME
         self.frozen_until = 0.0
+        self.hello_delay_s = 0.0
+        self.accepted_at = {}
         self.is_reading = True
         self.ops = []
         self.connections = {}
@@ -50,13 +54,16 @@ class StubNode:
         for sock, number in self._subscriptions:
             sock.send(pack({"number": number, "message": header}, payload))
 
-    def serve(self):
+    def serve(self, now):
         with contextlib.suppress(BlockingIOError):
             while True:
                 sock = self._listener.accept()[0]
                 sock.setblocking(False)
                 self.connections[sock] = FrameParser(MAX_PAYLOAD_BYTES)
+                self.accepted_at[sock] = now
         for sock in tuple(self.connections):
+            if now < self.accepted_at[sock] + self.hello_delay_s:
+                continue
             if self.is_reading or sock not in self._established:
                 with contextlib.suppress(BlockingIOError):
                     self._read(sock)
@@ -81,6 +88,8 @@ class StubNode:
         self.ops.append(op)
         if op == "subscribe":
             self._subscriptions.append((sock, number))
+        if op == "cancel" and (sock, number) in self._subscriptions:
+            self._subscriptions.remove((sock, number))
         if op == "map_changes" and fields["cursor"] != [self.id]:
             page = {"cursor": [self.id], "reset": True, "more": False}
             items = pack_items([("node", MapEntry(1, False, self.id.encode()))])
@@ -108,7 +117,7 @@ class StubHost:
     def _serve(self):
         for node in self.nodes:
             if self.now >= node.frozen_until:
-                node.serve()
+                node.serve(self.now)
 
     async def run_with(self, coroutine):
         """Serve an `AsyncClient` while `coroutine` runs on the loop of `virtual_time`."""

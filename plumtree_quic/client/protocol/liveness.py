@@ -1,8 +1,8 @@
 """Tells a frozen node from a busy one, without I/O.
 
 Any byte from a node shows that its event loop runs, so a silent node gets a ping. A node that
-applies backpressure does not read the ping, so it also gets a probe: a second connection, which
-it only has to close. A node that answers neither is frozen.
+applies backpressure does not read the ping, so if that is possible, it also gets a probe: a second
+connection, which it only has to close. A node that answers neither is frozen.
 """
 
 import math

@@ -34,12 +34,14 @@ _MAX_BODY_BYTES = 256 << 20
 # Limits on in-flight calls (count, total bytes) for nodes before 0.3.0, which announce none.
 _LEGACY_MAX_CALLS = 64
 _LEGACY_MAX_CALL_BYTES = 4 << 20
+# No node stops reading before a client has sent a larger call, or _LEGACY_MAX_CALLS at once.
+_SMALL_CALL_BYTES = _LEGACY_MAX_CALL_BYTES // _LEGACY_MAX_CALLS
 # When a client reaches the node's limits, the node stops reading its socket, even for `ack` and
 # `cancel`. Each kind of long-running call therefore gets only this fraction of the limits, and
 # excess calls are queued.
 _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
 # "covered" and "accepted_by" wait for other members, so they share the limit for requests.
-# "stream" calls belong to a subscription, so they stay in order and last as long as the session.
+# "stream" calls are never queued, so that no later call or `cancel` overtakes them.
 _KIND_BY_OP = {
     "subscribe": "stream",
     "ack": "stream",
@@ -120,6 +122,7 @@ class Session:
     Attributes:
         is_leaving: the node rejects new calls, but still serves subscriptions and acks.
         is_frozen: the node has stopped responding. Subscriptions and acks continue if it resumes.
+        may_see_backpressure: the node may have stopped reading because of its limits.
         close_reason: why the session closed.
     """
 
@@ -134,6 +137,7 @@ class Session:
         self.has_hello = False
         self.is_leaving = False
         self.is_frozen = False
+        self.may_see_backpressure = False
         self.liveness = Liveness()
         self._awaits_pong = False
         self.close_reason = ""
@@ -177,6 +181,8 @@ class Session:
             call.error = self._unsent_error()
             return call
         self.calls[call.number] = call
+        if call.size > _SMALL_CALL_BYTES or len(self.calls) >= _LEGACY_MAX_CALLS:
+            self.may_see_backpressure = True
         self._groups[call.group].waiting.append(call)
         self._send_queued()
         return call
@@ -236,8 +242,8 @@ class Session:
         """Fail the calls that are waiting for a node that has not answered `ping`."""
         text = f"the node at {self.path} is not responding"
         for call in tuple(self.calls.values()):
-            if call.group[0] == "stream":
-                continue
+            if call.is_done or call.op == "ack":
+                continue  # subscriptions and their acks cannot outlive the session anyway
             if call.end_position:
                 self.cancel(call, ReplyLost(f"{text}; the call may still be executed"))
             else:

@@ -4,6 +4,7 @@ A `Session` is one socket connection to one node, and starts with a hello from t
 subscription is a long-running call on a session, and fills a `SubscriptionQueue`.
 """
 
+import contextlib
 import logging
 import math
 import os
@@ -36,8 +37,8 @@ _MIN_RECONNECT_DELAY_S = 0.02
 _MAX_RECONNECT_DELAY_S = 0.5
 # A node that sends no hello within this time is suspended or hung, so start over.
 _HELLO_TIMEOUT_S = 5.0
-# The same while there are other sockets to try, so that several frozen nodes delay a failover less.
-_SHORT_HELLO_TIMEOUT_S = 1.0
+# After this long without a hello, try the next node too. The first one to answer wins.
+_NEXT_NODE_DELAY_S = 1.0
 # A starting node creates its files before it grants group access, so permission errors are retried
 # for this long. A client that has connected before keeps retrying until its call times out, because
 # under systemd the directory is inaccessible for as long as a node is starting.
@@ -76,7 +77,7 @@ class Connection:
         self.is_open = True
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
-        # The newest session. Older ones, to nodes that are leaving, still finish calls and acks.
+        # The last session to answer. Older ones, to leaving nodes, still finish calls and acks.
         self._session: Session | None = None
         self._waiters: WaiterSet = set()
         # Each subscription's queue, and its `subscribe` call if it has one.
@@ -84,7 +85,9 @@ class Connection:
         self._waiting_callers = 0
         self._untried_paths: list[Path] = []
         self._next_attempt_at = -math.inf
-        self._hello_deadline = math.inf
+        self._connected_at = -math.inf
+        # The socket file of each open session, which tells its node from a successor on that path.
+        self._file_ids: dict[Session, object] = {}
         self._backoff_s = _MIN_RECONNECT_DELAY_S
         self._last_error = "no response"
         # The latest session that ended without a hello, as long as its node is still listening.
@@ -153,9 +156,9 @@ class Connection:
 
     def _usable_session(self) -> Session | None:
         session = self._session
-        if session is None or session.is_leaving or session.is_frozen:
+        if session is None or not session.is_open or session.is_leaving or session.is_frozen:
             return None
-        return session if session.is_open and session.has_hello else None
+        return session
 
     def _unreachable_error(self) -> LinkError:
         if not self.is_open:
@@ -181,20 +184,21 @@ class Connection:
         """Make the next connection attempt if it is due, and return when to call this again."""
         if self._usable_session() is not None or not self.is_open:
             return math.inf
-        session = self._session
         now = self.driver.now()
-        if session is not None and session.is_open and not session.has_hello:
-            if now < self._hello_deadline:
-                return self._hello_deadline
-            session.close("no response")
+        silent_sessions = [session for session in self.driver.sockets if not session.has_hello]
+        wait_s = _NEXT_NODE_DELAY_S if self._untried_paths else _HELLO_TIMEOUT_S
+        if silent_sessions and now < self._connected_at + wait_s:
+            return self._connected_at + wait_s
         if not self._untried_paths:
+            for session in silent_sessions:
+                session.close("no response")
             if now < self._next_attempt_at:
                 return self._next_attempt_at
             self._next_attempt_at = now + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, _MAX_RECONNECT_DELAY_S)
-            connected_paths = {other.path for other in self.driver.sockets}
+            in_use = self._file_ids.values()
             self._untried_paths = [
-                path for path in sockets_in(self._directory) if path not in connected_paths
+                path for path in sockets_in(self._directory) if _file_id(path) not in in_use
             ]
             # A random choice spreads clients across the nodes.
             random.shuffle(self._untried_paths)
@@ -205,6 +209,7 @@ class Connection:
             session = Session(
                 self._untried_paths.pop(), self.driver.flush_soon, self._on_session_change
             )
+            file_id = _file_id(session.path)
             try:
                 self.driver.connect(session)
             except OSError as error:
@@ -214,11 +219,10 @@ class Connection:
                 all_denied = all_denied and isinstance(error, PermissionError)
                 self._permission_denied = (denied_at, session.path) if all_denied else None
             else:
-                self._session = session
+                self._file_ids[session] = file_id
                 self._permission_denied = None
-                timeout_s = _SHORT_HELLO_TIMEOUT_S if self._untried_paths else _HELLO_TIMEOUT_S
-                self._hello_deadline = now + timeout_s
-                return self._hello_deadline
+                self._connected_at = now
+                return now + _NEXT_NODE_DELAY_S
         return self._next_attempt_at
 
     def _on_session_change(self, session: Session) -> None:
@@ -238,10 +242,11 @@ class Connection:
             self._backoff_s = _MIN_RECONNECT_DELAY_S
             self._refused_session = None
             for queue, call in tuple(self._queues.items()):
-                if call is None or call.session is not session:
+                if call is None or call.session is not session or call.error is not None:
                     self._subscribe(session, queue)
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
+            self._file_ids.pop(session, None)
             self._last_error = session.close_reason
             if not session.has_hello:
                 self._refused_session = session
@@ -311,7 +316,7 @@ class Connection:
                     text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
                 else:
-                    text = f"the node at {session.path} is not accepting more calls"
+                    text = f"the node at {session.path} is busy or not responding"
                     session.cancel(call, LinkError(f"{text}; nothing was sent"))
         except BaseException:
             session.cancel(call)
@@ -343,14 +348,10 @@ class Connection:
                 await self.get_session(deadline)
                 self.add_subscription(queue)
                 if (call := self._queues.get(queue)) is not None:
-                    try:
+                    # Subscribing again is safe: the first attempt was canceled or disconnected.
+                    with contextlib.suppress(CallNotStarted, ReplyLost):
                         await self.wait_call(call, deadline)
                         return
-                    except CallNotStarted:
-                        pass
-                    except ReplyLost:
-                        if call.session.is_open:
-                            raise  # otherwise the subscription has ended with its session
             queue.check_closed()  # raises the error that closed the queue
         except BaseException:
             if (call := self._queues.pop(queue, None)) is not None:
@@ -408,6 +409,15 @@ class Connection:
         """Close a subscription from any thread, or from a finalizer."""
         if queue.is_open:
             self.driver.call_soon(partial(self.close_subscription, queue))
+
+
+def _file_id(path: Path) -> object:
+    """Return a value that changes when the file at `path` is replaced."""
+    try:
+        status = path.stat()
+    except OSError:
+        return path
+    return status.st_dev, status.st_ino
 
 
 def _ack_session(message: "Message") -> Session | None:

@@ -17,7 +17,7 @@ from plumtree_quic.client.protocol.frames import RECV_BYTES
 from plumtree_quic.client.protocol.liveness import PING_AFTER_S
 from plumtree_quic.client.protocol.session import Session, WaiterSet
 from plumtree_quic.concurrency.fork import register_fork_hook
-from plumtree_quic.system import socket_address
+from plumtree_quic.system import peer_pid, socket_address
 
 # The host application may have restored the default SIGPIPE action.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
@@ -121,7 +121,8 @@ class ClientDriver(ABC):
             match session.liveness.advance(now) if session.is_open else None:
                 case "ping":
                     session.ping()
-                case "probe":
+                # A probe counts toward the node's connection limit, so most clients send none.
+                case "probe" if session.may_see_backpressure:
                     self._start_probe(session)
                 case "freeze":
                     self._end_probe(session)
@@ -130,8 +131,10 @@ class ClientDriver(ABC):
 
     def _start_probe(self, session: Session) -> None:
         with contextlib.suppress(OSError):  # the backlog of a frozen node fills up
-            self._probes[session] = _open_socket(session)
-            self._probes[session].shutdown(_socket.SHUT_WR)
+            probe = self._probes[session] = _open_socket(session)
+            probe.shutdown(_socket.SHUT_WR)
+            if peer_pid(probe) != peer_pid(self.sockets[session]):  # type: ignore[arg-type]
+                self._end_probe(session)  # another node has taken over the path
 
     def _read_probe(self, session: Session) -> None:
         if session in self._probes:

@@ -10,6 +10,7 @@ import socket
 import pytest
 
 from plumtree_quic import AsyncClient, Client, LinkError, ReplyLost, TimedOut
+from plumtree_quic.client.transport import driver
 from tests.rigs import virtual_time
 from tests.rigs.stub_nodes import MAX_PAYLOAD_BYTES, StubHost
 
@@ -104,6 +105,28 @@ async def test_subscription_that_is_starting_fails_over(host, client, first, sec
 
 
 @in_virtual_time
+async def test_subscription_that_is_starting_waits_for_the_only_node(host, client, first):
+    async with AsyncClient(host.directory, timeout=30) as patient:
+        await node_of(patient)
+        first.frozen_until = host.now + 20
+        async with patient.subscribe(on_gap=pytest.fail) as messages:
+            first.publish(b"once")
+            first.publish(b"next")
+            assert [(await anext(messages)).payload for _ in range(2)] == [b"once", b"next"]
+
+
+@in_virtual_time
+async def test_backpressure_from_many_small_calls_keeps_the_client(host, client, first, second):
+    await node_of(client)
+    first.is_reading = False
+    calls = asyncio.gather(*(client.shared_map("m").put("k", b"", timeout=60) for _ in range(64)))
+    await asyncio.sleep(30)
+    first.is_reading = True
+    await calls
+    assert second.ops == []
+
+
+@in_virtual_time
 async def test_map_watch_moves(host, client, first, second):
     async with contextlib.aclosing(client.shared_map("m").watch()) as changes:
         assert await anext(changes) == ("node", first.id.encode())
@@ -177,13 +200,12 @@ async def test_client_returns_to_the_first_of_two_frozen_nodes_to_resume(
 @in_virtual_time
 async def test_idle_client_needs_no_probes_and_survives_short_stalls(host, client, first, second):
     async with client.subscribe(on_gap=pytest.fail):
-        for _ in range(40):
-            await asyncio.sleep(0.5)
-            assert len(first.connections) == 1
+        await asyncio.sleep(20)
         for phase_s in range(1, 6):
             first.frozen_until = host.now + 7
             await asyncio.sleep(7 + phase_s)
         assert await node_of(client) == first.id
+    assert len(first.accepted_at) == 1
     assert second.ops == []
 
 
@@ -238,17 +260,16 @@ def test_first_call_after_an_idle_period_fails_over(host, blocking, first, secon
     host.now += 60
     assert blocking.broadcast(b"").id.origin == second.id
     first.resume()
-    first.serve()
+    first.serve(host.now)
     assert first.ops.count("publish") == 1
 
 
 def test_answer_that_arrived_while_the_client_was_not_running_counts(host, blocking, first, caplog):
-    first.path.unlink()  # so that no probe can answer instead
     first.freeze()
     with pytest.raises(TimedOut):
         blocking.broadcast(b"", timeout=10)  # ends just before the verdict
     first.resume()
-    first.serve()
+    first.serve(host.now)
     host.now += 60
     assert blocking.broadcast(b"").id.origin == first.id
     assert "not responding" not in caplog.text
@@ -277,7 +298,7 @@ def test_frozen_node_with_a_full_backlog_is_left(blocking, first, second):
                 sock.setblocking(False)
                 sock.connect(str(first.path))
     with pytest.raises(ReplyLost):
-        blocking.broadcast(b"", timeout=FAILOVER_S)
+        blocking.broadcast(bytes(MAX_PAYLOAD_BYTES), timeout=FAILOVER_S)
     assert blocking.broadcast(b"").id.origin == second.id
 
 
@@ -290,12 +311,49 @@ def test_new_client_skips_several_frozen_nodes(host, monkeypatch):
         assert client.broadcast(b"").id.origin == healthy.id
 
 
+def test_first_subscription_fails_over_without_a_background_thread(
+    host, blocking, first, second, monkeypatch
+):
+    monkeypatch.setattr(blocking._get_connection(), "start_reader", lambda: None)
+    first.freeze()
+    host.now += 60
+    with blocking.subscribe():
+        assert second.ops == ["subscribe"]
+
+
+@pytest.mark.parametrize("other", ["stale", "frozen", "slow"])
+def test_slow_hello_counts_while_other_nodes_are_tried(host, first, monkeypatch, other):
+    host.serve_blocking_clients(monkeypatch)
+    first.hello_delay_s = 2.5
+    for _ in range(3):
+        node = host.add()
+        node.hello_delay_s = 2.5
+        if other != "slow":
+            node.freeze()
+        if other == "stale":
+            node.close()
+    with Client(host.directory, timeout=3) as client:
+        assert client.broadcast(b"").id.origin == first.id
+        assert len(client._get_connection().driver.sockets) == 1
+
+
+@pytest.mark.parametrize("size", [0, MAX_PAYLOAD_BYTES], ids=["ping", "probe"])
+def test_successor_on_the_same_path_takes_over(host, blocking, first, second, monkeypatch, size):
+    # All stubs run in this process, so give each connection a different peer.
+    monkeypatch.setattr(driver, "peer_pid", id)
+    first.freeze()
+    second.path.replace(first.path)
+    with pytest.raises(ReplyLost):
+        blocking.broadcast(bytes(size), timeout=FAILOVER_S)
+    assert blocking.broadcast(b"", timeout=1).id.origin == second.id
+
+
 def test_close_does_not_wait_for_a_frozen_node(host, blocking, first):
     first.freeze()
     with pytest.raises(TimedOut):
         blocking.broadcast(bytes(MAX_PAYLOAD_BYTES), timeout=6)  # leaves a probe open
     closed_at = host.now
-    driver = blocking._get_connection().driver
+    connection = blocking._get_connection()
     blocking.close()
     assert host.now == closed_at
-    assert driver._all_sockets() == []
+    assert connection.driver._all_sockets() == []
