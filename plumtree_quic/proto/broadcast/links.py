@@ -152,10 +152,7 @@ class TreeLinks:
             link.silent_after_s = silent_after_s
 
     def mark_congested(self, peer: NodeId, lane: Lane = Lane.GOSSIP) -> None:
-        """Mark a lane as congested, so that the link gets IHAVEs instead of pushes.
-
-        Chunks are pushed only if neither the bulk nor the gossip lane is congested.
-        """
+        """Mark a lane as congested, so that the link gets IHAVEs instead of pushes on it."""
         link = self.by_peer.get(peer)
         if link is not None and lane is Lane.BULK:
             self.bulk_congested |= link.bit

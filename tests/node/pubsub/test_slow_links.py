@@ -21,9 +21,11 @@ PAYLOAD = random.Random(1).randbytes(MIB)
 async def limit_bandwidth(node, bytes_per_s):
     """Limit all links of `node`, once publishers wait for it."""
     await asyncio.sleep(3.0)
-    for path in asyncio.get_running_loop().world._paths:
+    world = asyncio.get_running_loop().world
+    world.conditions = attrs.evolve(world.conditions, bandwidth=bytes_per_s)  # for redialed links
+    for path in world._paths:
         if node.id in [process.id for process in path._processes]:
-            path.conditions = attrs.evolve(path.conditions, bandwidth=bytes_per_s)
+            path.conditions = world.conditions
 
 
 @contextlib.asynccontextmanager
@@ -116,5 +118,36 @@ def test_leave_waits_for_the_chunks_that_are_queued_on_a_slow_link():
             await a.leave()
             await a.shutdown()
             assert (await asyncio.wait_for(anext(messages), 1.0)).payload == PAYLOAD
+
+    run_in_virtual_time(main())
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_large_message_is_not_starved_by_small_broadcasts(count):
+    async def main():
+        async with cluster(count, config=CONFIG) as net:
+            a, b = net[0], net[-1]
+            await limit_bandwidth(b, 100_000)
+            async with flooding(a.broadcast):
+                await assert_delivered(a, b, within_s=MIB / 10_000)
+
+    run_in_virtual_time(main())
+
+
+@pytest.mark.parametrize("has_left", [False, True], ids=["publisher", "relay"])
+def test_member_that_needs_longer_than_the_ttl_gets_a_large_message(has_left):
+    async def main():
+        async with cluster(3, config=CONFIG) as (a, b, c):
+            await limit_bandwidth(c, 10_000)
+            messages = c.subscribe()
+            await a.broadcast(PAYLOAD)
+            if has_left:
+                await a.leave()
+                await a.shutdown()
+            await asyncio.sleep(TTL_S)
+            assert c.stats()["chunks_held"] == 1
+            assert (await asyncio.wait_for(anext(messages), 250.0)).payload == PAYLOAD
+            await asyncio.sleep(2 * TTL_S)
+            assert b.stats()["cache_bytes"] == 0
 
     run_in_virtual_time(main())

@@ -2,6 +2,7 @@
 
 import tracemalloc
 
+import attrs
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -80,3 +81,42 @@ def test_index_holds_exactly_the_bundles_not_yet_evicted(order, evictions):
 def _expire(cache, evictions):
     cache.expire(1000.0 + evictions - 1)
     return cache
+
+
+def cache_with_requested_chunk(requested_at, **limits):
+    """Return a cache with a chunk and a small message, both from time 0 and both requested."""
+    cache, index = Cache(60, 100, 1.0, max_hold_s=300.0, **limits), BundleIndex()
+    for entry in (attrs.evolve(held(1), is_chunk=True), held(2)):
+        cache.put(index, entry)
+        cache.on_requested(entry, requested_at)
+    cache.expire(60.0)
+    return cache, index
+
+
+def test_chunk_is_held_over_until_late_requests_stop():
+    cache, index = cache_with_requested_chunk(40.0)
+    assert index.held.ranges() == [(1, 1)]
+    assert cache.oldest_expires_at() == 100.0
+    cache.expire(100.0)
+    assert len(cache) == cache.size_bytes == 0
+
+
+def test_prompt_request_does_not_hold_a_chunk_over():
+    cache, _ = cache_with_requested_chunk(5.0)
+    assert len(cache) == 0
+
+
+def test_requests_cannot_hold_a_chunk_forever():
+    cache, index = cache_with_requested_chunk(40.0)
+    cache.on_requested(index.find(1), 299.0)
+    cache.expire(300.0)
+    assert len(cache) == 0
+
+
+def test_held_over_chunk_is_evicted_before_newer_messages():
+    cache, index = cache_with_requested_chunk(
+        40.0, max_bytes=2 * (len(held(1).raw) + ENTRY_OVERHEAD_BYTES)
+    )
+    cache.put(index, held(3, at=61.0))
+    cache.put(index, held(4, at=61.0))
+    assert index.held.ranges() == [(3, 4)]

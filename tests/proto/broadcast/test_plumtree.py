@@ -187,7 +187,7 @@ def test_chunks_are_pushed_as_chunk_frames_and_others_as_gossip():
     assert repair.bundle == large.bundle
 
 
-def test_congested_bulk_lane_affects_only_chunks():
+def test_congestion_affects_only_its_own_lane():
     me = up()
     grow(me)
     chunks = [Chunk(1, bundle(2 + n, chunk=(n, 3, 6), payload=b"xx")) for n in range(3)]
@@ -199,7 +199,7 @@ def test_congested_bulk_lane_affects_only_chunks():
     me.links.mark_drained(P[1], Lane.BULK)
     assert pushed_to(me.receive(P[0], chunks[1], 2.0)) == [P[1], P[2], P[3]]
     me.links.mark_congested(P[1])
-    assert pushed_to(me.receive(P[0], chunks[2], 3.0)) == [P[2], P[3]]
+    assert pushed_to(me.receive(P[0], chunks[2], 3.0)) == [P[1], P[2], P[3]]
 
 
 def test_graft_on_a_congested_link_is_rejected_as_busy():
