@@ -84,14 +84,6 @@ def test_pauses_end_in_time(monkeypatch, preset, kind):
     assert outage.catches_up_within(7.0)
 
 
-def test_fallback_peers_do_not_slow_the_catch_up(monkeypatch):
-    set_page_cost(monkeypatch, 0.02)
-    outage = Outage(LAN, "restart", 24.0, nodes=8, latency_s=0.04)
-    outage.publish(300, 8_000)
-    outage.end()
-    assert outage.catches_up_within(6.0)
-
-
 def test_pauses_remain_while_there_is_time(monkeypatch):
     set_page_cost(monkeypatch, 0.004)
     outage = Outage(WAN, "restart", 5.0)

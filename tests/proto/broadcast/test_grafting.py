@@ -18,6 +18,7 @@ from plumtree_quic.messages.broadcast import (
     IHave,
     Repair,
 )
+from plumtree_quic.proto.broadcast.grafting import MAX_QUEUED_S, MAX_TIMEOUT_FACTOR
 from plumtree_quic.proto.broadcast.plumtree import OVERLOAD_S
 from plumtree_quic.proto.effects import GraftFailed, GraftSent
 from tests.rigs.broadcast import bundle, key
@@ -446,3 +447,31 @@ def test_announcement_far_ahead_triggers_a_sync_instead_of_a_graft():
     me.receive(P[1], ihave(1_000_000), 1.0)
     assert me.stats()["missing_ranges"] == 0
     assert [peer for peer, _ in sent(me.advance(2.0), DigestHashes)] == [P[1]]
+
+
+@pytest.mark.parametrize("has_other_announcer", [False, True])
+def test_peer_that_serves_other_grafts_cannot_withhold_a_message_for_long(has_other_announcer):
+    me = up()
+    me.receive(P[1], ihave(1), 0.0)
+    if has_other_announcer:
+        me.receive(P[2], ihave(1), 0.0)
+    for tick in range(1, 200):
+        now = tick / 10
+        me.receive(P[1], Repair(1, bundle(tick, origin="p")), now)
+        if requests := grafts(me.advance(now)):
+            break
+    limit_s = MAX_TIMEOUT_FACTOR * LAN.graft_timeout if has_other_announcer else MAX_QUEUED_S
+    assert now == pytest.approx(limit_s, abs=LAN.graft_timeout + 0.1)
+    assert requests[0][0] == (P[2] if has_other_announcer else P[1])
+
+
+def test_rest_of_a_partly_served_graft_is_requested_in_pages():
+    me = up()
+    me.receive(P[1], ihave(1, 500), 0.0)
+    me.receive(P[1], GraftRefused(ORIGIN, 1, ((9, 500),), GraftRefusedReason.BUSY), 0.01)
+    for seq in range(1, 9):
+        me.receive(P[1], Repair(1, bundle(seq, payload=bytes(30_000))), 0.02)
+    assert grafts(me.advance(0.01 + LAN.graft_timeout)) == [(P[1], ((9, 16),), False)]
+    # A digest that was sent before the IHAVE does not cancel the rest.
+    me.receive(P[1], Digest((DigestEntry(ORIGIN, 1, ((1, 10),)),)), 0.3)
+    assert max(last for _, last in me.puller.backlog_of((ORIGIN, 1))) == 500

@@ -4,6 +4,8 @@ import itertools
 from math import inf
 from random import Random
 
+import pytest
+
 from plumtree_quic.proto.effects import DialSeed
 from plumtree_quic.proto.membership.seeds import (
     DEAD_BACKOFF_NON_NEIGHBOR_S,
@@ -211,6 +213,17 @@ def test_dead_member_is_redialed_with_backoff_up_to_five_minutes():
     assert times[0] <= 5.0
     assert max(gaps) <= MAX_DEAD_BACKOFF_S
     assert min(gaps[10:]) >= MAX_DEAD_BACKOFF_S / 2
+
+
+@pytest.mark.parametrize("ttl_s", [30.0, 120.0, 3_600.0])
+def test_dead_member_is_redialed_more_often_as_the_cache_ttl_runs_out(ttl_s):
+    dialer = Seeds(("me:1",), Random(1), cache_ttl_s=ttl_s)
+    dialer.on_member_alive(node_id("a"), ("a:1",))
+    dialer.on_member_dead(node_id("a"), 0.0)
+    times = [when for when, _ in run_timers(dialer, ttl_s + 3_600.0)]
+    gaps = [(a, b - a) for a, b in itertools.pairwise(times)]
+    assert all(gap <= max(3.0, (ttl_s - at) / 8) for at, gap in gaps if at < ttl_s)
+    assert all(gap >= MAX_DEAD_BACKOFF_S / 2 for at, gap in gaps if at > ttl_s + 600.0)
 
 
 def test_dead_member_is_dialed_at_its_addresses_round_robin():

@@ -596,6 +596,23 @@ def test_mostly_served_page_causes_nearly_the_full_pause():
     assert again - when == pytest.approx((1 + PAUSE_FACTOR) * COST_S * (last - first), rel=0.05)
 
 
+def test_pauses_end_once_a_peer_has_evicted_messages():
+    me = up()
+    when, (first, last) = request_page(me)
+    me.receive(P[1], GraftRefused(key("o"), 1, ((first, last),), GraftRefusedReason.GONE), when)
+    assert me.puller.pacer.resume_at - when <= 1.1 * COST_S * (last - first + 1)
+
+
+def test_fallback_peers_do_not_use_up_the_pace():
+    me = up(4)
+    _, page = request_page(me)
+    now = me.puller.pacer.resume_at
+    # The page in flight is all that this peer has.
+    me.receive(P[2], digest_of(page), now)
+    assert me._missing.digest_range_count(P[2]) > 0
+    assert me.puller.pacer.resume_at == now
+
+
 def strikes(out):
     return [(now, e) for now, e in out if isinstance(e, Strike)]
 
