@@ -142,9 +142,10 @@ def test_large_messages_are_fetched_without_backing_off(preset):
     assert outage.broadcasts.counters.grafts_failed == 0
 
 
-def test_slow_link_carries_few_duplicates():
+@pytest.mark.parametrize("seed", range(3))
+def test_slow_link_carries_few_duplicates(seed):
     """A bundle takes longer than graft_timeout to arrive."""
-    outage = Outage(LAN, "restart", 3.0, nodes=2)
+    outage = Outage(LAN, "restart", 3.0, nodes=2, seed=seed)
     outage.publish(30, 10_000, batch=6)
     outage.end(bandwidth=100_000.0)
     assert outage.catches_up_within(27.0)
