@@ -37,24 +37,20 @@ from plumtree_quic.admin.client_sessions import (
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.permissions import AccessControl, PermissionDenied, Permissions
 from plumtree_quic.admin.replay import replay_stored
-from plumtree_quic.admin.socket_file import SocketFile
+from plumtree_quic.admin.socket_directory import SocketDirectory, StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.results import Reply
-from plumtree_quic.client.protocol.frames import LARGE_FRAME_BYTES, SOCKET_NAME
+from plumtree_quic.client.protocol.frames import LARGE_FRAME_BYTES, SOCKET_NAME, check_socket_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.node import (
     lifecycle_of,
 )
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
-from plumtree_quic.node.supervisor import SupervisedTask
-from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.system import absolute_path
 
 logger = logging.getLogger("plumtree_quic")
 
-# How often to check that the socket files still exist. Clients retry for longer than this.
-_CHECK_INTERVAL_S = 1.0
 # Enough for 64 KiB of payload in base64 plus the other fields.
 _MAX_LINE_BYTES = 128 * 1024
 # A subscriber whose backlog exceeds either limit is disconnected with an error. Not tuned.
@@ -67,10 +63,6 @@ _REPORTS = {
     "tree": reports.tree,
     "pulse": reports.pulse,  # a sample of the fast-changing values, for `plumtree-quic top`
 }
-
-
-class StateDirInUse(ConfigError):
-    """Another process is using this state directory, possibly a previous node still stopping."""
 
 
 class _UploadTimeout(Exception):
@@ -86,7 +78,6 @@ class ControlServer:
     Attributes:
         path: the path of the control socket. If several processes share the state directory,
             `start` changes it to a path in the process's own subdirectory.
-        client_socket_path: the path of the socket for local clients, in the same directory.
         leave_asked: set when a client asks the node to leave.
     """
 
@@ -94,111 +85,64 @@ class ControlServer:
         self._node = node
         self._state_dir = absolute_path(state_dir)
         self._access = AccessControl(groups)
-        self._use_directory(Path(self._state_dir))
+        self.path = socket_path(self._state_dir)
+        self._directory: SocketDirectory | None = None
         self._server: asyncio.Server | None = None
         self._session_tasks: set[asyncio.Task[None]] = set()
-        self._watcher: SupervisedTask | None = None
-        self._restore_lock = asyncio.Lock()
         self.leave_asked = asyncio.Event()
         self._client_listener = ClientListener(node, self._access, self.leave_asked)
 
-    def _use_directory(self, directory: Path) -> None:
-        # The length limit applies to the path as it was given, not to its absolute form.
-        given_dir = Path(self._state_dir.given, os.path.relpath(directory, self._state_dir))
-        self.path = directory / socket_path(given_dir).name
-        self.client_socket_path = directory / SOCKET_NAME
-        self._control_file = SocketFile(self.path)
-        self._client_file = SocketFile(self.client_socket_path)
-
     async def start(self) -> None:
         """Create the sockets. Raises ConfigError if another process is serving them."""
+        if self._server is not None:
+            raise StateDirInUse(f"this node is already serving {self.path}")
         lifecycle = lifecycle_of(self._node)
-        state_dir = lifecycle.state_dir_path
-        if lifecycle.instance is not None and state_dir is not None:
-            self._use_directory(state_dir)
-        await self._create_sockets()
-        if self.path.parent != state_dir:  # the node warns about its own directory
+        node_dir = lifecycle.state_dir_path
+        if lifecycle.instance is not None and node_dir is not None:
+            self._use_directory(node_dir)
+        self._directory = SocketDirectory(
+            self._node,
+            self._access,
+            state_dir=Path(self._state_dir),
+            path=self.path.parent,
+            listeners={self.path.name: self._listen, SOCKET_NAME: self._client_listener.start},
+        )
+        await self._directory.open()
+        if self.path.parent != node_dir:  # the node warns about its own directory
             warn_if_writable(self.path.parent)
         lifecycle.state.are_clients_busy = self._client_listener.drain
-        self._watcher = SupervisedTask("socket files", self._restore_sockets)
 
-    def socket_addresses(self) -> set[str]:
+    def _use_directory(self, directory: Path) -> None:
+        # The length limit applies to the path as it was given, not to its absolute form.
+        subdirectory = os.path.relpath(directory, self._state_dir)
+        check_socket_path(Path(self._state_dir.given, subdirectory, self.path.name))
+        self.path = directory / self.path.name
+
+    @property
+    def client_socket_path(self) -> Path:
+        """The path of the socket for local clients."""
+        return self.path.with_name(SOCKET_NAME)
+
+    def socket_addresses(self) -> list[str]:
         """Return what `getsockname` reports for the sockets and their connections."""
-        return self._control_file.addresses | self._client_file.addresses
+        return [] if self._directory is None else self._directory.addresses()
 
     async def close(self) -> None:
         """Remove the sockets and close all sessions."""
-        if self._server is None:
+        if self._directory is None or self._server is None:
             return
-        if self._watcher is not None:
-            async with self._restore_lock:  # a half-started server could not be closed
-                self._watcher.cancel()
-            lifecycle_of(self._node).admin.socket_issues = ()
-        self._client_file.remove()
+        await self._directory.close()
         await self._client_listener.close()
-        self._control_file.remove()
         self._server.close()
         for task in tuple(self._session_tasks):
             task.cancel()
         await asyncio.gather(*self._session_tasks, return_exceptions=True)
         self._server = None
 
-    async def _create_sockets(self) -> bool:
-        """Create the sockets that are missing, and return whether any were. Raises ConfigError."""
-        missing = [file for file in (self._control_file, self._client_file) if not file.is_ours()]
-        if not missing:
-            return False
-        state_dir = Path(self._state_dir)
-        # Both, because `mkdir` gives parents the default mode.
-        for directory in (state_dir, self.path.parent):
-            try:
-                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            except OSError as error:
-                raise ConfigError(f"cannot create state_dir {directory}: {error.strerror}")
-        if not all(file.remove_stale() for file in missing):
-            raise StateDirInUse(
-                f"another node is using the state directory {self.path.parent}; give each node "
-                "its own state directory"
-            )
-        is_shared = self._node.id.instance != ""
-        self._access.grant_directory_access(state_dir, self.path.parent, is_shared=is_shared)
-        if self._control_file in missing:
-            await self._listen(self._control_file.bind(self._access))
-        if self._client_file in missing:
-            await self._client_listener.start(self._client_file.bind(self._access))
-        return True
-
     async def _listen(self, sock: socket.socket) -> None:
         if self._server is not None:
             self._server.close()  # its connections stay open
         self._server = await start_unix_server(self._serve, sock=sock, limit=_MAX_LINE_BYTES)
-
-    async def _restore_sockets(self) -> None:
-        """Recreate the sockets whenever something, such as a cleanup job, deletes them."""
-        admin = lifecycle_of(self._node).admin
-        while True:
-            await asyncio.sleep(_CHECK_INTERVAL_S)
-            try:
-                async with self._restore_lock:
-                    was_restored = await self._create_sockets()
-            except (ConfigError, OSError) as error:
-                issue = CallbackIssue("the node", problem=f"cannot restore its sockets: {error}")
-                if issue not in admin.socket_issues:
-                    logger.error(
-                        "local clients and commands cannot reach this node: %s. Retrying.",
-                        error,
-                        extra={"event": "admin.unavailable"},
-                    )
-                admin.socket_issues = (issue,)
-                continue
-            admin.socket_issues = ()
-            if was_restored:
-                logger.warning(
-                    "restored the deleted sockets in %s; exclude this directory from cleanup jobs",
-                    self.path.parent,
-                    extra={"event": "admin.unavailable"},
-                )
-                warn_if_writable(self.path.parent)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()

@@ -2,7 +2,7 @@
 
 import errno
 
-from plumtree_quic.admin.control_server import StateDirInUse
+from plumtree_quic.admin.socket_directory import StateDirInUse
 from plumtree_quic.errors import (
     ConfigError,
     CredentialsError,

@@ -57,6 +57,26 @@ class InstanceSlot:
             return UdpSocket.bind(host, port, on_datagrams)
         return UdpSocket(sock, on_datagrams)
 
+    def has_lost_lock(self) -> bool:
+        """Return whether the lock file was deleted, so that another process can claim it."""
+        if self._lock_fd is None or self.state_dir is None:
+            return False
+        try:
+            return not os.path.samestat(os.fstat(self._lock_fd), self.state_dir.lock.lstat())
+        except OSError:
+            return True
+
+    def restore_lock(self) -> bool:
+        """Replace a lost lock. Return False if another process was faster. Raises ConfigError."""
+        if self._lock_fd is None or self.state_dir is None or not self.has_lost_lock():
+            return True
+        lock_fd = self.state_dir.try_lock()
+        if lock_fd is None:
+            return False
+        os.close(self._lock_fd)
+        self._lock_fd = lock_fd
+        return True
+
     def release(self) -> None:
         """Release the port and the directory lock."""
         if self._socket is not None:

@@ -93,11 +93,11 @@ class StateDir:
         self._create()
         if configured_port:
             directory = self._subdirectory("" if port == configured_port else str(port))
-            return directory, directory._try_lock()
+            return directory, directory.try_lock()
         worker_number = 1
         while True:
             directory = self._subdirectory("" if worker_number == 1 else f"worker-{worker_number}")
-            lock_fd = directory._try_lock()
+            lock_fd = directory.try_lock()
             if lock_fd is not None:
                 return directory, lock_fd
             worker_number += 1
@@ -111,7 +111,7 @@ class StateDir:
         except OSError as error:
             raise self._unusable_error(error)
 
-    def _try_lock(self) -> int | None:
+    def try_lock(self) -> int | None:
         """Create and lock the directory. Return None if another process holds the lock."""
         self._create()
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC

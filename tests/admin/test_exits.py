@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from plumtree_quic.admin.control_server import StateDirInUse
 from plumtree_quic.admin.exits import CONFLICT, FAILED, MISCONFIGURED, exit_status
+from plumtree_quic.admin.socket_directory import StateDirInUse
 from plumtree_quic.errors import (
     ConfigError,
     CredentialsError,

@@ -10,9 +10,13 @@ import stat
 import pytest
 
 from plumtree_quic import AsyncClient, ConfigError
-from plumtree_quic.admin import control_server
+from plumtree_quic.admin import socket_directory
 from plumtree_quic.admin.control_client import send_request, socket_path
-from plumtree_quic.admin.control_server import ControlServer, StateDirInUse
+from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.admin.socket_directory import StateDirInUse
+from plumtree_quic.admin.unix_server import start_unix_server
+from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.state_dir import StateDir
 from tests.rigs import nodes
 from tests.rigs.waiting import until
 
@@ -21,7 +25,7 @@ NAMES = ("admin.sock", "node.sock")
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch):
-    monkeypatch.setattr(control_server, "_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(socket_directory, "_CHECK_INTERVAL_S", 0.01)
 
 
 @pytest.fixture
@@ -106,6 +110,55 @@ async def test_instances_restore_their_shared_directory(pki, state, caplog):
         await assert_reachable(state / "worker-2")
 
 
+@pytest.mark.parametrize("only_lock", [False, True])
+async def test_restored_instance_keeps_its_directory_to_itself(pki, state, only_lock, caplog):
+    async with nodes.node(pki, instance="one", state_dir=state) as one, serving(one, state):
+        if only_lock:
+            (state / "lock").unlink()
+        else:
+            shutil.rmtree(state)
+        await until(lambda: logged(caplog, "WARNING"))
+        async with nodes.node(pki, instance="two", state_dir=state) as two, serving(two, state):
+            assert lifecycle_of(two).state_dir_path == state / "worker-2"
+
+
+async def test_instance_leaves_a_directory_that_another_has_locked(pki, state, caplog):
+    async with nodes.node(pki, instance="one", state_dir=state) as one, serving(one, state):
+        shutil.rmtree(state)
+        lock_fd = StateDir(state, "test", "default").try_lock()
+        await until(lambda: logged(caplog, "ERROR"))
+        assert [path.name for path in state.iterdir()] == ["lock"]
+        os.close(lock_fd)
+        await until(lambda: logged(caplog, "WARNING"))
+        await assert_reachable(state)
+
+
+@pytest.mark.parametrize("stop", ["leave", "shutdown"])
+async def test_stopping_node_restores_nothing(node, state, stop, monkeypatch):
+    monkeypatch.setattr(socket_directory, "_CHECK_INTERVAL_S", 0)
+    async with serving(node, state):
+        await getattr(node, stop)()
+        shutil.rmtree(state)
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not state.exists()
+
+
+async def test_drained_node_restores_its_sockets(node, state, caplog):
+    async with serving(node, state):
+        await node.drain()
+        shutil.rmtree(state)
+        await until(lambda: logged(caplog, "WARNING"))
+        await asyncio.to_thread(send_request, socket_path(state), {"op": "status"})
+
+
+async def test_event_loop_leaves_the_socket_file_alone(state):
+    state.mkdir()
+    server = await start_unix_server(None, listener(state / "a.sock"), limit=1)
+    server.close()
+    assert (state / "a.sock").is_socket()
+
+
 @pytest.mark.parametrize("name", NAMES)
 async def test_taken_path_is_reported_and_restored_once_it_is_stale(node, state, name, caplog):
     async with serving(node, state):
@@ -131,7 +184,7 @@ async def test_directory_that_cannot_be_restored_is_reported(node, state, caplog
 
 
 async def test_shutdown_keeps_the_sockets_of_a_successor(node, state, monkeypatch):
-    monkeypatch.setattr(control_server, "_CHECK_INTERVAL_S", 3_600)
+    monkeypatch.setattr(socket_directory, "_CHECK_INTERVAL_S", 3_600)
     async with serving(node, state) as first:
         shutil.rmtree(state)
         async with serving(node, state):
@@ -166,7 +219,7 @@ async def test_socket_that_cannot_be_probed_is_kept(node, state, monkeypatch):
 
 @pytest.mark.parametrize("turns", range(4))
 async def test_shutdown_during_a_restore_leaves_nothing(node, state, turns, monkeypatch):
-    monkeypatch.setattr(control_server, "_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(socket_directory, "_CHECK_INTERVAL_S", 0)
     async with serving(node, state):
         shutil.rmtree(state)
         for _ in range(2 + 2 * turns):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic import AsyncClient, ConfigError, Node, SqliteStore
-from plumtree_quic.admin import control_client, control_server
+from plumtree_quic.admin import control_client, socket_directory
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from plumtree_quic.testing import cluster
@@ -91,7 +91,7 @@ async def test_settings_refer_to_the_directory_in_which_they_were_read(pki, home
 
 
 async def test_long_sockets_are_restored_in_place_and_not_kept_by_a_fork(home, monkeypatch):
-    monkeypatch.setattr(control_server, "_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(socket_directory, "_CHECK_INTERVAL_S", 0.01)
     settings = read_settings()
     node = Node.from_settings(settings)
     path = control_client.socket_path("state")
