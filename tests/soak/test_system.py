@@ -77,6 +77,38 @@ def test_durable_seed_keeps_every_invariant(seed):
     assert outcome.counts["blackouts"]
 
 
+@pytest.mark.parametrize(
+    ("feature", "event"),
+    [
+        ("pauses", "pauses"),
+        ("relapses", "outages in a row"),
+        ("bandwidth", "saturations"),
+        ("renewal", "renewals"),
+    ],
+)
+def test_core_fault_keeps_every_invariant(feature, event):
+    outcome = run(Plan(1, {feature, "fifo", "keys", "rpc"}, replicas=0, steps=2))
+    assert_passed(outcome)
+    assert outcome.counts[event]
+
+
+def test_paused_process_runs_no_code():
+    async def script(system):
+        deployment, history = system.deployment, system.history
+        reader, publisher = deployment.process("reader-2"), deployment.process("api-1")
+        running = await system.workload.publish(publisher)
+        while not history.calls_of(reader.name, running):
+            await asyncio.sleep(0.001)
+        pause = deployment.spawn(deployment.pause(reader, 3.0))
+        later = await system.workload.publish(publisher)
+        await pause
+        assert history.calls_of(reader.name, running)[0].outcome == "running"
+        assert history.calls_of("reader-1", later)
+        assert later.number not in reader.arrivals
+
+    assert_passed(run(Plan(0, {"pauses"}, replicas=0), script))
+
+
 def test_default_seeds_select_every_feature_several_times():
     plans = [make_plan(seed) for seed in range(DEFAULT_SEEDS)]
     assert [name for name in FEATURES if sum(name in plan for plan in plans) < 4] == []

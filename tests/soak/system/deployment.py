@@ -6,12 +6,16 @@ import itertools
 from functools import partial
 from pathlib import Path
 
+import attrs
+
 from plumtree_quic import Delegate, MemberState, MemoryStore, Node, Policy, QuicConfig
 from tests.rigs import inside
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
 from tests.soak.system.history import WITNESS, Partition, Process
+from tests.soak.system.pauses import Pauses, owned_by
 from tests.soak.system.policies import Policies
+from tests.soak.system.renewal import Renewal
 from tests.soak.system.sites import HUB, has_path
 
 READY_TIMEOUT_S = 300.0
@@ -71,6 +75,12 @@ class Deployment:
         self._replica_numbers = itertools.count(1)
         self._tasks = []
         self._waiters = []
+        self._patches = contextlib.ExitStack()
+        self.pauses = Pauses()
+        if self.plan.features & {"pauses", "relapses"}:
+            self._patches.enter_context(self.pauses.installed())
+            self.after_start.append(self.pauses.add)
+        self.renewal = Renewal(self) if "renewal" in self.plan else None
         if self.plan.has_hub:
             allow_if(net, partial(has_path, self.plan))
 
@@ -89,6 +99,14 @@ class Deployment:
     def serving(self, *roles):
         """Return the processes that are ready and not stopping."""
         return [each for each in self.nodes if each.is_serving and each.role in roles]
+
+    def running(self, *roles):
+        """Return the serving processes that are not paused."""
+        return [each for each in self.serving(*roles) if not self.pauses.is_paused(each)]
+
+    async def until_resumed(self, process):
+        while self.pauses.is_paused(process):
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def process(self, name):
         """Return the latest process with this name."""
@@ -117,19 +135,34 @@ class Deployment:
 
     async def start(self, name):
         """Start a node, and return its process once it is ready."""
+        return await self._until_ready(await self._start(name))
+
+    async def launch(self, name):
+        """Start a node, and return its process before it is ready."""
+        process = await self._start(name)
+        self.spawn(self._until_ready(process))
+        return process
+
+    async def _start(self, name):
         process = Process(name, self.now())
         node = self._make_node(process)
         self.history.processes.append(process)
         self.nodes[process] = node
         if self.has_started:
             self.log(f"{name} starts")
-        for prepare in self.before_start:
-            prepare(process, node)
-        await node.start()
-        for prepare in self.after_start:
-            prepare(process, node)
+        with owned_by(process):
+            for prepare in self.before_start:
+                prepare(process, node)
+            await node.start()
+            for prepare in self.after_start:
+                prepare(process, node)
         if process.role == "worker":
             self.announce("hand-over", process)
+        return process
+
+    async def _until_ready(self, process):
+        name = process.name
+        node = self.nodes.get(process)
         while process in self.nodes and not self._has_joined(node):
             if process.identity in self.history.revoked:
                 return process
@@ -153,7 +186,7 @@ class Deployment:
             part: Path(environ[f"PLUMTREE_{part.upper()}"]).read_bytes()
             for part in ("cert", "key", "ca")
         }
-        quic = QuicConfig.from_pem(**pem)
+        quic = self.renewal.quic_for(process) if self.renewal else QuicConfig.from_pem(**pem)
         policy = self.policies.file_for(name)
         if "policies" not in self.plan and "new_readers" not in self.plan:
             policy = Policy.from_toml(policy.read_text(), "policy", quic.node_id)  # saves polling
@@ -182,6 +215,7 @@ class Deployment:
         """Stop a node gracefully, after it has been drained for `drained_s` if that is given."""
         node = self.nodes[process]
         process.stopping_at = self.now()
+        await self.until_resumed(process)  # the signal waits too
         if process.role == "worker":
             self.announce("hand-over", process)
         if drained_s is not None:
@@ -207,6 +241,7 @@ class Deployment:
         for prepare in self.before_crash:
             prepare(process, node)
         self._retire(process)
+        self.pauses.resume(process)
         inside.abort(node)  # `net.crash` only disconnects a node that was configured with `net.env`
         await node.shutdown()
 
@@ -238,8 +273,26 @@ class Deployment:
         partition.healed_at = self.now()
         self.log(f"{' and '.join(names)} reconnected")
 
+    async def pause(self, process, duration_s):
+        """Freeze a process. The checks allow the same consequences as for a partition."""
+        partition = Partition(frozenset([process.name]), self.now())
+        self.history.partitions.append(partition)
+        self.history.counts["pauses"] += 1
+        self.log(f"{process.name} pauses")
+        await self.pauses.pause(process, duration_s)
+        partition.healed_at = self.now()
+        self.log(f"{process.name} resumes")
+
+    def limit_bandwidth(self, bytes_per_s):
+        world = self._loop.world
+        world.conditions = attrs.evolve(world.conditions, bandwidth=bytes_per_s)
+        world.apply_faults()
+
     async def close(self):
         """Stop everything at once, and raise the first exception of a task."""
+        for process in self.nodes:
+            self.pauses.resume(process)
+        self._patches.close()
         for task in self._tasks:
             task.cancel()
         nodes = list(self.nodes.values())

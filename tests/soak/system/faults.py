@@ -8,10 +8,11 @@ the witness or the hub, and always leave a replica that has the backlog.
 import asyncio
 from math import inf
 
-from tests.soak.system.plan import DISRUPTIONS, LARGE_BYTES
+from tests.soak.system.plan import BANDWIDTH, DISRUPTIONS, LARGE_BYTES
 from tests.soak.system.policies import CHANGING_READERS, NEW_READER, make_version
 
 TARGET_ROLES = ("api", "reader", "worker")
+OUTAGES = ("restart", "restart", "crash", "partition", "pause")
 AIM_TIMEOUT_S = 4.0
 # With shutdown_timeout = 10 s, these end between its steps, or after the last.
 LONG_CALLS_S = (5.5, 6.5, 7.5, 8.0, 8.8, 9.5, 12.0)
@@ -30,7 +31,7 @@ class Faults:
         self._latency_s = 0.0005
 
     def degrade_network(self):
-        """Add the packet loss and the latency of the plan, and return the faults."""
+        """Apply the plan's packet loss, latency and bandwidth. Return the faults to heal."""
         plan, net, faults = self._plan, self._deployment.net, []
         if "loss" in plan:
             is_graceful = not plan.features.intersection(DISRUPTIONS)
@@ -41,6 +42,8 @@ class Faults:
             self._latency_s = self._rng.choice((0.01, 0.025, 0.05))
             self._deployment.log(f"{self._latency_s * 1000:g} ms of latency")
             faults.append(net.delay(self._latency_s))
+        if "bandwidth" in plan:
+            self._deployment.limit_bandwidth(BANDWIDTH)
         return faults
 
     async def inject(self):
@@ -54,8 +57,15 @@ class Faults:
             "crashes": (self._crash,),
             "partitions": (self._partition, self._restart_publisher_in_partition),
             "policies": (self._change_policy,),
+            "pauses": (self._pause,),
         }
-        single = {"rolling": self.roll, "outages": self._outage, "new_readers": self.add_new_reader}
+        single = {
+            "rolling": self.roll,
+            "outages": self._outage,
+            "new_readers": self.add_new_reader,
+            "relapses": self._relapse,
+            "bandwidth": self._saturate,
+        }
         choices = [action for name in repeated if name in plan for action in repeated[name]]
         actions = choices + [single[name] for name in single if name in plan]
         if choices:
@@ -74,7 +84,7 @@ class Faults:
         rng = self._plan.rng("spy")
         while True:
             await asyncio.sleep(rng.expovariate(0.5))
-            if processes := self._deployment.serving("spy", "hub", *TARGET_ROLES):
+            if processes := self._deployment.running("spy", "hub", *TARGET_ROLES):
                 self._secrecy.ask_for_all_keys(rng.choice(processes))
 
     # --- aiming -----------------------------------------------------------------------------------
@@ -253,6 +263,54 @@ class Faults:
     async def _outage(self):
         if process := await self._any_target(*TARGET_ROLES):
             await self._cut_off(process, self._rng.uniform(25.0, 40.0))
+
+    async def _pause(self):
+        process = await self._any_target(*TARGET_ROLES)
+        if process and not self._deployment.pauses.is_paused(process):
+            await self._deployment.pause(process, self._rng.choice((0.5, 3.0, 12.0, 25.0)))
+
+    async def _relapse(self):
+        if process := await self._aim("reader"):
+            outages = self._rng.choices(OUTAGES, k=self._rng.randint(2, 4))
+            await self.relapse(process, outages)
+
+    async def relapse(self, process, outages):
+        """Put a node through several of `OUTAGES`, with no time to catch up in between."""
+        deployment, rng = self._deployment, self._rng
+        for outage in outages:
+            await deployment.until_resumed(process)
+            if process not in deployment.nodes or process.stopping_at < inf:
+                return  # another step has ended it, and will restart it
+            self._history.counts["outages in a row"] += 1
+            down_s = rng.choice((0.5, 2.0, 6.0))
+            if outage == "pause":
+                await asyncio.gather(deployment.pause(process, down_s), self._burst())
+            elif outage == "partition":
+                with deployment.partition(process.name):
+                    await asyncio.gather(asyncio.sleep(down_s), self._burst())
+            else:
+                await (deployment.crash if outage == "crash" else deployment.stop)(process)
+                if outage == "restart" and process.crashed_at < inf:
+                    return
+                await asyncio.gather(asyncio.sleep(down_s), self._burst())
+                process = await deployment.launch(process.name)
+            await asyncio.sleep(self._latency_s * rng.uniform(0.0, 12.0))
+
+    async def _burst(self):
+        if publishers := self._deployment.running("api"):
+            await self._workload.burst(self._rng.choice(publishers), 10)
+
+    async def _saturate(self):
+        """Fill all links of a publisher with direct messages, while it sends a large message."""
+        deployment = self._deployment
+        if not (publishers := deployment.running("api")):
+            return
+        publisher = self._rng.choice(publishers)
+        deployment.log(f"{publisher.name} fills its links")
+        self._history.counts["saturations"] += 1
+        receivers = deployment.serving("reader", "worker", "witness")
+        floods = [self._workload.flood(publisher, each, 3.0) for each in receivers]
+        await asyncio.gather(*floods, self._workload.publish(publisher, size=LARGE_BYTES[0]))
 
     # --- policies ---------------------------------------------------------------------------------
 

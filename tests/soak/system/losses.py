@@ -180,10 +180,11 @@ def partitions_of(history, *names):
 
 
 def downtimes_of(history, consumer):
-    """Yield the periods from a reader's stop until its next process was ready."""
+    """Yield the periods from a reader's stop until one of its later processes was ready."""
     processes = history.processes_of(consumer)
-    for old, new in itertools.pairwise(processes):
-        yield min(old.stopping_at, old.crashed_at), new.ready_at
+    for index, old in enumerate(processes[:-1]):
+        ready_at = min(each.ready_at for each in processes[index + 1 :])
+        yield min(old.stopping_at, old.crashed_at), ready_at
 
 
 def causes_of_loss(history, consumer, sent):
@@ -275,6 +276,8 @@ def is_revealed(history, consumer, sent):
     """Whether the gap must show: the publisher still runs, or a later message of it arrived."""
     if sent.publisher.ended_at == inf:
         return True
+    if sent.id is None:  # its publisher stopped in the middle of it
+        return False
     arrived = {number for each in history.processes_of(consumer) for number in each.arrivals}
     return any(
         later.publisher is sent.publisher and later.id and later.position > sent.position

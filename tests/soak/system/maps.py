@@ -109,6 +109,8 @@ class PublicMap:
             if not (copies := self._copies()):
                 continue
             process = rng.choice(copies)
+            if self._deployment.pauses.is_paused(process):
+                continue
             if rng.random() < 0.25 and (file := self._file(process)):
                 self._old_files[process.name] = file.read_bytes()
             elif self._makes_changes(process):

@@ -9,6 +9,7 @@ from plumtree_quic.config import SyncConfig
 
 STORE_RETENTION_S = 3_600.0
 LARGE_BYTES = (200_000, 1 << 20, 3 << 20)
+BANDWIDTH = 2e6  # bytes per second
 RETRIES = 2
 ARCHIVE = "archive"  # the named keeper
 
@@ -26,7 +27,7 @@ class Feature:
     excludes: tuple[str, ...] = ()
 
 
-DISRUPTIONS = ("crashes", "partitions", "outages")
+DISRUPTIONS = ("crashes", "partitions", "outages", "pauses", "relapses")
 FEATURES = {
     "groups": Feature(0.75, "a queue group"),
     "keys": Feature(0.6, "ordering keys that several publishers share"),
@@ -52,6 +53,10 @@ FEATURES = {
     "outages": Feature(0.1, "partitions that outlast message_cache_ttl"),
     "loss": Feature(0.3, "packet loss"),
     "latency": Feature(0.4, "20 to 100 ms per round trip"),
+    "pauses": Feature(0.2, "processes that freeze for up to 25 s"),
+    "relapses": Feature(0.2, "several outages of one node, each before it has caught up"),
+    "bandwidth": Feature(0.12, "links of 2 MB/s, which direct messages fill", needs=("large",)),
+    "renewal": Feature(0.12, "an intermediate CA that is renewed", excludes=("old_backlog",)),
     "policies": Feature(0.12, "read rules that differ, a revocation and a spy", needs=("private",)),
     "new_readers": Feature(
         0.08,

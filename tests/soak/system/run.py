@@ -12,7 +12,7 @@ from unittest import mock
 import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
-from tests.soak.system import checks, losses
+from tests.soak.system import checks, losses, renewal
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.deployment import Deployment
 from tests.soak.system.faults import Faults
@@ -60,9 +60,12 @@ class System:
         self.maps = maps_of(self.deployment)
         self.faults = Faults(self.deployment, self.workload, self.secrecy)
         self.blackouts = Blackouts(self.deployment, self.workload)
+        self._renewing = None
 
     async def start(self):
         plan, deployment = self.plan, self.deployment
+        if deployment.renewal:
+            self._renewing = deployment.spawn(deployment.renewal.renew())
         if plan.has_hub:
             await deployment.start(HUB)
         await deployment.start(WITNESS)
@@ -96,6 +99,10 @@ class System:
     async def settle(self):
         """Wait until every message is accounted for, or nothing happens anymore."""
         deployment, history = self.deployment, self.history
+        if self._renewing:
+            await self._renewing
+            for publisher in deployment.serving("api"):
+                await self.workload.burst(publisher, 5)
         deployment.log("the faults have ended")
         self.workload.max_work_s = 0.05  # idle nodes cost CPU time too
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
@@ -148,6 +155,9 @@ def run(plan, script=random_script):
     history = History(plan)
     violations = []
 
+    def wall_clock():
+        return renewal.WALL_CLOCK if "renewal" in plan else WALL_CLOCK
+
     async def main(directory):
         async with cluster(0) as net:
             system = System(history, net, directory)
@@ -169,10 +179,6 @@ def run(plan, script=random_script):
         except Exception as error:
             violations.append(("the run ends", "".join(traceback.format_exception(error))))
     return Outcome(plan, violations, history.timeline, count(history), fingerprint(history))
-
-
-def wall_clock():
-    return WALL_CLOCK
 
 
 def count(history):

@@ -14,12 +14,14 @@ from math import inf
 
 from plumtree_quic import Gap, LinkError, NodeClosed, NodeId, NotCovered, PlumtreeError
 from tests.soak.system.history import ALWAYS, GROUP, Call, Confirmation, Request, Sent
-from tests.soak.system.plan import ARCHIVE, LARGE_BYTES
+from tests.soak.system.pauses import owned_by
+from tests.soak.system.plan import ARCHIVE, BANDWIDTH, LARGE_BYTES
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import serves_requests
 
 ORDERS = "orders.*"
 SECRET = b"top secret "
+FLOOD_PAYLOAD = bytes(16_000)
 LARGE_SHARE = 0.02
 FLAKY_SHARE = 0.04
 DOOMED_SHARE = 0.02
@@ -79,6 +81,7 @@ class Workload:
     async def publish(self, process, *, topic=None, key=None, **traits):
         """Publish one message, with random values for the fields of `Sent` that are not given."""
         plan, rng = self._plan, self._rng
+        await self._deployment.until_resumed(process)
         sent = Sent(
             len(self._history.sent),
             process,
@@ -91,7 +94,7 @@ class Workload:
         node = self._deployment.nodes.get(process)
         if node is not None:
             headers = {"number": str(sent.number), "key": sent.key}
-            with contextlib.suppress(NodeClosed):
+            with contextlib.suppress(NodeClosed), owned_by(process):
                 receipt = await node.broadcast(payload_of(sent), sent.topic, headers=headers)
                 sent.id = receipt.id
                 sent.accepted_at = self._now()
@@ -144,7 +147,7 @@ class Workload:
             ends_at = self._now() + MAX_TRAFFIC_S
             while self._now() < ends_at:
                 await asyncio.sleep(self._rng.expovariate(self._plan.rate))
-                if publishers := self._deployment.serving("api"):
+                if publishers := self._deployment.running("api"):
                     tasks.append(self._deployment.spawn(self._act(self._rng.choice(publishers))))
 
         generator = self._deployment.spawn(generate())
@@ -163,6 +166,16 @@ class Workload:
             await self._request(process)
         else:
             await self.publish(process)
+
+    async def flood(self, sender, receiver, duration_s):
+        """Fill the link between two processes with direct messages, until either of them stops."""
+        nodes = self._deployment.nodes
+        node, target = nodes[sender], nodes[receiver].id
+        with contextlib.suppress(PlumtreeError, TimeoutError), owned_by(sender):
+            async with asyncio.timeout(duration_s):
+                while sender.is_serving and receiver.is_serving:
+                    await node.send(target, FLOOD_PAYLOAD)
+                    await asyncio.sleep(len(FLOOD_PAYLOAD) / BANDWIDTH / 2)
 
     # --- subscribing ------------------------------------------------------------------------------
 
@@ -296,7 +309,8 @@ class Workload:
         self._history.requests.append(request)
         payload = b"%d" % request.number
         try:
-            reply = await node.request_any(payload, handler="quote")
+            with owned_by(process):
+                reply = await node.request_any(payload, handler="quote")
         except PlumtreeError as error:
             request.outcome = "never ran" if isinstance(error, LinkError) else "unknown"
             request.error = repr(error)
