@@ -60,6 +60,17 @@ def test_recent_acknowledgment_does_not_cover_pushes_that_are_still_queued():
     assert stats.final_state(link, 0, "", 9.0, by_peer=True) == (True, 3.0)
 
 
+@pytest.mark.parametrize(("acknowledged", "since"), [(1, 9.0), (2, None)])
+def test_push_that_stays_queued_on_an_active_link_is_delayed(acknowledged, since):
+    link, stats = quiet_link(last_ack_at=9.0), LinkStats()
+    stats.check_before_push(link, 9.0)
+    link.written = lambda _: 2
+    stats.check_before_push(link, 9.1)
+    link.acknowledged = lambda _: acknowledged
+    link.last_ack_at = 10.0
+    assert stats.delayed_since(link, 10.0) == since
+
+
 @pytest.mark.parametrize(
     ("silent_s", "by_peer", "has_exited"),
     [

@@ -24,7 +24,6 @@ class TreeLink:
     Attributes:
         cross_zone: whether the peer is in another zone.
         last_active_at: time of the last sign of life from the peer.
-        last_frame_at: time of the last broadcast frame from the peer.
         checked_at: when this node last sent a frame just to see whether it is acknowledged.
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
@@ -59,7 +58,6 @@ class TreeLink:
     repair_wait_s: float = 0.0
     busy_at: float = -inf
     repair_cursor: tuple[StreamKey, int] | None = None
-    last_frame_at: float = -inf
     checked_at: float = -inf
 
     @property

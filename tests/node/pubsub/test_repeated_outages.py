@@ -16,6 +16,11 @@ from tests.rigs.marks import rest_slow
 HANDLING_S = 0.002
 
 
+async def leave(node):
+    await node.leave()
+    await node.shutdown()
+
+
 class Service:
     """The successive processes of one subscriber, and the payloads that they received."""
 
@@ -36,8 +41,7 @@ class Service:
         await self.node.start()
 
     async def leave(self):
-        await self.node.leave()
-        await self.node.shutdown()
+        await leave(self.node)
 
     async def crash(self):
         with self.net.partition("reader"):
@@ -127,6 +131,24 @@ def test_confirmed_messages_are_not_repeated_after_the_next_restart(is_busy):
     run_in_virtual_time(restart_twice())
 
 
+@pytest.mark.parametrize("partition_s", [0.4, 1.2])
+def test_node_that_leaves_in_a_partition_too_short_for_suspicion_loses_nothing(partition_s):
+    async def leave_in_partition():
+        async with testing.cluster(1) as net:
+            service = await start_service(net)
+            with net.partition("reader"):
+                sent = await publish(net[0], 1)
+                await asyncio.sleep(partition_s)
+                leaving = asyncio.create_task(service.leave())
+                await asyncio.sleep(0.2)
+            await leaving
+            await service.start()
+            await asyncio.sleep(5)
+        assert set(service.received) == sent
+
+    run_in_virtual_time(leave_in_partition())
+
+
 def test_node_that_stops_at_once_reaches_its_seed_as_it_does_in_real_time():
     async def start_and_stop():
         async with testing.cluster(1) as net:
@@ -147,6 +169,7 @@ async def random_outages(seed):
         net.delay(rng.choice([0.0, 0.0, 0.02, 0.1]))
         service = await start_service(net, MemoryStore() if rng.random() < 0.2 else None)
         sent = []
+        numbers = itertools.count()
         interval_s = rng.choice([0.05, 0.3, 2.0])
         has_crashes = rng.random() < 0.6
 
@@ -161,14 +184,23 @@ async def random_outages(seed):
         async def pause():
             await asyncio.sleep(rng.choice([0.0, 0.01, 0.3, 1.0, 3.0, 12.0]) * rng.uniform(0.5, 1))
 
+        async def start_publisher():
+            name = f"new{next(numbers)}"
+            # The first publisher stays, so that some peer holds every message.
+            if len(publishers) > 1 and rng.random() < 0.5:
+                name = publishers[-1].id.name
+                await leave(publishers.pop())
+            node = net.node(name)
+            await node.start()
+            await node.ready()
+            await asyncio.sleep(1)
+            publishers.append(node)
+
         async def restart():
             await (service.crash() if has_crashes and rng.random() < 0.5 else service.leave())
             await pause()
-            if rng.random() < 0.2:
-                publishers.append(net.node(f"new{len(publishers)}"))
-                await publishers[-1].start()
-                await publishers[-1].ready()
-                await asyncio.sleep(1)
+            if rng.random() < 0.3:
+                await start_publisher()
             await service.start(rng.choice(publishers))
 
         async def partition():
@@ -199,6 +231,6 @@ async def random_outages(seed):
         return sorted(lost, key=int)
 
 
-@pytest.mark.parametrize("seed", rest_slow(list(range(8)), quick=2))
+@pytest.mark.parametrize("seed", rest_slow(list(range(20)), quick=2))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []

@@ -76,15 +76,9 @@ class RestartRecovery:
             if lapse.noticed_at > as_of:
                 self.on_behind(peer, as_of, now)
 
-    def on_suspected(self, peer: NodeId, epoch: int, heard_at: float | None, now: float) -> None:  # noqa: ARG002
+    def on_suspected(self, peer: NodeId, heard_at: float | None, now: float) -> None:
         """Record that `peer` may have missed messages since `heard_at`, if that time is known."""
         self.on_behind(peer, now - self.detection_s if heard_at is None else heard_at, now)
-        self._lapses[peer][-1].end = inf
-
-    def on_alive(self, peer: NodeId, epoch: int, now: float) -> None:  # noqa: ARG002
-        """Record that `peer` is reachable, so that it misses no further messages."""
-        for lapse in self._lapses.get(peer, ()):
-            lapse.end = min(lapse.end, now + self.ttl_s)
 
     def behind_since(self, peer: NodeId, at: float) -> float:
         """Return since when `peer` may have been missing messages at time `at`, at most `at`."""

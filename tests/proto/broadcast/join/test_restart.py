@@ -91,8 +91,7 @@ def test_peer_is_behind_after_a_partition_until_it_confirms(stopped_at, has_conf
         me.link_up(each, 0.0)
     for seq in range(1, 11):
         me.receive(node("other"), Gossip(1, bundle(seq)), float(seq))
-    me.baseline.recovery.on_suspected(back, 1, 2.5, 5.0)
-    me.baseline.recovery.on_alive(back, 1, 9.0)
+    me.baseline.recovery.on_suspected(back, 2.5, 5.0)
     if has_confirmed:
         me.baseline.recovery.on_caught_up(back, 10.0, 10.2)
     me.baseline.on_peer_stopped(back, stopped_at, stopped_at)
