@@ -20,7 +20,6 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError, escape
 from plumtree_quic.security.certs import CRL_DAYS, KEY_TYPES, LEAF_DAYS, MAX_DAYS, DevCa, check_name
 from plumtree_quic.security.credentials import (
-    best_path_first,
     chain_size_problem,
     intermediates_to_send,
     load_anchors,
@@ -42,11 +41,11 @@ from plumtree_quic.security.identity import (
     Step,
     check_chain,
     check_key,
-    first_to_expire,
     is_issued_by,
     parse_identity,
 )
 from plumtree_quic.security.policy import spki_sha256_of
+from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
 from plumtree_quic.security.revocation import Revocation
 
 # Options that `certs` and `certs revoke` share.
@@ -187,7 +186,9 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
     _print_field("serial", f"{leaf.serial_number:x}")
     ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
-    expiring = _first_to_expire(leaf, chain, ca_path)
+    default_crl = ca_path.parent / "ca.crl"
+    crl_path = Path(crl) if crl is not None else default_crl if default_crl.exists() else None
+    expiring = _first_to_expire(leaf, chain, ca_path, crl_path)
     _print_field("valid", _format_validity(expiring))
     if expiring != leaf:
         _print_field("", f"limited by the CA {_sanitize(expiring.subject.rfc4514_string())}")
@@ -207,8 +208,6 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
             return False
         _print_field("check", f"incomplete: {ca_path} not found; specify the CA with --ca FILE")
         return True
-    default_crl = ca_path.parent / "ca.crl"
-    crl_path = Path(crl) if crl is not None else default_crl if default_crl.exists() else None
     if not _validate(path, leaf, chain, ca_path, crl_path, trust_domain):
         return False
     _print_field("check", f"accepted by every node that trusts {ca_path}, subject to its policy")
@@ -216,12 +215,15 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
 
 
 def _first_to_expire(
-    leaf: x509.Certificate, chain: Sequence[x509.Certificate], ca_path: Path
+    leaf: x509.Certificate, chain: Sequence[x509.Certificate], ca_path: Path, crl_path: Path | None
 ) -> x509.Certificate:
     """Like `first_to_expire`, but consider the whole file if it has no path to a CA."""
     try:
         anchors, _ = load_anchors(read_file(ca_path), str(ca_path), _password_from_environment())
-        return first_to_expire(leaf, chain, anchors, datetime.datetime.now(datetime.UTC))
+        revocation = Revocation.load(read_crls(crl_path) if crl_path else (), anchors)
+        return first_to_expire(
+            leaf, chain, anchors, revocation, datetime.datetime.now(datetime.UTC)
+        )
     except (CredentialsError, CheckFailed):
         return min((leaf, *chain), key=lambda cert: cert.not_valid_after_utc)
 

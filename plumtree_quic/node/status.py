@@ -40,14 +40,13 @@ from plumtree_quic.store.contract import MessageStore
 logger = logging.getLogger("plumtree_quic")
 
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
+# Refusals that say nothing about a member's certificate: of late messages, and by the policy.
+_ROUTINE_REFUSALS = (SignatureVerdict.TOO_OLD.value, SignatureVerdict.NOT_ALLOWED.value)
 
 
-def _is_peers_own_signature(refusal: dict[str, object]) -> bool:
-    """Whether a refusal counts against its sender. A relay could forge one for any other signer."""
-    if refusal["reason"] == SignatureVerdict.NOT_ALLOWED.value:
-        return False
-    # The signer of a rejected chain is unknown.
-    return refusal["signer"] == refusal["peer"] or refusal["what"] == "chain"
+def _counts_against_peer(refusal: dict[str, object]) -> bool:
+    """Whether the peer's own signature is at fault. A relay could frame any other signer."""
+    return refusal["signer"] == refusal["peer"] and refusal["reason"] not in _ROUTINE_REFUSALS
 
 
 @attrs.define(eq=False, repr=False)
@@ -108,7 +107,7 @@ class NodeStatus:
         if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
             clock_skew.on_future_timestamp(signer, time.monotonic())
-        elif kind == "signature.refused" and _is_peers_own_signature(fields):
+        elif kind == "signature.refused" and _counts_against_peer(fields):
             self._rejected_signers.add(NodeId(str(fields["peer"])), time.monotonic())
         if kind == "clock.jump":
             clock_skew.on_clock_step(float(str(fields["by_s"])), time.monotonic())

@@ -80,15 +80,16 @@ def _candidate_sets(
     if not anchors:
         return
     yield chain, anchors
-    combinations = _combinations_by_subject(chain)
+    combinations = combinations_by_subject(chain)
     if len(anchors) > 1 or len(combinations) > 1:
         for combination, anchor in itertools.product(combinations, anchors):
             yield combination, [anchor]
 
 
-def _combinations_by_subject(
+def combinations_by_subject(
     certificates: Sequence[x509.Certificate],
 ) -> list[tuple[x509.Certificate, ...]]:
+    """Return each way to choose one of `certificates` per subject name."""
     by_name: dict[x509.Name, list[x509.Certificate]] = {}
     for cert in certificates:
         by_name.setdefault(cert.subject, []).append(cert)

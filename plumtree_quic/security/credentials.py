@@ -37,14 +37,12 @@ from plumtree_quic.security.identity import (
     check_chain,
     check_clock,
     check_key,
-    first_to_expire,
     is_issued_by,
     parse_certificates,
     parse_identity,
-    path_expiry,
-    valid_paths,
 )
 from plumtree_quic.security.issuers import complete_path
+from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
 from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
 from plumtree_quic.system import absolute_path
 
@@ -491,7 +489,7 @@ class QuicConfig:
             link_generation=link_generation,
             revocation=revocation,
             path=tuple(complete_path(check_chain(leaf, chain, anchors, now), anchors)),
-            first_to_expire=first_to_expire(leaf, chain, anchors, now),
+            first_to_expire=first_to_expire(leaf, chain, anchors, revocation, now),
         )
         self._contents = self._last_read_contents = contents
         self._file_names = file_names
@@ -686,21 +684,6 @@ def intermediates_to_send(
             "are not on its path, or add the upper intermediates to every node's ca_path"
         )
     return chain
-
-
-def best_path_first(
-    leaf: x509.Certificate,
-    chain: Sequence[x509.Certificate],
-    anchors: Sequence[x509.Certificate],
-    revocation: Revocation,
-    now: datetime.datetime,
-) -> list[x509.Certificate]:
-    """Order a valid chain for sending. Of two versions of a CA, a handshake uses the first."""
-    best = max(
-        valid_paths(leaf, chain, anchors, now),
-        key=lambda path: (not revocation.check(path, now).is_rejected, path_expiry(path)),
-    )
-    return sorted(chain, key=lambda cert: cert not in best)
 
 
 def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:

@@ -5,14 +5,17 @@ import asyncio
 import attrs
 import pytest
 
-from plumtree_quic import HealthStatus, Node, QuicConfig
+from plumtree_quic import HealthStatus, MemoryStore, Node, QuicConfig
+from plumtree_quic.driver.clocks import wall_ms
+from plumtree_quic.security.cert_cache import SignatureVerdict
+from plumtree_quic.security.verifier import Rejection
 from tests.rigs import inside
 from tests.rigs.nodes import collect, running
 from tests.rigs.pki import Pki, crl, make_key, utc
 from tests.rigs.waiting import WAIT_S, until
 
-# Less than the tolerated clock skew, so a test can date a signature after the CA's expiry.
-SHORT_LIFE_S = 45
+# No test lasts this long. Instead, `outlive_old_ca` advances the clocks that signatures use.
+SHORT_LIFE_S = 3_600
 
 one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
 
@@ -56,10 +59,10 @@ def reload(*nodes):
         node.reload_credentials()
 
 
-def sign_after_expiry(node):
-    signer = inside.signer(node)
-    wall_ms = signer._wall_ms
-    signer._wall_ms = lambda: wall_ms() + 1000 * (SHORT_LIFE_S + 5)
+def outlive_old_ca(*nodes):
+    for node in nodes:
+        for part in (inside.signer(node), inside.keys(node).verifier):
+            part._wall_ms = lambda: wall_ms() + 1000 * (SHORT_LIFE_S + 5)
 
 
 async def renew(site, publisher, reader, ca):
@@ -88,7 +91,7 @@ async def test_messages_arrive_after_the_old_ca_has_become_invalid(tmp_path, cha
         await renew(site, a, b, new)
         assert inside.core(a).record.chain[1] == new.der
         if change == "expiry":
-            sign_after_expiry(a)
+            outlive_old_ca(a, b)
         elif change == "revocation":
             site.revoke(site.old)
         else:
@@ -113,7 +116,7 @@ async def test_node_without_a_link_to_the_publisher_gets_the_chain_from_a_relay(
         subscription = c.subscribe()
         await assert_delivered(a, subscription)
         await renew(site, a, b, new)
-        sign_after_expiry(a)
+        outlive_old_ca(a, b, c)
         await assert_delivered(a, subscription)
         assert [peer.node_id for peer in c.peers()] == [b.id]
         assert c.stats()["gate_refused"] == 0
@@ -147,8 +150,82 @@ async def test_health_is_degraded_while_a_linked_members_signatures_are_rejected
                 await asyncio.sleep(0.05)
 
     async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
-        sign_after_expiry(a)
+        outlive_old_ca(a, b)
         await publish_until(is_reported=True)
         assert b.health().status is HealthStatus.DEGRADED
         await renew(site, a, b, new)
         await publish_until(is_reported=False)
+
+
+@one_engine
+@pytest.mark.parametrize(
+    ("verdict", "is_own", "is_reported"),
+    [
+        (SignatureVerdict.UNTRUSTED, True, True),
+        (SignatureVerdict.UNTRUSTED, False, False),
+        (SignatureVerdict.TOO_OLD, True, False),
+        (SignatureVerdict.TOO_NEW, True, False),
+        (SignatureVerdict.NOT_ALLOWED, True, False),
+    ],
+)
+async def test_only_faults_of_the_members_own_certificate_are_reported(
+    tmp_path, monkeypatch, verdict, is_own, is_reported
+):
+    monkeypatch.setattr("plumtree_quic.observe.rejected_signers.REPORT_AFTER_S", 0.0)
+    site = Site(tmp_path)
+    async with running(site.node("a", site.old), site.node("b", site.old)) as (a, b):
+        key_id = inside.keys(a).signer.key_id
+        rejection = Rejection("bundle", verdict, key_id)
+        if not is_own:
+            rejection = Rejection("chain", verdict, bytes(len(key_id)))
+        inside.driver(b).penalties.on_signature_rejected(a.id, rejection)
+        await asyncio.sleep(0)
+        assert ("keeps rejecting signatures" in str(b.health().reasons)) == is_reported
+
+
+@one_engine
+@pytest.mark.parametrize("change", ["revocation", "new root"])
+async def test_joiner_gets_map_entries_that_were_signed_under_the_old_ca(tmp_path, change):
+    site = Site(tmp_path)
+    new_root = Pki("test", common_name="new root")
+    site.trust(site.root, new_root)
+    new = site.issuing(new_root if change == "new root" else site.root)
+    a, b = site.node("a", site.old), site.node("b", new)
+    written, relayed = a.shared_map("flags"), b.shared_map("flags")
+    async with running(a, b):
+        await asyncio.gather(written.ready(), relayed.ready())
+        await written.put("before", b"1")
+        await until(lambda: relayed.get("before"))
+        await renew(site, a, b, new)
+        site.revoke(site.old)
+        if change == "new root":
+            site.trust(new_root)
+        reload(a, b)
+        await written.put("after", b"2")
+        c = site.node("c", new, seeds=[b.address])
+        joined = c.shared_map("flags")
+        async with c:
+            await joined.ready()
+            await until(lambda: joined.get("before") and joined.get("after"))
+
+
+@one_engine
+@pytest.mark.parametrize("durable", [False, True])
+async def test_group_gets_messages_after_the_old_ca_is_revoked(tmp_path, durable):
+    site = Site(tmp_path)
+    new = site.issuing()
+    a, b = site.node("a", site.old, store=MemoryStore()), site.node("b", new, store=MemoryStore())
+    received = set()
+    b.subscriber("jobs", lambda job: received.add(job.payload), group="workers", durable=durable)
+
+    async with running(a, b):
+        # The group starts to receive at some point after the join.
+        async with asyncio.timeout(WAIT_S):
+            while not received:
+                await a.broadcast(b"before", "jobs")
+                await asyncio.sleep(0.05)
+        await renew(site, a, b, new)
+        site.revoke(site.old)
+        reload(a, b)
+        await a.broadcast(b"after", "jobs")
+        await until(lambda: b"after" in received)

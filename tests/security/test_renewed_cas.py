@@ -7,7 +7,7 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.keys import RelayedKeyRequest
 from plumtree_quic.messages.link import Certificates, CertificatesRequest
-from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.messages.membership import Records, StateUpdates
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.security.cert_cache import MAX_INTERMEDIATES, SignatureVerdict
 from plumtree_quic.security.credentials import QuicConfig
@@ -175,6 +175,21 @@ def test_sender_without_a_better_chain_is_rejected_and_asked_once_per_interval(f
     assert verifier.admit(B, frame, REQUEST_INTERVAL_S).replies
 
 
+@pytest.mark.parametrize("fault", ["revoked", "root removed"])
+def test_joiner_accepts_a_relayed_record_from_before_the_renewal(fault):
+    ca = issuing(OTHER_ROOT if fault == "root removed" else PKI)
+    one, other = member(issuer=ca), member("b")
+    cache = Cache()
+    cache.revoke(ca)
+    verifier = MessageVerifier(cache, seen=lambda _: False, differs=lambda _: False)
+    verifier.link_up(B)
+    outdated, current = Records((one.record(),), (one.update(),)), Records((other.record(),))
+    waiting = verifier.admit(B, Records(outdated.records + current.records, outdated.updates), 0.0)
+    assert (waiting.frames, waiting.rejections) == ([current], [])
+    answer = Certificates((below(issuing(), one).chain,))
+    assert verifier.admit(B, answer, 0.1).frames == [outdated]
+
+
 def test_chain_from_an_unknown_ca_is_reported():
     verifier, _ = verifier_with_outdated_chain("expired")
     one = member(pki=OTHER_ROOT)
@@ -222,3 +237,15 @@ def test_file_with_two_versions_of_a_ca_sends_the_unrevoked_one_first(tmp_path, 
     quic = QuicConfig(*paths, tmp_path / "ca.crt", crl_path=tmp_path / "ca.crl")
     assert quic.credentials.path[1] == cas[0]
     assert run(["certs", "inspect", str(paths[0])]) == 0
+
+
+def test_revoked_renewal_does_not_extend_the_chain(tmp_path, capsys):
+    old, new = issuing(not_after=utc(seconds=7200)), issuing()
+    cert = attrs.evolve(PKI.node("a", issuer=old), chain=(new.cert, old.cert))
+    paths = cert.write(tmp_path, "a")
+    (tmp_path / "ca.crt").write_bytes(PKI.ca_pem)
+    (tmp_path / "ca.crl").write_bytes(crl(PKI, new.cert))
+    quic = QuicConfig(*paths, tmp_path / "ca.crt", crl_path=tmp_path / "ca.crl")
+    assert quic.credentials.first_to_expire == old.cert
+    assert run(["certs", "inspect", str(paths[0])]) == 0
+    assert "limited by the CA CN=issuing" in capsys.readouterr().out
