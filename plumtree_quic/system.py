@@ -20,43 +20,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from plumtree_quic.errors import ConfigError, quote
-
 _IS_LINUX = sys.platform == "linux"
 _IS_MACOS = sys.platform == "darwin"
-
-# --- Paths ----------------------------------------------------------------------------------------
-
-
-class AbsolutePath(str):
-    """An absolute path. The limit on socket paths applies to `given`, its original form."""
-
-    given: str
-
-
-class PinnedPath(str):
-    """A path that is displayed as it was written, but refers to `absolute` even after a chdir."""
-
-    absolute: AbsolutePath
-
-
-def absolute_path(path: str | os.PathLike[str]) -> AbsolutePath:
-    """Make `path` absolute, so that `os.chdir` does not affect it. Raises ConfigError."""
-    if isinstance(path, AbsolutePath):
-        return path
-    if isinstance(path, PinnedPath):
-        return path.absolute
-    try:
-        # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
-        result = AbsolutePath(Path(path).absolute())
-    except OSError as error:
-        raise ConfigError(
-            f"{quote(path)} is relative to a working directory that cannot be used "
-            f"({error.strerror}); use an absolute path"
-        )
-    result.given = os.fspath(path)
-    return result
-
 
 # --- Unix sockets ---------------------------------------------------------------------------------
 

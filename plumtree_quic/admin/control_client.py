@@ -13,6 +13,7 @@ from plumtree_quic import system
 from plumtree_quic.admin.peercred import get_peer_pid
 from plumtree_quic.client.protocol.frames import check_socket_path
 from plumtree_quic.client.transport.access_errors import explain_permission_error
+from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, LinkError, NotAllowed, PlumtreeError
 
 SOCKET_NAME = "admin.sock"
@@ -41,7 +42,7 @@ class NodeUnresponsive(LinkError):
 
 def socket_path(state_dir: str | Path) -> Path:
     """Return the path of the socket in `state_dir`. Raises ConfigError if it is too long."""
-    directory = system.absolute_path(state_dir)
+    directory = absolute_path(state_dir)
     check_socket_path(Path(directory.given, SOCKET_NAME))
     return Path(directory, SOCKET_NAME)
 

@@ -41,13 +41,13 @@ from plumtree_quic.admin.socket_directory import SocketDirectory, StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.results import Reply
 from plumtree_quic.client.protocol.frames import LARGE_FRAME_BYTES, SOCKET_NAME, check_socket_path
+from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.node import (
     lifecycle_of,
 )
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
-from plumtree_quic.system import absolute_path
 
 logger = logging.getLogger("plumtree_quic")
 

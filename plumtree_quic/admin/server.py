@@ -163,9 +163,10 @@ class AutomaticServer(AdminServer):
 
 def _control_server(node: Node, settings: Settings) -> ControlServer | None:
     node_settings = settings.node
+    state_dir = settings.path("state_dir")
     with settings.naming("socket_group"):
-        if node_settings.state_dir is not None:
-            return ControlServer(node, node_settings.state_dir, node_settings.socket_group)
+        if state_dir is not None:
+            return ControlServer(node, state_dir, node_settings.socket_group)
         if node_settings.socket_group:
             raise ConfigError("the sockets are created in the state directory; set state_dir too")
     return None

@@ -78,7 +78,7 @@ class Client:
     ) -> None:
         from plumtree_quic.client import calls, receipts
         from plumtree_quic.client.transport import thread_connection
-        from plumtree_quic.system import absolute_path
+        from plumtree_quic.concurrency.paths import absolute_path
 
         self._calls = calls
         self._receipt_class = receipts.BlockingClientReceipt

@@ -14,10 +14,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
+from plumtree_quic.concurrency.paths import AbsolutePath, absolute_path
 from plumtree_quic.config.normalize import expand_path, looks_like_pem
 from plumtree_quic.errors import ConfigError, TimedOut, looks_like_file_contents, quote, redact
 from plumtree_quic.ids import NodeId, check_text
-from plumtree_quic.system import PinnedPath, absolute_path
 
 MAX_TOPIC_BYTES = 255
 
@@ -184,8 +184,8 @@ def check_choice(name: str, value: object, choices: Sequence[str]) -> str:
 
 def check_path(name: str, value: object) -> str:
     """Convert a string or path-like to a path, expanding ``~`` and ``$NAME`` where possible."""
-    if isinstance(value, PinnedPath):
-        return value  # already checked, and expanding it again would unpin it
+    if isinstance(value, AbsolutePath):
+        return value  # already checked, and a `$` in the working directory is not a variable
     if isinstance(value, str):
         with contextlib.suppress(ConfigError):
             value = expand_path(value).path

@@ -5,17 +5,14 @@ from typing import Any
 
 import attrs
 
-from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.fields import one_of
 from plumtree_quic.config.raw import ENV_PREFIX
 from plumtree_quic.config.socket_groups import parse_groups
 from plumtree_quic.errors import ConfigError, redact
 from plumtree_quic.ids import check_instance_name
-from plumtree_quic.system import PinnedPath, absolute_path
 
 MAX_SEEDS = 1_024
 """The maximum number of seeds in the settings or in one `Node.join` call."""
-PATH_METAVARS = ("FILE", "PATH", "DIR")
 
 
 def check_seed_count(seeds: Sized) -> None:
@@ -42,20 +39,7 @@ def _setting(
     """
     metadata = {"metavar": metavar, "help": help_text, "flag": flag, "env_var": env_var}
     options.setdefault("repr", lambda value: redact(repr(value)))
-    if metavar in PATH_METAVARS:
-        options["converter"] = _pin
     return attrs.field(default=default, metadata=metadata, **options)
-
-
-def _pin(value: object) -> object:
-    """Tie a path to the current working directory, and keep its text for `config show`."""
-    try:
-        text = check_path("path", value)
-        path = PinnedPath(text)
-        path.absolute = absolute_path(text)
-    except ConfigError:
-        return value  # unset, or an error that is reported if the setting is used
-    return path
 
 
 def _validate_instance(_settings: object, _field: object, value: object) -> None:
@@ -69,7 +53,7 @@ def _validate_groups(_settings: object, _field: object, value: tuple[str, ...]) 
 
 @attrs.frozen(kw_only=True)
 class NodeSettings:
-    """A node's addresses and files. Relative paths refer to the working directory at creation.
+    """A node's addresses and files. Relative paths refer to `Settings.working_dir`.
 
     Each field automatically becomes a flag of `plumtree-quic node` and `plumtree-quic config`, a
     PLUMTREE_ variable, and a key in the ``[node]`` table.

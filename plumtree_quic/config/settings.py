@@ -7,6 +7,8 @@ from typing import Any, Self
 
 import attrs
 
+from plumtree_quic.concurrency.paths import absolute_path, current_directory
+from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.fields import invalid_setting
 from plumtree_quic.config.node import NodeSettings
 from plumtree_quic.config.normalize import host_names, placeholder_problem, split_list
@@ -46,6 +48,7 @@ class Settings:
     Attributes:
         places: The sources by setting path, such as ``node.listen`` or ``sync.enabled``.
         warnings: Non-fatal problems. `Node.from_settings` logs each of them.
+        working_dir: The directory that relative paths in `node` refer to, even after `os.chdir`.
     """
 
     node: NodeSettings
@@ -53,6 +56,7 @@ class Settings:
     preset: str
     places: Mapping[str, str]
     warnings: tuple[str, ...] = ()
+    working_dir: str = attrs.field(factory=current_directory, eq=False, repr=False)
 
     @classmethod
     def read(
@@ -82,6 +86,15 @@ class Settings:
             places={path: entry.place for path, entry in raw.items()},
             warnings=tuple(f"{entry.place}: {entry.note}" for entry in raw.values() if entry.note),
         )
+
+    def path(self, key: str) -> str | None:
+        """Return the absolute form of a path in `node`, or None if it is unset.
+
+        Raises:
+            ConfigError: The value is not a path.
+        """
+        value = getattr(self.node, key)
+        return None if value is None else absolute_path(check_path(key, value), self.working_dir)
 
     @contextlib.contextmanager
     def naming(self, *keys: str) -> Iterator[None]:

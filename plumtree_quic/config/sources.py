@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 import attrs
 
 from plumtree_quic.config.fields import invalid_setting
-from plumtree_quic.config.node import PATH_METAVARS, NodeSettings, env_var_name, flag_name
+from plumtree_quic.config.node import NodeSettings, env_var_name, flag_name
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.raw import (
     ENV_PREFIX,
@@ -54,7 +54,7 @@ _VALUE_KIND_BY_PATH = {
 } | {
     path: "path"
     for path, field in _NODE_FIELDS.items()
-    if field.metadata["metavar"] in PATH_METAVARS
+    if field.metadata["metavar"] in ("FILE", "PATH", "DIR")
 }
 
 

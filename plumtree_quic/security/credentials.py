@@ -18,6 +18,7 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
+from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import (
     check_isinstance,
@@ -44,7 +45,6 @@ from plumtree_quic.security.identity import (
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
 from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
-from plumtree_quic.system import absolute_path
 
 logger = logging.getLogger("plumtree_quic.security")
 
@@ -179,8 +179,9 @@ class QuicConfig:
             raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
             raise ConfigError("crl_on_stale is 'closed' but there are no CRLs; set crl_path")
-        self._paths = tuple(Path(absolute_path(path)) for path in (cert_path, key_path, ca_path))
-        self._file_names = (cert_path, key_path, ca_path)
+        cert, key, ca = map(absolute_path, (cert_path, key_path, ca_path))
+        self._paths = (Path(cert), Path(key), Path(ca))
+        self._file_names = (cert.given, key.given, ca.given)
         self._crl_path = Path(absolute_path(crl_path)) if crl_path is not None else None
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
@@ -193,7 +194,7 @@ class QuicConfig:
             key_password=key_password,
             trust_domain=trust_domain,
             cluster=cluster,
-            file_warnings=_key_mode_warnings(key_path, key_status),
+            file_warnings=_key_mode_warnings(key.given, key_status),
             crl_on_stale=crl_on_stale,
         )
 
@@ -206,14 +207,13 @@ class QuicConfig:
         """
         requirement = "the result of Settings.read()"
         node = check_isinstance("settings", settings, Settings, requirement).node
-        files = {"cert": node.cert, "key": node.key, "ca": node.ca}
-        cert, key, ca = (_require_path(name, path) for name, path in files.items())
+        cert, key, ca = (_require_path(name, settings.path(name)) for name in ("cert", "key", "ca"))
         with settings.naming("cluster", "trust_domain", "crl_on_stale"):
             return cls(
                 cert,
                 key,
                 ca,
-                crl_path=node.crl,
+                crl_path=settings.path("crl"),
                 crl_on_stale=node.crl_on_stale,
                 key_password=node.key_password,
                 trust_domain=node.trust_domain,

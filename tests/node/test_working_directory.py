@@ -2,12 +2,15 @@
 
 import asyncio
 import os
+import pickle
 import shutil
 from pathlib import Path
 
+import attrs
+import msgpack
 import pytest
 
-from plumtree_quic import AsyncClient, ConfigError, Node, SqliteStore
+from plumtree_quic import AsyncClient, ConfigError, Node, QuicConfig, SqliteStore
 from plumtree_quic.admin import control_client, socket_directory
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
@@ -80,14 +83,24 @@ async def test_settings_refer_to_the_directory_in_which_they_were_read(pki, home
         await admin.start()
         rotate_secret(home, pki, "..2")
         shutil.rmtree(home / "secret" / "..1")
-        path = control_client.socket_path(settings.node.state_dir)
+        path = control_client.socket_path(settings.path("state_dir"))
         await asyncio.to_thread(control_client.send_request, path, {"op": "reload"})
-        async with AsyncClient(settings.node.state_dir) as client:
+        async with AsyncClient(settings.path("state_dir")) as client:
             assert await client.members()
     assert "credentials.rotated" in (home / "log").read_text()
     assert not os.listdir()
     assert not list(home.glob("state/*.sock"))
     assert settings.node.state_dir == "state"
+
+
+def test_settings_hold_plain_strings_and_copies_keep_their_directory(home):
+    settings = read_settings()
+    os.chdir("elsewhere")
+    msgpack.packb(settings.node.cert, strict_types=True)  # like YAML and msgspec, no subclasses
+    changed = attrs.evolve(settings, node=attrs.evolve(settings.node, cluster="other"))
+    for copy in (changed, pickle.loads(pickle.dumps(settings))):
+        assert copy.path("cert") == str(home / "secret" / "a.crt")
+        QuicConfig.from_settings(copy)
 
 
 async def test_long_sockets_are_restored_in_place_and_not_kept_by_a_fork(home, monkeypatch):
@@ -148,3 +161,7 @@ def test_relative_path_in_a_deleted_directory_is_a_config_error(home):
     with pytest.raises(ConfigError, match="use an absolute path"):
         SqliteStore("messages.db")
     SqliteStore(home / "messages.db")
+    settings = Settings.read({"PLUMTREE_CERT": "/a.crt", "PLUMTREE_KEY": "a.key"})
+    assert settings.path("cert") == "/a.crt"
+    with pytest.raises(ConfigError, match="use an absolute path"):
+        settings.path("key")

@@ -24,8 +24,8 @@ from plumtree_quic.client.protocol.session import (
 )
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.concurrency.paths import AbsolutePath
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
-from plumtree_quic.system import AbsolutePath
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message

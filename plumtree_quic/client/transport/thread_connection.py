@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.client.transport.thread_driver import Interrupted, ThreadDriver
 from plumtree_quic.client.transport.workers import Worker
-from plumtree_quic.system import AbsolutePath
+from plumtree_quic.concurrency.paths import AbsolutePath
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
