@@ -313,10 +313,6 @@ class Engine(Protocol):
         """Whether the dialer sends its Hello before the acceptor does."""
 
     @property
-    def peer_not_after(self) -> datetime.datetime | None:
-        """When the peer's certificate expires."""
-
-    @property
     def peer_certificates(self) -> "tuple[x509.Certificate, ...]":
         """The certificate chain that the peer presented, leaf first, even if it was rejected."""
 

@@ -265,7 +265,7 @@ def test_expiry_during_the_handshake_is_left_to_the_link():
     outcome = handshake_with(cert, evil_is="dialer", wall_clock=lambda: next(times))
     outcome.assert_up()
     # The handshake checks once; the link closes itself at this time.
-    assert outcome.ours.peer_not_after == end
+    assert outcome.ours.peer_certificates[0].not_valid_after_utc == end
 
 
 # --- key usage ------------------------------------------------------------------------------------

@@ -8,7 +8,6 @@ that it relies on, and a node checks at startup that they exist.
 """
 
 # ruff: noqa: D102 - the methods are documented on `Engine`.
-import datetime
 import logging
 from collections.abc import Iterable
 from operator import attrgetter
@@ -123,11 +122,6 @@ class GuardedConnection(quic.QuicConnection):
     @property
     def dialer_hello_first(self) -> bool:
         return self.tls is not None and self.tls.alpn_negotiated == ALPN_1_2
-
-    @property
-    def peer_not_after(self) -> datetime.datetime | None:
-        leaf = self.tls.peer_leaf if self.tls is not None else None
-        return leaf.not_valid_after_utc if leaf is not None else None
 
     @property
     def report(self) -> list[StepResult]:
