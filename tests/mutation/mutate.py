@@ -600,7 +600,7 @@ ALSO = (
         "parse_identity(leaf, self._credentials.trust_domain)",
         "parse_identity(leaf, None)",
     ),
-    ("plumtree_quic/security/cert_cache.py", "entry.spans.clear()", "pass"),
+    ("plumtree_quic/security/cert_cache.py", "entry.generation != self._generation", "False"),
     ("plumtree_quic/security/cert_cache.py", "span.revoked = None", "pass"),
     (
         "plumtree_quic/security/cert_cache.py",
