@@ -1,6 +1,7 @@
 """Tells ordered subscriptions and groups which messages a node has, and which may still arrive."""
 
 from collections.abc import Collection, Sequence
+from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
@@ -55,9 +56,21 @@ class Streams:
         is_seen = broadcasts.streams.seen_through(*stream, seq) >= seq
         return not is_seen or broadcasts.baseline.expects_more(*stream, seq, now)
 
-    def expects_more(self, stream: StreamKey, before_seq: int | None, now: float) -> bool:
-        """Return whether more messages may arrive, counting only those below `before_seq`."""
-        return self._driver.core.broadcasts.baseline.expects_more(*stream, before_seq, now)
+    def expects_more(
+        self, stream: StreamKey, before_seq: int | None, now: float, stalled_at: float = -inf
+    ) -> bool:
+        """Return whether more messages may arrive, counting only those below `before_seq`.
+
+        `stalled_at` is when a large message stalled. A live origin may have yet to send the rest,
+        but if this node has been cut off since, it has probably missed it.
+        """
+        origin, epoch = stream
+        broadcasts = self._driver.core.broadcasts
+        if any(link.up_at <= stalled_at for link in broadcasts.links.by_peer.values()):
+            member = self._driver.members.get(origin)
+            if member is not None and member.is_live and member.epoch == epoch:
+                return True
+        return broadcasts.baseline.expects_more(origin, epoch, before_seq, now)
 
     def expects_earlier(self, origin: MemberKey, since: int, epoch: int, now: float) -> bool:
         """Return whether a peer may offer messages of the epochs from `since` up to `epoch`."""

@@ -12,11 +12,11 @@ from plumtree_quic.node.groups.feed import InTransit
 
 @attrs.frozen
 class GroupArrivals:
-    """Implements `Arrivals`. `is_receiving` tells whether a stream's chunks are still arriving."""
+    """Implements `Arrivals`. For `awaits_chunks`, see `Delivery`."""
 
     _driver: Driver
     _in_transit: Callable[[], list[InTransit]]
-    _is_receiving: Callable[[Process], bool]
+    _awaits_chunks: Callable[[Process, int, bool], bool]
 
     def horizon(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""
@@ -37,6 +37,6 @@ class GroupArrivals:
         return any(
             each.stream == stream
             and each.first <= seq
-            and (is_live or not each.is_incomplete or self._is_receiving(stream))
+            and (not each.is_incomplete or self._awaits_chunks(stream, each.first, is_live))
             for each in self._in_transit()
         )

@@ -16,7 +16,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.signed import Bundle, MemberState
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.chunks import (
@@ -91,8 +91,7 @@ class Reassembler:
     def new_buffer(self) -> ChunkBuffer[StoredBundle]:
         """Return an empty chunk buffer, which shares this reassembler's counters."""
         max_bytes = self._max_message_bytes
-        is_alive = partial(_is_alive, self._driver)
-        return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES, is_alive)
+        return ChunkBuffer(max_bytes, self._timeout_s, self._counters, MIN_CAPACITY_BYTES)
 
     def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
@@ -176,10 +175,10 @@ class Reassembler:
             return self._driver.persistence.seen_through(origin, epoch, seq)
 
         self.chunks.drop_unavailable(seen_through)
-        self.chunks.expire(now)
+        self.chunks.expire(now, self._driver.streams.expects_more)
         self._report_dropped()
         for catch_up in self._subscriptions.catch_ups:
-            catch_up.expire_chunks(seen_through, now)
+            catch_up.expire_chunks(seen_through, self._driver.streams.expects_more, now)
 
     def fetch_chunks(
         self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None], start: int
@@ -250,12 +249,3 @@ class Reassembler:
                 self._driver.trust.report_inconsistent_chunks(origin, violation, time.monotonic())
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())
-
-
-def _is_alive(driver: Driver, origin: MemberKey, epoch: int) -> bool:
-    member = driver.members.get(origin)
-    is_current = member is not None and member.epoch == epoch
-    return is_current and driver.members.state_of(origin) in (
-        MemberState.ALIVE,
-        MemberState.SUSPECT,
-    )

@@ -45,6 +45,7 @@ class TreeLink:
     cross_zone: bool
     last_active_at: float
     graft_bucket: TokenBucket
+    up_at: float
     rtt_s: float = 0.0
     latency_s: float = 0.0
     silent_after_s: float = inf
@@ -106,7 +107,8 @@ class TreeLinks:
         rate = config.graft_rate_limit_per_second
         burst_size = float(config.graft_rate_limit_burst)
         bit = self._free_bits.pop() if self._free_bits else 1 << len(self.by_peer)
-        link = TreeLink(peer, bit, zone, zone != config.zone, now, TokenBucket(rate, burst_size))
+        graft_bucket = TokenBucket(rate, burst_size)
+        link = TreeLink(peer, bit, zone, zone != config.zone, now, graft_bucket, up_at=now)
         self.by_peer[peer] = link
         self.all |= bit
         self.cross_zone |= bit if link.cross_zone else 0

@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
+from tests.node.pubsub.test_large import stop_before
 from tests.rigs import inside
 from tests.rigs.private import policy_text, read_rule, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
@@ -501,3 +502,17 @@ async def test_non_reader_reports_a_backlog_at_most_once_and_not_if_it_is_kept(
                 await asyncio.sleep(45.0)
         blue.gate.set()
         assert green.losses["group_dropped_declined"] == count
+
+
+@virtual
+async def test_stalled_large_message_does_not_hold_up_a_new_replica():
+    async with cluster(1, config=LARGE) as net:
+        old = await start(net, "w#1", key=one_key)
+        resume = stop_before(net[0], 3)
+        large = asyncio.create_task(net[0].broadcast(bytes(1 << 20), "orders"))
+        await asyncio.sleep(1.0)
+        new = await start(net, "w#2", key=one_key)
+        resume()
+        await large
+        await asyncio.sleep(30.0)
+        assert old.handled + new.handled == [bytes(1 << 20)]

@@ -248,14 +248,14 @@ def test_stalled_partial_message_expires(chunks):
 
 @pytest.mark.parametrize("link", [None, ONE])
 def test_stalled_messages_of_live_origins_are_evicted_before_one_that_is_arriving(link):
-    chunks = ChunkBuffer(10 * UNIT, timeout_s=10.0, is_alive=lambda *_: True)
+    chunks = ChunkBuffer(10 * UNIT, timeout_s=10.0)
     # It is both the oldest and the largest message.
     arriving = split(10, 10 * UNIT)
     put_all(chunks, arriving[:1], link=link)
     for number in range(5 if link else 7):
         origin = member_key(NodeId(f"spiffe://test/node/stalled-{number}"))
         put_all(chunks, split(10, 10 * UNIT, origin=origin)[:5], link=link)
-    chunks.expire(100.0)
+    chunks.expire(100.0, may_complete=lambda *_: True)
     assert not chunks.pop_dropped()
     assert put_all(chunks, arriving[1:], now=100.0, link=link)[-1] is not None
     assert set(reasons(chunks)) == {DropReason.MEMORY}

@@ -87,7 +87,7 @@ def test_large_message_survives_a_long_pause_of_its_publisher(options):
 
 @pytest.mark.parametrize("fate", ["crash", "restart", "silence"])
 def test_unfinished_message_is_dropped_and_counted(monkeypatch, fate):
-    monkeypatch.setattr(chunks, "LIVE_ORIGIN_TIMEOUT_S", 3 * TTL_S)
+    monkeypatch.setattr(chunks, "MAX_STALL_S", 3 * TTL_S)
 
     async def main():
         async with cluster(3, config=CONFIG) as net, contextlib.AsyncExitStack() as stack:
@@ -149,5 +149,23 @@ def test_member_that_needs_longer_than_the_ttl_gets_a_large_message(has_left):
             assert (await asyncio.wait_for(anext(messages), 250.0)).payload == PAYLOAD
             await asyncio.sleep(2 * TTL_S)
             assert b.stats()["cache_bytes"] == 0
+
+    run_in_virtual_time(main())
+
+
+def test_chunks_lost_during_a_partition_are_reported_although_their_publisher_is_alive():
+    async def main():
+        # With this many members, the isolated node has no time to declare the publisher dead.
+        async with cluster(8, config=CONFIG) as net:
+            a, b = net[0], net[-1]
+            await asyncio.sleep(3.0)
+            resume = stop_before(a, 3)
+            sending = asyncio.create_task(a.broadcast(PAYLOAD))
+            await asyncio.sleep(1.0)
+            with net.partition(b):
+                resume()
+                await asyncio.sleep(TTL_S + 10.0)
+            await sending
+            assert b.stats()["chunks_dropped_time"] == 1
 
     run_in_virtual_time(main())
