@@ -17,7 +17,7 @@ from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.context import SwimContext
 from plumtree_quic.proto.membership.dissemination import update_frames
-from plumtree_quic.proto.membership.members import MemberInfo
+from plumtree_quic.proto.membership.members import MAX_MEMBERS, MemberInfo
 from plumtree_quic.proto.membership.record_fetch import RecordFetcher
 from plumtree_quic.proto.membership.refutation import LocalMember
 from plumtree_quic.proto.membership.state import StateMachine
@@ -62,7 +62,11 @@ class _Exchange:
 
 
 class PushPull:
-    """Runs push-pull exchanges and serves record requests."""
+    """Runs push-pull exchanges and serves record requests.
+
+    Attributes:
+        absent_at_join: the members that were suspected or gone when this node joined.
+    """
 
     def __init__(
         self, context: SwimContext, fetcher: RecordFetcher, states: StateMachine, local: LocalMember
@@ -78,6 +82,7 @@ class PushPull:
         self._exchanges: dict[NodeId, _Exchange] = {}
         self._last_started_at = -inf
         self._next_periodic_at = inf
+        self.absent_at_join: set[MemberKey] = set()
 
     def start(self, now: float) -> None:
         """Schedule a push-pull with a random neighbor every `maintenance_interval`."""
@@ -144,7 +149,9 @@ class PushPull:
         hashes = self._table.bucket_hashes()
         if needs_reply:
             # Force a mismatch. Equal hashes get no reply, and a join cannot finish without one.
-            hashes = bytes(HASH_BYTES) + hashes[HASH_BYTES:]
+            # A joining node also needs the tombstones, which no hash covers.
+            blank = bytes(len(hashes) if self._fetcher.is_joining else HASH_BYTES)
+            hashes = blank + hashes[len(blank) :]
         return Send(peer, BucketHashes(hashes))
 
     def advance(self, now: float) -> list[Effect]:
@@ -210,6 +217,9 @@ class PushPull:
                 if self._local.on_entry(entry, now):
                     self._fetcher.request(peer, entry.key, now)
                 continue
+            is_absent = self._fetcher.is_joining and entry.state is not _ALIVE
+            if is_absent and len(self.absent_at_join) < MAX_MEMBERS:
+                self.absent_at_join.add(entry.key)
             member = self._table.get(entry.key)
             if member is not None:
                 votes += self._on_entry(peer, member, entry, now)

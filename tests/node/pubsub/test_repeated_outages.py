@@ -149,6 +149,55 @@ def test_node_that_leaves_in_a_partition_too_short_for_suspicion_loses_nothing(p
     run_in_virtual_time(leave_in_partition())
 
 
+@pytest.mark.parametrize(
+    ("stop", "wait_s"), [(Service.crash, 0.3), (Service.leave, 0.3), (Service.leave, 2.0)]
+)
+def test_node_that_stops_just_after_its_relay_crashed_loses_nothing(stop, wait_s, monkeypatch):
+    async def stop_after_relay():
+        async with testing.cluster(2, config=PlumtreeConfig.wan()) as net:
+            relay, other = net
+            service = await start_service(net)
+            await relay.broadcast(b"", "other")
+            await asyncio.sleep(3)
+            with monkeypatch.context() as patch:
+                # The relay's last push is lost, and grafts are slow.
+                broadcasts = inside.core(service.node).broadcasts
+                patch.setattr(broadcasts, "_on_gossip", lambda *_: None)
+                patch.setattr(broadcasts, "_on_repair", lambda *_: None)
+                sent = await publish(relay, 1)
+                await asyncio.sleep(0.02)
+                net.crash(relay)
+                await asyncio.sleep(wait_s)
+                await stop(service)
+            assert service.received == []
+            await service.start(other)
+            await asyncio.sleep(8)
+        assert set(service.received) == sent
+
+    run_in_virtual_time(stop_after_relay())
+
+
+@pytest.mark.parametrize(
+    ("stop", "wait_s"), [(Service.leave, 0), (Service.crash, 3), (Service.crash, 20)]
+)
+def test_member_that_joined_during_an_outage_offers_what_it_holds(stop, wait_s):
+    async def replace_the_publisher():
+        async with testing.cluster(1) as net:
+            service = await start_service(net)
+            await stop(service)
+            await asyncio.sleep(wait_s)
+            async with net.node("successor") as successor:
+                await successor.ready()
+                await asyncio.sleep(1)
+                sent = await publish(net[0], 5)
+                await leave(net[0])
+                await service.start(successor)
+                await asyncio.sleep(5)
+        assert set(service.received) == sent
+
+    run_in_virtual_time(replace_the_publisher())
+
+
 def test_node_that_stops_at_once_reaches_its_seed_as_it_does_in_real_time():
     async def start_and_stop():
         async with testing.cluster(1) as net:

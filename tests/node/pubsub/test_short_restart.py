@@ -24,9 +24,9 @@ async def leave(member):
     await member.shutdown()
 
 
-async def quiet_period():
+async def quiet_period(end=leave):
     """Pause before stopping the node, because the most recent messages may be redelivered."""
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(2.0 if end is kill else 0.6)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ async def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, 
             for number in range(50):
                 await others[-1].broadcast(b"before %d" % number)
             await collect(messages, 50)
-        await quiet_period()
+        await quiet_period(end)
         if (ending := end(first)) is not None:
             await ending
         missed = [b"meanwhile %d" % number for number in range(2_000)]
