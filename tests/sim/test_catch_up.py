@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic import PlumtreeConfig
+from plumtree_quic import PlumtreeConfig, StorageConfig
 from plumtree_quic.driver.auth import quota
 from plumtree_quic.proto.broadcast.sync import pull
 from plumtree_quic.sim.cluster import Cluster
@@ -20,8 +20,12 @@ class Outage:
 
     def __init__(self, config, kind, seconds, *, nodes=3, latency_s=0.001, seed=1):
         conditions = NetworkConditions(latency_s=(latency_s, latency_s))
-        cluster = self.cluster = Cluster(config=config, conditions=conditions, seed=seed)
-        *self.peers, absent = cluster.start_converged(nodes)
+        disks = config.storage.enabled
+        cluster = self.cluster = Cluster(
+            config=config, conditions=conditions, seed=seed, disks=disks
+        )
+        start = cluster.start_joined if disks else cluster.start_converged
+        *self.peers, absent = start(nodes)
         self.name = absent.name
         for peer in self.peers:
             peer.publish()
@@ -170,3 +174,14 @@ def test_catch_up_stays_within_the_signature_quota_of_the_peer(monkeypatch):
     assert outage.catches_up_within(20.0)
     accounts = outage.cluster.hosts[outage.name].driver.penalties.accounts
     assert accounts.quota(outage.peers[0].id).dropped_frames == 0
+
+
+@pytest.mark.parametrize(("retention", "is_urgent"), [(300.0, False), (76.0, True)])
+def test_stored_messages_are_paced_by_the_retention(monkeypatch, retention, is_urgent):
+    set_page_cost(monkeypatch, 0.004)
+    config = attrs.evolve(LAN, storage=StorageConfig(enabled=True, retention=retention))
+    outage = Outage(config, "restart", 74.0)
+    outage.publish(400, 8_000)
+    outage.end()
+    assert outage.catches_up_within(2.0) == is_urgent
+    assert outage.catches_up_within(5.0)
