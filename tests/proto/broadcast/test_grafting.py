@@ -18,7 +18,7 @@ from plumtree_quic.messages.broadcast import (
     IHave,
     Repair,
 )
-from plumtree_quic.proto.broadcast.grafting import MAX_QUEUED_S, MAX_TIMEOUT_FACTOR
+from plumtree_quic.proto.broadcast.grafting import MAX_QUEUED_S
 from plumtree_quic.proto.broadcast.plumtree import OVERLOAD_S
 from plumtree_quic.proto.effects import GraftFailed, GraftSent
 from tests.rigs.broadcast import bundle, key
@@ -449,20 +449,23 @@ def test_announcement_far_ahead_triggers_a_sync_instead_of_a_graft():
     assert [peer for peer, _ in sent(me.advance(2.0), DigestHashes)] == [P[1]]
 
 
-@pytest.mark.parametrize("has_other_announcer", [False, True])
-def test_peer_that_serves_other_grafts_cannot_withhold_a_message_for_long(has_other_announcer):
+@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize("other_announces_at", [0.1, 3.0, inf])
+def test_peer_that_seems_to_serve_other_grafts_cannot_withhold_a_message(
+    other_announces_at, is_busy
+):
     me = up()
     me.receive(P[1], ihave(1), 0.0)
-    if has_other_announcer:
-        me.receive(P[2], ihave(1), 0.0)
+    busy = GraftRefused(key("p"), 1, ((1, 1),), GraftRefusedReason.BUSY)
     for tick in range(1, 200):
         now = tick / 10
-        me.receive(P[1], Repair(1, bundle(tick, origin="p")), now)
-        if requests := grafts(me.advance(now)):
+        if now == other_announces_at:
+            me.receive(P[2], ihave(1), now)
+        frame = busy if is_busy else Repair(1, bundle(tick, origin="p"))
+        if requests := grafts([*me.receive(P[1], frame, now), *me.advance(now)]):
             break
-    limit_s = MAX_TIMEOUT_FACTOR * LAN.graft_timeout if has_other_announcer else MAX_QUEUED_S
-    assert now == pytest.approx(limit_s, abs=LAN.graft_timeout + 0.1)
-    assert requests[0][0] == (P[2] if has_other_announcer else P[1])
+    assert now == pytest.approx(min(other_announces_at, MAX_QUEUED_S), abs=LAN.graft_timeout + 0.11)
+    assert requests[0][0] == (P[1] if other_announces_at == inf else P[2])
 
 
 def test_rest_of_a_partly_served_graft_is_requested_in_pages():
