@@ -233,6 +233,11 @@ def network_causes(history, consumer, sent):
         if is_affected and ended_at + RETENTION_MARGIN_S > sent.began_at + retention_s:
             reasons = EXPIRED if is_revealed(history, consumer, sent) else ()
             yield Cause("it expired during an outage", reasons)
+    for began_at, healed_at in partitions_of(history, publisher.name):
+        is_in_transit = sent.began_at < began_at < sent.accepted_at + SPREAD_S
+        is_overtaken = "fifo" in plan and consumer != WITNESS and sent.size >= LARGE_BYTES[0]
+        if is_in_transit and is_overtaken and healed_at > sent.began_at + plan.cache_ttl_s:
+            yield Cause("its publisher was cut off for longer than gap_timeout", EXPIRED)
     # A publisher whose policy never changes grants the key to the whole audience while it runs.
     needs_other_holder = "policies" in plan or (has_ended and "own_policies" in plan)
     is_disputed = sent.id in history.audiences and (consumer, sent.topic) in history.ever_denied
