@@ -185,3 +185,18 @@ def test_stored_messages_are_paced_by_the_retention(monkeypatch, retention, is_u
     outage.end()
     assert outage.catches_up_within(2.0) == is_urgent
     assert outage.catches_up_within(5.0)
+
+
+def test_slow_peers_are_not_asked_to_confirm_what_is_still_queued_for_them():
+    cluster = Cluster(seed=1)
+    hosts = cluster.start_converged(5)
+    for host in hosts:
+        host.publish()
+    cluster.run(2.0)
+    for host in hosts:
+        host.slow_down(0.012, 8.0)
+    for number in range(240):
+        hosts[number % 3].publish(bytes(500))
+        cluster.run(1 / 80)
+    assert cluster.run(30.0, cluster.all_delivered)
+    assert sum(host.core.broadcasts.counters.tree_repairs_late for host in hosts) < 30

@@ -41,6 +41,10 @@ class Confirmation:
             blanked[start : start + HASH_BYTES] = bytes(HASH_BYTES)
         return bytes(blanked)
 
+    def postpone(self, now: float) -> None:
+        """Wait for a queue to drain. A sync would make the peer graft what is already in it."""
+        self.ask_at = now + CONFIRM_INTERVAL_S
+
     def on_hashes(self, differing_buckets: Collection[int]) -> None:
         """Confirm the streams in the buckets whose hashes are equal."""
         if self.has_asked:
