@@ -13,6 +13,7 @@ from tests.soak.system.losses import (
     check_false_reports,
     partitions_of,
 )
+from tests.soak.system.plan import LARGE_BYTES
 from tests.soak.system.sites import has_path, serves_requests
 
 # The manual's "about 0.1 s" of a crashed replica's work, with time for latency and retransmissions.
@@ -229,11 +230,21 @@ def availability(history):
         times[sent.number] = max(arrivals, default=sent.began_at)
         if "fifo" in history.plan:
             name = sent.publisher.name
-            latest[name] = max(latest[name], times[sent.number])
+            latest[name] = max(latest[name], times[sent.number], held_until(history, sent))
             times[sent.number] = latest[name]
             if has_lost_key(history, sent):
                 latest[name] = max(latest[name], sent.began_at + history.plan.cache_ttl_s)
     return times
+
+
+def held_until(history, sent):
+    """Return until when FIFO can wait for a large message that its publisher's crash cut short."""
+    for other in history.sent[: sent.number]:
+        crashed_at = other.publisher.crashed_at
+        is_cut_short = other.size >= LARGE_BYTES[0] and other.id is None and crashed_at < inf
+        if is_cut_short and other.publisher.name == sent.publisher.name:
+            return crashed_at + history.plan.cache_ttl_s
+    return 0.0
 
 
 def has_lost_key(history, sent):
