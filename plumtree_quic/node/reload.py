@@ -123,9 +123,13 @@ class Reloader:
             )
         if self._quic.ca_problem:
             return f"peers reject this node's signatures: {self._quic.ca_problem}"
-        not_after = self._quic.credentials.first_to_expire.not_valid_after_utc
+        cert = self._quic.credentials.first_to_expire
+        not_after = cert.not_valid_after_utc
         if datetime.datetime.now(datetime.UTC) <= not_after:
             return ""
+        if cert != self._quic.credentials.leaf:  # `ca_problem` follows at the next poll
+            subject = cert.subject.rfc4514_string()
+            return f"peers reject this node's signatures: its CA {subject} has expired; renew it"
         return (
             f"this node's certificate expired on {not_after:%Y-%m-%d %H:%M} UTC, so peers reject "
             "its signatures; replace the certificate and send the message again"

@@ -349,8 +349,8 @@ async def test_broadcast_fails_while_the_ca_is_expired(tmp_path):
     async with running(*site.nodes()) as (a,):
         with pytest.raises(NotAllowed, match=r"peers reject this node's signatures: .* CA"):
             await broadcast_forever(a)
-        assert "no longer chains to a trusted CA" in "".join(a.readiness())
         assert a.health().status is HealthStatus.UNHEALTHY
+        await until(lambda: "no longer chains to a trusted CA" in "".join(a.readiness()))
         site.pki = Pki("test")
         site.write("a", "ca", site.pki.ca_pem)
         site.issue("a")
