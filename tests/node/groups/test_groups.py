@@ -11,6 +11,7 @@ from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
+from plumtree_quic.config import SyncConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.groups import ForwardedBundle, Report
 from plumtree_quic.node.rpc.requests import OutgoingRequest
@@ -293,7 +294,9 @@ async def test_owner_moves_only_the_keys_of_a_departed_member():
 async def test_message_from_a_new_replica_waits_for_those_that_fifo_holds_back():
     options = {"order": "fifo", "key": lambda message: str(int(message.payload) % 8)}
     handled = []
-    async with cluster(1) as net:
+    # Only a sync with the publisher repairs the dropped push, and each sync picks a random peer.
+    config = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=1.0))
+    async with cluster(1, config=config) as net:
         (publisher,) = net
         old = await start(net, "w#1", handled=handled, **options)
         await asyncio.sleep(5)
