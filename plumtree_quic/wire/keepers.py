@@ -9,6 +9,7 @@ from typing import Any
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import keepers
 from plumtree_quic.messages.keepers import Answer, Offer, Progress, Question, SavedLedger, Shape
 from plumtree_quic.wire import groups, values
@@ -104,8 +105,11 @@ def read_ledger(data: bytes) -> SavedLedger:
     shape = next(map(_read_shape, read_rows(fields[2], 1, 3)), None)
     if shape is None:
         raise WireError("a ledger has no shape")
+    handler = values.read_text(fields[0], MAX_HANDLER_NAME_BYTES)
+    if not handler.startswith(keepers.KEEP_PREFIX):
+        raise WireError("a ledger has an invalid handler name")
     return SavedLedger(
-        handler=values.read_text(fields[0], MAX_HANDLER_NAME_BYTES),
+        handler=handler,
         identity=groups.read_node_id(fields[1]),
         shape=shape,
         done=groups.read_set(fields[3]),
@@ -136,7 +140,11 @@ def _read_progress(row: tuple[Any, ...]) -> Progress:
     sets = [read_ranges(each, 2 * keepers.MAX_RANGES) for each in row[4:7]]
     if any(ranges and (ranges[0][0] < first or ranges[-1][1] > last) for ranges in sets):
         raise WireError("an answer exceeds its range")
-    return Progress(stream, first, last, *sets)
+    progress = Progress(stream, first, last, *sets)
+    done = Intervals.of(progress.done)
+    if not all(done.covers(*each) for each in progress.dropped):
+        raise WireError("an answer drops a message that is not done")
+    return progress
 
 
 def _pack_shape(shape: Shape) -> tuple[object, ...]:

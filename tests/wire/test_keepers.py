@@ -92,6 +92,18 @@ def test_answer_about_messages_outside_its_range_is_rejected():
         codec.read_answer(codec.pack_answer(answer))
 
 
+def test_answer_that_drops_an_unfinished_message_is_rejected():
+    progress = Progress(STREAM, 4, 8, done=((4, 5),), dropped=((5, 6),))
+    with pytest.raises(WireError):
+        codec.read_answer(codec.pack_answer(attrs.evolve(ANSWER, progress=(progress,))))
+
+
+@pytest.mark.parametrize("handler", ["keep", "group:g:0123abcd"])
+def test_ledger_of_an_invalid_handler_is_rejected(handler):
+    with pytest.raises(WireError):
+        codec.read_ledger(codec.pack_ledger(attrs.evolve(LEDGER, handler=handler)))
+
+
 def test_largest_answer_fits_in_one_frame():
     stream, share = (STREAM[0], MAX_EPOCH), keepers.MAX_RANGES // keepers.MAX_QUESTIONS
     ranges = ((MAX_SEQ, MAX_SEQ),) * share
