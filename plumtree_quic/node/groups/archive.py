@@ -25,7 +25,8 @@ from plumtree_quic.store.contract import MessageStore, Page, StoredBundle
 
 READ_BYTES = 64 << 10
 READ_RETRY_S = 1.0
-MAX_SCANNED_TOPICS = 1_000
+# A scan yields this many messages at a time, so that adding them does not block the event loop.
+SCAN_MESSAGES = 1_000
 
 
 @attrs.define(eq=False, repr=False)
@@ -118,13 +119,17 @@ class Archive:
         bytes_per_message = stats.get("store_bytes", 0) / max(1, stats.get("store_messages", 0))
         cutoff_ms = 1000 * (time.time() - MAX_BACKLOG_AGE_S)
         index: TopicIndex = SeqSets()
+        count = 0
         async for stored in self.read(stream, seqs):
             self.retention.note(stream, stored.first, self._stamp_of(stored, bytes_per_message))
             if stored.bundle.signed_at > cutoff_ms:
                 self.index(stored.bundle, index)
-            if len(index) >= MAX_SCANNED_TOPICS:
+            count += stored.bundle.count
+            if count >= SCAN_MESSAGES:
                 yield index
                 index = SeqSets()
+                count = 0
+                await asyncio.sleep(0)
         yield index
 
     async def read(self, stream: Process, seqs: Intervals) -> AsyncIterator[StoredBundle]:

@@ -1,9 +1,11 @@
 """Tells when a keeper's messages are at risk, for health, the log, metrics and `status`."""
 
 import logging
+from collections import defaultdict
 
 import attrs
 
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node.groups.archive import Archive
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import CallbackIssue
@@ -32,31 +34,46 @@ class KeeperHealth:
     _archive: Archive
     _store: MessageStore | None
     problems: dict[str, str] = attrs.field(factory=dict)
+    _logged: set[tuple[str, str]] = attrs.field(factory=set)
     _unknown_since: dict[Candidate, float] = attrs.field(factory=dict)
 
     def update(self, now: float, *, has_published: bool, may_relay: bool) -> None:
         """Find the problems, and log the new ones."""
         directory = self._directory
-        problems: dict[str, str] = {}
+        identities = self._identities()
+        # By name and identity, so that another member cannot hide a group's problem with its own.
+        found: defaultdict[str, dict[NodeId, str]] = defaultdict(dict)
         for group in directory.groups:
+            ledger = group.ledger
             if problem := self._problem(group, now, may_relay=may_relay):
-                problems.setdefault(group.ledger.name, problem)
+                owner = f"of {ledger.identity} " if len(identities[ledger.name]) > 1 else ""
+                found[ledger.name].setdefault(ledger.identity, owner + problem)
         self._unknown_since = {key: self._unknown_since.get(key, now) for key in directory.unknown}
         for (handler, identity), since in sorted(self._unknown_since.items()):
             if has_published and now - since > UNREACHABLE_S:
-                problems[handler.split(":")[1]] = (
+                found[handler.split(":")[1]][identity] = (
                     f"of {identity} has no replica that this node can reach, so this node keeps no "
                     "messages for it; allow a direct connection"
                 )
         for handler, identity in sorted(directory.refused)[:MAX_LEDGERS]:
-            problems[handler.split(":")[1]] = (
+            found[handler.split(":")[1]][identity] = (
                 f"of {identity} is not kept: the limits are {MAX_LEDGERS_PER_IDENTITY} durable "
                 f"groups per identity and {MAX_LEDGERS} in total; remove some with forget_group"
             )
-        for name, problem in problems.items():
-            if problem != self.problems.get(name):
-                logger.warning("group %r %s", name, problem, extra={"event": "group.unserved"})
-        self.problems = problems
+        current = {(name, each) for name in found for each in found[name].values()}
+        for name, problem in sorted(current - self._logged):
+            logger.warning("group %r %s", name, problem, extra={"event": "group.unserved"})
+        self._logged = current
+        self.problems = {name: "; the group ".join(found[name].values()) for name in found}
+
+    def _identities(self) -> dict[str, set[NodeId]]:
+        """Return the identities that use each group name."""
+        directory = self._directory
+        kept = {(each.ledger.handler, each.ledger.identity) for each in directory.groups}
+        identities = defaultdict(set)
+        for handler, identity in kept | directory.unknown | directory.refused:
+            identities[handler.split(":")[1]].add(identity)
+        return identities
 
     def _problem(self, group: KeptGroup, now: float, *, may_relay: bool) -> str:
         place = "message cache" if self._store is None else "store"

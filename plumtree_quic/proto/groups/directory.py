@@ -43,8 +43,9 @@ class Directory:
     unknown: set[Candidate] = attrs.field(factory=set)
     refused: set[Candidate] = attrs.field(factory=set)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
+    _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
+    # Replicas differ during a rolling update. The newest live one speaks for its identity.
     _shapes: dict[Candidate, Shape] = attrs.field(factory=dict)
-    _greeted: set[tuple[str, Process]] = attrs.field(factory=set)
 
     def named(self, name: str) -> list[KeptGroup]:
         """Return the groups with this name. They differ in their topics or identities."""
@@ -56,8 +57,7 @@ class Directory:
 
     def on_shape(self, handler: str, process: Process, member: NodeId, shape: Shape) -> None:
         """Note how a replica has described its group."""
-        self._shapes[handler, member.identity] = shape
-        self._greeted.add((handler, process))
+        self._greeted[(handler, member.identity), process] = shape
 
     def update(self, now: float) -> list[KeptGroup]:
         """Assign the advertisers to ledgers. Return the groups whose replicas have changed."""
@@ -65,8 +65,7 @@ class Directory:
         for handler, members in self.advertisers.items():
             for process, member in members.items():
                 live[handler, member.identity][process] = member
-        self._shapes = {key: shape for key, shape in self._shapes.items() if key in live}
-        self._greeted = {each for each in self._greeted if each[1] in self._members_of(each[0])}
+        self._update_shapes(live)
         for group in list(self.groups):
             self._refresh(group, live)
         self._add_ledgers(live, now)
@@ -77,10 +76,19 @@ class Directory:
             shape = self._shapes.get(key)
             # A replica must know its named keepers, and a change of `replicas` must be noticed.
             needs_all = shared[key[0]] > 1 or (shape is not None and shape.is_named)
-            new = {at: each for at, each in members.items() if (key[0], at) not in self._greeted}
+            new = {at: each for at, each in members.items() if (key, at) not in self._greeted}
             if new and (key in self.unknown or needs_all) and key not in self.refused:
                 self.to_greet[key] = new
         return [each for each in self.groups if each.set_replicas(self._replicas(each), now)]
+
+    def _update_shapes(self, live: dict[Candidate, dict[Process, NodeId]]) -> None:
+        self._greeted = {
+            (key, process): self._greeted[key, process]
+            for key, members in live.items()
+            for process in sorted(members, key=lambda each: each[::-1])
+            if (key, process) in self._greeted
+        }
+        self._shapes = {key: shape for (key, _), shape in self._greeted.items()}
 
     def _link_versions(self) -> None:
         by_name: defaultdict[str, list[Ledger]] = defaultdict(list)
@@ -94,14 +102,11 @@ class Directory:
                     if other is not ledger and ledger.believes(other.identity, other.shape)
                 ]
 
-    def _members_of(self, handler: str) -> dict[Process, NodeId]:
-        return self.advertisers.get(handler, {})
-
     def _believes(self, ledger: Ledger, identity: NodeId) -> bool:
         return ledger.believes(identity, self._shapes.get((ledger.handler, identity)))
 
     def _replicas(self, group: KeptGroup) -> dict[Process, NodeId]:
-        members = self._members_of(group.ledger.handler)
+        members = self.advertisers.get(group.ledger.handler, {})
         identities = {each.identity for each in members.values()}
         believed = {each for each in identities if self._believes(group.ledger, each)}
         return {process: each for process, each in members.items() if each.identity in believed}

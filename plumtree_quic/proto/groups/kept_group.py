@@ -41,7 +41,7 @@ ROTATE_INTERVAL_S = 2.0
 AVOID_S = 10.0
 # A loss or a problem must last this long, because a replica may be about to answer.
 SWEEP_INTERVAL_S = 5.0
-# Beyond this many pending ranges in a stream, messages expire even if a replica holds them.
+# Beyond this many pending or held ranges in a stream, messages expire even if a replica holds them.
 # Otherwise, any member could fill the keeper's memory by never finishing. A backlog of the default
 # size cannot exceed it.
 MAX_HELD_RANGES = 262_144
@@ -407,7 +407,8 @@ class KeptGroup:
         newest_own = max((each for each in ledger.done if each[0] == self._local_key), default=None)
         for stream in dict.fromkeys([*ledger.pending, *ledger.done]):
             retained[stream] = available(stream)
-            is_full = len(ledger.pending.get(stream, ())) > MAX_HELD_RANGES
+            range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *held))
+            is_full = range_count > MAX_HELD_RANGES
             copies = [retained] if is_full else [retained, *held]
             missing.add(stream, self._pending_outside(stream, copies))
             for span in missing[stream].ranges() if stream in self._missing else ():
@@ -415,7 +416,7 @@ class KeptGroup:
             for first, _ in islice(self._pending_outside(stream, held), 1):
                 unheld.add((stream, first))
             # `accepted_by` can ask about this node's messages after they have expired.
-            ledger.trim(stream, retained[stream].lowest or (1 if stream == newest_own else 0))
+            ledger.trim(stream, retained[stream].lowest, is_needed=stream == newest_own)
         self._is_stuck = bool(unheld & self._unheld)
         self._missing = missing
         self._unheld = unheld

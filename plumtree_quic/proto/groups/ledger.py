@@ -4,6 +4,7 @@ Invariant: a retained message on the group's topics is pending until a replica r
 or until it is counted in `lost`. The messages themselves stay in the store or the cache.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
@@ -21,6 +22,8 @@ from plumtree_quic.proto.groups.sets import SeqSets
 
 # After a crash, this many of the oldest pending messages of each stream count as taken over.
 MAX_TAKEN_OVER = 1_000
+# Every crash adds marks. Beyond this many ranges, only those that fit in an offer are kept.
+MAX_MARKED_RANGES = 10 * MAX_RANGES
 
 TopicIndex = SeqSets[tuple[Process, str | None]]
 """Messages by stream and topic. The later chunks of a large message have no topic."""
@@ -81,11 +84,13 @@ class Ledger:
             if topic is None or not self.topics.find(topic):
                 self.done.add(stream, seqs.ranges())
                 continue
+            # `on_progress` keeps the versions in step, so only a new ledger needs to copy from one.
+            versions = () if self.is_loaded else self.versions
+            other = next((each for each in versions if each.topics.find(topic)), None)
             for span in seqs.ranges():
-                for other in self.versions:
-                    if other.topics.find(topic):
-                        dropped = other.dropped.get(stream, Intervals()).within(*span)
-                        self._finish(stream, other.done[stream].within(*span), dropped)
+                if other is not None:
+                    dropped = other.dropped.get(stream, Intervals()).within(*span)
+                    self._finish(stream, other.done[stream].within(*span), dropped)
                 self.pending.add(stream, self.done[stream].missing(*span))
             self.is_changed = True
 
@@ -115,15 +120,16 @@ class Ledger:
         self.is_changed |= bool(ranges)
         self.pending.remove(stream, ranges)
 
-    def trim(self, stream: Process, oldest: int) -> None:
+    def trim(self, stream: Process, oldest: int, *, is_needed: bool) -> None:
         """Bound the sets of a stream whose oldest retained message is `oldest`, or 0 for none."""
         for sets in (self.done, self.dropped):
-            if not oldest and stream not in self.pending:
+            if not (oldest or is_needed or stream in self.pending):
                 self.is_changed |= sets.pop(stream, None) is not None
-            elif len(sets.get(stream, ())) > MAX_RANGES and oldest > 1:
+            elif len(sets.get(stream, ())) > MAX_RANGES:
+                expired = [(1, oldest - 1 if oldest else sys.maxsize)]
                 # A message must not leave `dropped` before it leaves `done`.
-                self.done.remove(stream, [(1, oldest - 1)])
-                sets.remove(stream, [(1, oldest - 1)])
+                self.done.remove(stream, expired)
+                sets.remove(stream, expired)
 
     # --- crashes ----------------------------------------------------------------------------------
 
@@ -141,6 +147,10 @@ class Ledger:
                 if not (remaining := remaining - (end - first + 1)):
                     break
             self.marks[Mark(stream, replica, Suspicion.TAKEN_OVER)].add(pending.lowest, end)
+        if sum(map(len, self.marks.values())) > MAX_MARKED_RANGES:
+            worst = self.worst_marks()
+            self.marks.clear()
+            self.marks.merge(worst)
         self.is_changed = True
 
     def prune_marks(self, alive: Iterable[Process]) -> None:

@@ -3,25 +3,31 @@
 import asyncio
 import time
 
+import attrs
 import pytest
 
 from plumtree_quic import HandlerBusy, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
-from plumtree_quic.messages.keepers import Question
-from plumtree_quic.proto.groups import answers
+from plumtree_quic.messages.keepers import KEEP_PREFIX, Question
+from plumtree_quic.proto.groups import answers, directory
 from plumtree_quic.proto.groups.directory import MAX_LEDGERS_PER_IDENTITY
+from plumtree_quic.proto.groups.ledger import Ledger
 from plumtree_quic.proto.groups.witnesses import MAX_WAIT_S
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
-from tests.rigs.durable import Shop, kept, key_of, offer, problems, refusal, stream_of
-from tests.rigs.private import virtual
+from tests.rigs.durable import Shop, kept, key_of, logged, offer, problems, refusal, stream_of
+from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import Worker
 
 
-async def start_impostor(net, name="evil", **options):
+async def start_impostor(net, name="evil", *, is_reachable=True, **options):
     node = net.node(name)
     worker = Worker(node, **{"durable": True, "key": key_of, "replicas": "/**"} | options)
+    if not is_reachable:
+        builtins = node._lifecycle.rpc.handlers._builtins.by_name
+        for handler in [each for each in builtins if each.startswith(KEEP_PREFIX)]:
+            builtins[handler] = attrs.evolve(builtins[handler], allows=lambda _: False)
     await node.start()
     await node.ready(60)
     return worker
@@ -262,3 +268,105 @@ async def test_last_replica_does_not_rely_on_a_keeper_that_has_just_left(delay_s
         await asyncio.sleep(delay_s)
         await shop.stop()
         assert shop.losses["group_dropped_abandoned"] == 9
+
+
+@pytest.mark.parametrize("stays", ["the newer replica", "the older replica"])
+@virtual
+async def test_identity_is_not_believed_once_the_replicas_that_admitted_it_are_gone(stays):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        await start_impostor(net)
+        if stays == "the older replica":
+            await shop.add(1)
+        (lenient,) = await shop.add(1, replicas="/node/evil")
+        if stays == "the newer replica":
+            await shop.add(1)
+        await asyncio.sleep(3)
+        await shop.stop(lenient)
+        await asyncio.sleep(3)
+        groups = web._lifecycle.parts.discovery.keeper.directory.groups
+        assert [len(each.replicas) for each in groups] == [1, 1]
+
+
+@pytest.mark.parametrize("impostor_topics", ["orders", ["orders", "other"]])
+@pytest.mark.parametrize("restarts", [False, True])
+@virtual
+async def test_impostor_cannot_finish_or_inherit_the_ledger_of_a_stopped_group(
+    impostor_topics, restarts
+):
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore()
+        web = await shop.open(store=store)
+        await shop.add(1)
+        await shop.publish(5)
+        await shop.stop()
+        await shop.publish(5)
+        impostor = await start_impostor(net, topic=impostor_topics)
+        await asyncio.sleep(3)
+        if restarts:
+            await web.leave()
+            await web.shutdown()
+            shop.losses.clear()  # it cannot know that this store survives
+            web = await shop.open(store=store)
+        receipt = await shop.publish(5)
+        assert "has no replica" in await refusal(receipt, replicas="/node/billing")
+        assert (len(impostor.handled), kept(web).replicas, kept(web).pending) == (15, 0, 10)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+
+
+@pytest.mark.parametrize("impostor", ["has left", "never answers", "is refused"])
+@virtual
+async def test_impostor_does_not_hide_the_problem_of_the_real_group(impostor, caplog, monkeypatch):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        if impostor != "has left":
+            await shop.add(1)
+        if impostor == "is refused":
+            monkeypatch.setattr(directory, "MAX_LEDGERS", 1)
+        worker = await start_impostor(net, is_reachable=impostor != "never answers")
+        if impostor == "has left":
+            await worker.stop()
+            await shop.add(1)
+        await shop.publish(1, interval_s=15)
+        assert "of spiffe://test/node/evil" in problems(web)
+        assert "billing" not in problems(web)
+        await shop.stop()
+        await shop.publish(1, interval_s=3)
+        outage = "of spiffe://test/node/billing has no replica"
+        assert outage in problems(web)
+        assert "of spiffe://test/node/evil" in problems(web)
+        assert sum(outage in each for each in logged(caplog, "group.unserved")) == 1
+
+
+@virtual
+async def test_impostor_cannot_read_a_private_topic(tmp_path):
+    (path := tmp_path / "policy.toml").write_text(policy_text(["billing"]))
+    async with cluster(1, policy=path) as net:
+        shop = Shop(net, "pay.new")
+        await shop.open()
+        receipt = await shop.publish(5)
+        impostor = await start_impostor(net, topic="**")
+        await asyncio.sleep(40)
+        assert "no replica has confirmed it" in await refusal(receipt)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert (impostor.started, shop.missing) == ([], [])
+
+
+@virtual
+async def test_keeper_indexes_its_store_in_small_steps(monkeypatch):
+    sizes, add = [], Ledger.add
+    monkeypatch.setattr(
+        Ledger, "add", lambda ledger, index: sizes.append(index.size()) or add(ledger, index)
+    )
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        for _ in range(30):
+            await (await web.broadcast_many([b""] * 100, "other")).covered(1)
+        await shop.add(1)
+        assert (sum(sizes), max(sizes)) == (3_000, 1_000)
