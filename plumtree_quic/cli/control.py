@@ -241,6 +241,7 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
 
     The node gives up the messages that the group has not handled, and the command prints their
     number. Run it on each node that keeps the group; `plumtree-quic status` lists a node's groups.
+    If the group returns, it handles all retained messages, even those that it handled before.
 
     Exits with 1 if the group still has replicas, or if the node does not keep it.
     """

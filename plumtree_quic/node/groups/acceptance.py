@@ -8,22 +8,28 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from plumtree_quic.config.patterns import compile_patterns
+from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.node.groups.keeper import Keeper
 from plumtree_quic.proto.groups.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
+from plumtree_quic.proto.groups.ledger import Ledger
 
 # The delay between the questions doubles from this.
 INITIAL_DELAY_S = 0.001
+EXPIRED = "it expired on this node before a replica confirmed it"
+# Waiting cannot change these.
+FINAL_REASONS = (DROPPED, EXPIRED)
 _Messages = tuple[Process, int, int]  # a stream, and the first and last number
 
 
 @attrs.frozen
 class Acceptance:
-    """`check_running` raises once the node has stopped."""
+    """`running` returns the driver, or raises once the node has stopped."""
 
     _keeper: Keeper
-    _check_running: Callable[[], object]
+    _running: Callable[[], Driver]
 
     async def wait(
         self,
@@ -38,8 +44,12 @@ class Acceptance:
         delay_s = 0.0
         while True:
             reason, groups = self._check(name, lambda at: patterns.find(at.path), topic, messages())
-            if reason in ("", DROPPED) or (remaining_s := deadline - time.monotonic()) <= 0:
+            if not reason or reason in FINAL_REASONS:
                 return reason
+            if (remaining_s := deadline - time.monotonic()) <= 0:
+                if self._is_evicted(messages()):
+                    return reason
+                return f"{reason}; this node still keeps the message, so do not publish it again"
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
                     await asyncio.sleep(delay_s)
@@ -52,7 +62,7 @@ class Acceptance:
         self, name: str, counts: Callable[[NodeId], object], topic: str, messages: _Messages
     ) -> tuple[str, list[KeptGroup]]:
         """Return a reason, and the groups to ask. Every identity that counts must accept."""
-        self._check_running()
+        self._running()
         self._keeper.flush()
         directory = self._keeper.directory
         for handler, identity in sorted(directory.unknown | directory.refused):
@@ -64,7 +74,26 @@ class Acceptance:
             members = (ledger.identity, *(each.node_id for each in group.replicas.values()))
             if ledger.topics.find(topic) and any(map(counts, members)):
                 reasons[group] = group.refusal(*messages)
+                if reasons[group] and self._has_expired(ledger, messages):
+                    reasons[group] = EXPIRED
         if not reasons:
-            return "no durable group with this name, topic and replicas is known", []
-        reason = DROPPED if DROPPED in reasons.values() else max(reasons.values())
+            return (
+                f"this node has seen no durable group with this name on topic {topic!r}; check "
+                "that a replica runs with durable=True, and that its identity matches replicas="
+            ), []
+        reason = max(reasons.values(), key=lambda each: (each in FINAL_REASONS, each))
         return reason, [group for group in reasons if reasons[group]]
+
+    def _has_expired(self, ledger: Ledger, messages: _Messages) -> bool:
+        """Whether one of the messages is neither done nor pending, and never will be."""
+        stream, first, last = messages
+        pending = ledger.pending.get(stream, Intervals())
+        unfinished = ledger.done.get(stream, Intervals()).missing(first, last)
+        return not all(pending.covers(*span) for span in unfinished) and self._is_evicted(messages)
+
+    def _is_evicted(self, messages: _Messages) -> bool:
+        """A message that is still buffered is not retained either, but has not been seen yet."""
+        stream, first, last = messages
+        streams = self._running().streams
+        is_retained = streams.retained(stream).covers(first, last)
+        return not is_retained and streams.last_seen().get(stream, 0) >= last

@@ -32,6 +32,14 @@ _HANDLER = re.compile(rf"(?P<kind>group|keep):(?P<name>{GROUP_NAME.pattern}):[0-
 # Collects the membership events of a burst.
 SCAN_DELAY_S = 0.05
 MAX_DESERTED = 256
+_PLAIN_DESERTED = (
+    "group %r has lost its last replica, so it misses any messages that this node publishes on its "
+    "topics; to keep them, use durable=True and a store"
+)
+_DURABLE_DESERTED = (
+    "durable group %r lost its last replica before this node learned its topics, so this node "
+    "cannot report messages that expire before one returns; start a replica"
+)
 LOSS_REASONS = ("expired", "dropped", "abandoned")
 
 
@@ -46,8 +54,8 @@ class Discovery:
     _ledgers: Mapping[str, bytes]
     keeper: Keeper | None = None
     has_published: bool = False
-    # For each group whose replicas have all left or failed, whether a warning was logged.
-    _deserted: dict[str, bool] = attrs.field(factory=dict)
+    # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
+    _deserted: dict[str, str] = attrs.field(factory=dict)
     _timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -91,11 +99,16 @@ class Discovery:
             return
         advertisers: Advertisers = {}
         live: set[str] = set()
-        gone: set[str] = set()
+        gone: dict[str, str] = {}
         for member in self._driver.members:
             for match in filter(None, map(_HANDLER.fullmatch, member.record.handlers)):
-                (live if member.is_live else gone).add(match["name"])
-                if member.is_live and match["kind"] == "keep":
+                name = match["name"]
+                is_durable = match["kind"] == "keep"
+                if member.is_live:
+                    live.add(name)
+                elif is_durable or name not in gone:
+                    gone[name] = _DURABLE_DESERTED if is_durable else _PLAIN_DESERTED
+                if member.is_live and is_durable:
                     process = (member.key, member.record.epoch)
                     advertisers.setdefault(match[0], {})[process] = member.node_id
         if self.keeper or (advertisers and self._may_keep):
@@ -109,20 +122,14 @@ class Discovery:
     def _may_keep(self) -> bool:
         return self.has_published or self._state.store is not None
 
-    def _warn(self, live: set[str], gone: set[str]) -> None:
+    def _warn(self, live: set[str], gone: dict[str, str]) -> None:
         # The member list may forget a group's replicas before this node first publishes.
-        gone.update(name for name, has_warned in self._deserted.items() if not has_warned)
-        names = sorted(gone - live)[:MAX_DESERTED]
-        for name in names if self.has_published else ():
-            if not self._deserted.get(name):
-                logger.warning(
-                    "group %r has lost its last replica, so it misses any messages that this node "
-                    "publishes on its topics; to keep them, use durable=True and a store",
-                    name,
-                    extra={"event": "group.deserted"},
-                )
-        warned = self._deserted
-        self._deserted = {name: self.has_published or warned.get(name, False) for name in names}
+        gone |= {name: text for name, text in self._deserted.items() if text or name in gone}
+        self._deserted = {name: gone[name] for name in sorted(gone.keys() - live)[:MAX_DESERTED]}
+        for name, text in self._deserted.items():
+            if text and self.has_published:
+                logger.warning(text, name, extra={"event": "group.deserted"})
+                self._deserted[name] = ""
 
     def tick(self) -> None:
         """Scan again, because no event reports that a member has added a group."""
@@ -143,7 +150,7 @@ class Discovery:
         keeper = self._start_keeper()
         self.scan()
         lost_count = keeper.forget(name)
-        self._deserted[name] = True
+        self._deserted[name] = ""
         return lost_count
 
     def stats(self) -> dict[str, int]:

@@ -1,0 +1,81 @@
+"""What a publisher's errors and warnings tell its user during an outage."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.testing import cluster
+from tests.rigs.durable import Shop, logged, refusal
+from tests.rigs.private import virtual
+
+STILL_KEPT = "still keeps the message, so do not publish it again"
+CONFIG = PlumtreeConfig.lan(message_cache_ttl=30, max_message_size=1 << 20)
+
+
+@virtual
+async def test_timeout_says_that_the_message_is_still_kept():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        unsent = await web.broadcast(b"0", "orders")
+        assert STILL_KEPT in await refusal(unsent, timeout=0)
+        assert "on topic 'orders'" in await refusal(unsent)
+        await shop.add()
+        await shop.stop()
+        assert STILL_KEPT in await refusal(await shop.publish(1))
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+@pytest.mark.parametrize("padding", [0, 200_000])
+@virtual
+async def test_accepted_by_without_a_timeout_fails_once_the_message_expires(has_store, padding):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        store = MemoryStore(retention_s=30) if has_store else None
+        await shop.open(store=store, config=CONFIG)
+        await shop.add(1, node_options={"config": CONFIG})
+        handled = await shop.publish(1, padding=padding)
+        assert await refusal(handled) == ""
+        await shop.stop()
+        lost = await shop.publish(1, padding=padding)
+        reason = await asyncio.wait_for(refusal(lost, timeout=None), 90)
+        assert reason.endswith("expired on this node before a replica confirmed it")
+        assert await refusal(handled) == ""
+
+
+@virtual
+async def test_accepted_by_fails_for_a_message_that_expired_before_the_group_was_known():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        await shop.open(store=None, config=CONFIG)
+        receipt = await shop.publish(1)
+        assert STILL_KEPT not in await refusal(receipt, timeout=60)
+        await shop.add(1)
+        assert "expired" in await asyncio.wait_for(refusal(receipt, timeout=None), 10)
+
+
+@virtual
+async def test_accepted_by_waits_for_an_evicted_message_that_a_replica_holds():
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=100)
+        await shop.open(store=None, config=CONFIG)
+        await shop.add(1)
+        receipt = await shop.publish(1, interval_s=60)
+        assert await refusal(receipt) == ""
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@virtual
+async def test_first_publication_in_an_outage_warns_according_to_the_kind_of_group(durable, caplog):
+    async with cluster(1) as net:
+        shop = Shop(net, durable=durable)
+        await shop.open(store=None)
+        await shop.add()
+        await shop.stop()
+        await shop.publish(5, interval_s=1)
+        (warning,) = logged(caplog, "group.deserted")
+        assert ("use durable=True" in warning, "durable group" in warning) == (not durable, durable)
+        await shop.add()
+        await asyncio.sleep(10)
+        assert (shop.missing == []) == durable
