@@ -151,6 +151,12 @@ class Discovery:
         self.scan()
         lost_count = keeper.forget(name)
         self._deserted[name] = ""
+        logger.warning(
+            "group %r was retired; giving up %d messages that it has not handled",
+            name,
+            lost_count,
+            extra={"event": "group.forgotten"},
+        )
         return lost_count
 
     def stats(self) -> dict[str, int]:

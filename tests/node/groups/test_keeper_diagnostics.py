@@ -79,3 +79,16 @@ async def test_first_publication_in_an_outage_warns_according_to_the_kind_of_gro
         await shop.add()
         await asyncio.sleep(10)
         assert (shop.missing == []) == durable
+
+
+@virtual
+async def test_forget_group_logs_the_group_and_its_pending_messages(caplog):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(3)
+        web.forget_group("g")
+        (line,) = logged(caplog, "group.forgotten")
+        assert "group 'g' was retired; giving up 3 messages" in line
