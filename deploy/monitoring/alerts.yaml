@@ -43,6 +43,17 @@ groups:
           runbook: docs/monitoring.md#plumtreegroupbacklog
           summary: "Group {{ $labels.group }} is falling behind"
           description: "Add replicas, or raise the subscriber's concurrency."
+      # Only replicas report a group that no node keeps, so its series disappear with the last one.
+      - alert: PlumtreeGroupMissing
+        expr: >-
+          max by (job, group) (max_over_time(plumtree_group_replicas[1h]))
+          unless on (job, group) (plumtree_group_replicas or plumtree_kept_group_replicas)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreegroupmissing
+          summary: "Group {{ $labels.group }} has no replica and no keeper"
+          description: "Start a replica. Unless the group is durable, it is missing messages."
       # The next two alerts wait only briefly, because the default retention is five minutes.
       - alert: PlumtreeGroupWithoutReplicas
         expr: plumtree_kept_group_pending > 0 and plumtree_kept_group_replicas == 0

@@ -63,6 +63,35 @@ tests:
               summary: "Group billing is falling behind"
               description: "Add replicas, or raise the subscriber's concurrency."
 
+  - name: PlumtreeGroupMissing ignores kept groups and replaced replicas
+    interval: 1m
+    input_series:
+      - series: 'plumtree_group_replicas{job="c", instance="a", group="billing"}'
+        values: "1 1 stale _ _ 1"
+      - series: 'plumtree_group_replicas{job="c", instance="a", group="kept"}'
+        values: "1 1 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="b", group="kept"}'
+        values: "1 1 0 0 0 0"
+      - series: 'plumtree_group_replicas{job="c", instance="a", group="replaced"}'
+        values: "1 1 stale"
+      - series: 'plumtree_group_replicas{job="c", instance="b", group="replaced"}'
+        values: "_ _ _ 1 1 1"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: PlumtreeGroupMissing
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: PlumtreeGroupMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreegroupmissing
+              summary: "Group billing has no replica and no keeper"
+              description: "Start a replica. Unless the group is durable, it is missing messages."
+      - eval_time: 5m
+        alertname: PlumtreeGroupMissing
+        exp_alerts: []
+
   - name: PlumtreeGroupWithoutReplicas ignores idle groups, served groups and quick restarts
     interval: 1m
     input_series:
