@@ -49,7 +49,7 @@ class Acceptance:
             if (remaining_s := deadline - time.monotonic()) <= 0:
                 if self._is_evicted(messages()):
                     return reason
-                return f"{reason}; this node still keeps the message, so do not publish it again"
+                return f"{reason}; this node still keeps it, so a retry can create a duplicate"
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
                     await asyncio.sleep(delay_s)

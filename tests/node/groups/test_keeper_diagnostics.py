@@ -9,7 +9,7 @@ from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, logged, refusal
 from tests.rigs.private import virtual
 
-STILL_KEPT = "still keeps the message, so do not publish it again"
+STILL_KEPT = "this node still keeps it"
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=30, max_message_size=1 << 20)
 
 
