@@ -42,7 +42,7 @@ def test_keys_are_replaced_forgotten_and_recovered(tmp_path, is_durable, topics)
         "key_topics SET topics = x'00'",
     ],
 )
-def test_corrupt_key_is_discarded(tmp_path, change):
+def test_corrupt_key_is_discarded_and_logged(tmp_path, caplog, change):
     store = SqliteStore(tmp_path / "messages.db")
     with opened(store):
         store.put_key(FIRST)
@@ -50,5 +50,6 @@ def test_corrupt_key_is_discarded(tmp_path, change):
     with closing(sqlite3.connect(tmp_path / "messages.db")) as db, db:
         db.execute(f"UPDATE {change} WHERE key_id = ?", (FIRST.key_id,))
     assert recovered_keys(store) == {SECOND}
+    assert [each.event for each in caplog.records] == ["store.corrupt"]
     with closing(sqlite3.connect(tmp_path / "messages.db")) as db:
         assert db.execute("SELECT * FROM key_topics").fetchall() == []
