@@ -108,18 +108,23 @@ class Answers:
         max_ranges = MAX_RANGES // max(1, len(offer.questions))
         asked = {each.stream for each in offer.questions}
         counter, listing = replica.announce()
-        # After one more failure, each of these is one level higher.
+        is_witness = keeper in replica.witnesses
+        # Only a witness learns that a suspect has finished before the next message starts.
+        after_failure = {
+            Suspicion.TAKEN_OVER: Suspicion.SUSPECT,
+            Suspicion.SUSPECT: Suspicion.POISON if is_witness else Suspicion.SUSPECT,
+        }
         announced = (
-            (Mark(entry.stream, replica.process, Suspicion(level + 1)), ((entry.seq, entry.seq),))
+            (Mark(entry.stream, replica.process, after_failure[level]), ((entry.seq, entry.seq),))
             for entry, level in listing
-            if entry.stream in asked and level in (Suspicion.TAKEN_OVER, Suspicion.SUSPECT)
+            if entry.stream in asked and level in after_failure
         )
         is_leaving = replica.is_leaving or replica.is_standby
         return Answer(
             counter=counter,
             room=0 if is_leaving else replica.room(ROOM_SHARE),
             is_leaving=is_leaving,
-            awaits_confirmation=keeper in replica.witnesses,
+            awaits_confirmation=is_witness,
             progress=tuple(self._progress(each, max_ranges) for each in offer.questions),
             announced=tuple(islice(announced, MAX_ANNOUNCED)),
         )

@@ -1,5 +1,7 @@
 """A replica's side of the exchange with keepers: its limits, and what it reports as dropped."""
 
+import pytest
+
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import MAX_REPORT_RANGES, Mark, Report, Suspicion
 from plumtree_quic.messages.keepers import Offer, Question
@@ -134,3 +136,14 @@ def test_replica_without_room_lifts_its_barriers_at_the_other_replicas():
         each.receive(parcel(3, 100), 1.2)
     exchange(replicas, 1.5)
     assert len(work_off(replicas[B], 1.5)) > 1
+
+
+@pytest.mark.parametrize("is_witness", [False, True])
+def test_suspect_is_announced_as_poison_only_to_a_witness(is_witness):
+    target = pair(1)[A]
+    target._schedule.running[parcel(1, 1).entries[1]] = Suspicion.SUSPECT
+    served = Answers(target, 1)
+    offer = Offer(receiver_epoch=1, has_marks=is_witness, questions=(Question(STREAM, 1, 1),))
+    served.apply(API, offer, 1.0)
+    ((mark, _),) = served.answer(API, offer, 1.0).announced
+    assert mark.level is (Suspicion.POISON if is_witness else Suspicion.SUSPECT)
