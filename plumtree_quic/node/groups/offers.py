@@ -17,6 +17,7 @@ from plumtree_quic.proto.groups.answers import Answers, restrict
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.wire.keepers import pack_answer, read_offer
+from plumtree_quic.wire.values import MAX_SEQ
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -76,7 +77,10 @@ class Offers:
         for question in offer.questions:
             state = self._replica.backlog.streams.get(question.stream)
             if state is not None and member is not None:
-                state.asked_by = member.key, member.record.epoch
+                process = (member.key, member.record.epoch)
+                if state.asked_by != process or question.first < state.asked_from:
+                    state.asked_by = process
+                    state.asked_from = question.first
         answer = attrs.evolve(
             self._answers.answer(keeper, offer, now),
             took_bundles=took_bundles,
@@ -113,19 +117,25 @@ class Offers:
         is_live = member is not None and member.is_live and member.record.epoch == process[1]
         return member.node_id if member is not None and is_live else None
 
-    def _has_named_keeper(self) -> bool:
+    def _has_named_keeper(self, started_by_ms: float = inf) -> bool:
         policy = self._driver.admission.policy
-        keepers = filter(None, map(self._live_id, self._named.items()))
-        return any(map(policy.may_relay, keepers))
+        processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
+        return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
     def is_kept(self, stream: Process) -> bool:
         """Whether a keeper offers these messages again, or reports them, if the group stops."""
-        state = self._replica.backlog.streams.get(stream)
-        if state is not None and state.asked_by and self._live_id(state.asked_by):
-            return True
         member = self._driver.members.get(stream[0])
         is_keeper = member is not None and member.record.minor >= KEEPERS_SINCE_MINOR
-        return (is_keeper and self._live_id(stream) is not None) or self._has_named_keeper()
+        if is_keeper and self._live_id(stream) is not None:
+            return True
+        backlog = self._replica.backlog
+        oldest = next(backlog.between(stream, 1, MAX_SEQ), None)
+        state = backlog.streams.get(stream)
+        is_asked = state and state.asked_by and self._live_id(state.asked_by)
+        if state and is_asked and (oldest is None or state.asked_from <= oldest.seq):
+            return True
+        # A keeper has only the messages since it started, unless its store is older.
+        return self._has_named_keeper(inf if oldest is None else oldest.sent_at)
 
     def check(self, now: float) -> None:
         """Warn if durability is absent."""
