@@ -9,12 +9,14 @@ import pytest
 from plumtree_quic import HandlerBusy, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
 from plumtree_quic.messages.keepers import KEEP_PREFIX, Question
+from plumtree_quic.node.groups import offers
 from plumtree_quic.proto.groups import answers, directory
 from plumtree_quic.proto.groups.directory import MAX_LEDGERS_PER_IDENTITY
 from plumtree_quic.proto.groups.ledger import Ledger
 from plumtree_quic.proto.groups.witnesses import MAX_WAIT_S
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
+from plumtree_quic.wire.keepers import pack_answer
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, key_of, logged, offer, problems, refusal, stream_of
 from tests.rigs.private import policy_text, virtual
@@ -370,3 +372,62 @@ async def test_keeper_indexes_its_store_in_small_steps(monkeypatch):
             await (await web.broadcast_many([b""] * 100, "other")).covered(1)
         await shop.add(1)
         assert (sum(sizes), max(sizes)) == (3_000, 1_000)
+
+
+@pytest.mark.parametrize("impostor", ["never answers", "is refused", "has no shape"])
+@virtual
+async def test_accepted_by_with_replicas_ignores_an_identity_without_a_ledger(
+    impostor, caplog, monkeypatch
+):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        await shop.open()
+        await shop.add(1)
+        if impostor == "is refused":
+            monkeypatch.setattr(directory, "MAX_LEDGERS", 1)
+        if impostor == "has no shape":
+            monkeypatch.setattr(
+                offers, "pack_answer", lambda answer: pack_answer(attrs.evolve(answer, shape=None))
+            )
+        await start_impostor(net, is_reachable=impostor != "never answers")
+        receipt = await shop.publish(1, interval_s=2)
+        assert await refusal(receipt, replicas="/node/billing") == ""
+        assert "no ledger for spiffe://test/node/evil" in await refusal(receipt)
+        assert logged(caplog, "node.error") == []
+
+
+@virtual
+async def test_busy_impostor_does_not_hide_an_outage_from_the_metrics():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        await shop.add(1)
+        await shop.stop()
+        impostor = await start_impostor(net, is_open=False)
+        await shop.publish(1, interval_s=2)
+        assert (kept(web).replicas, kept(web).pending) == (0, 2)
+        impostor.gate.set()
+
+
+@virtual
+async def test_large_offers_use_up_the_rate_limit_sooner(monkeypatch):
+    monkeypatch.setattr(offers, "BUNDLES_BURST", 300)
+    monkeypatch.setattr(offers, "BUNDLES_PER_S", 1)
+    async with cluster(1) as net:
+        (worker,) = await Shop(net).add(1)
+        ranges = tuple((seq, seq) for seq in range(1, 800, 2))
+        await offer(net[0], worker, done=((stream_of(net[0]), ranges),))
+        with pytest.raises(HandlerBusy):
+            await offer(net[0], worker)
+
+
+@virtual
+async def test_keeper_can_name_only_as_many_suspects_as_a_replica_has_calls():
+    async with cluster(1) as net:
+        shop, evil = Shop(net), net[0]
+        (worker,) = await shop.add(1)
+        for seq in range(1, 21):
+            mark = Mark(stream_of(evil), (b"x" * 16, 1), Suspicion.SUSPECT)
+            await offer(evil, worker, marks=((mark, ((seq, seq),)),))
+        marks = worker.group.replica.backlog.streams[stream_of(evil)].marks
+        assert marks[mark].ranges() == [(1, shop.options["concurrency"])]

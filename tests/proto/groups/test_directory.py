@@ -115,3 +115,30 @@ def test_replicas_cannot_fill_memory_by_crashing():
         replica = process_of("evil", epoch)
         target.on_crash(replica, ((Mark(STREAM, replica, Suspicion.SUSPECT), ranges),))
         assert 0 < sum(map(len, target.marks.values())) <= ledger.MAX_MARKED_RANGES
+
+
+def test_every_replica_is_greeted_while_another_identity_advertises_the_group():
+    directory = Directory(STREAM[0])
+    greet(directory, "billing#old", "/evil")
+    new = {process_of("billing#new", 2): NodeId("spiffe://shop/billing#new")}
+    directory.advertisers[HANDLER] |= new
+    directory.update(0.0)
+    assert directory.to_greet == {}
+    greet(directory, "evil", "/**")
+    assert list(directory.to_greet.values()) == [new]
+
+
+def test_answer_is_ignored_if_its_identity_lost_its_admission_during_the_call():
+    directory = Directory(STREAM[0])
+    greet(directory, "billing#old", "/evil")
+    greet(directory, "evil", "/**")
+    (group,) = directory.groups
+    group.ledger.finish_loading(1)
+    group.add(index_of((1, 5)))
+    group.last_heard = process_of("evil")
+    target, _ = group.choose(0.0, lambda _: True)
+    offer = group.make_offer(target, 0.0)
+    greet(directory, "billing#new", epoch=2)
+    progress = Progress(STREAM, 1, 5, held=((1, 5),), done=((1, 5),))
+    group.on_answer(offer, Answer(counter=1, room=0, progress=(progress,)), 0.0)
+    assert (target, group.ledger.pending.size()) == (process_of("evil"), 5)
