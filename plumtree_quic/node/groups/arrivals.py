@@ -17,6 +17,7 @@ class GroupArrivals:
     _driver: Driver
     _in_transit: Callable[[], list[InTransit]]
     _awaits_chunks: Callable[[Process, int, bool], bool]
+    _awaits_key: Callable[[Process, int], bool]
 
     def horizon(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""
@@ -40,3 +41,7 @@ class GroupArrivals:
             and (not each.is_incomplete or self._awaits_chunks(stream, each.first, is_live))
             for each in self._in_transit()
         )
+
+    def awaits_key(self, stream: Process, seq: int) -> bool:
+        """See `Arrivals`."""
+        return self._awaits_key(stream, seq)

@@ -76,10 +76,8 @@ class Feed(OrderedSubscription):
         self.held_back: set[Parcel] = set()
 
     def in_transit(self) -> list[InTransit]:
-        """Return the group's messages that are incomplete, held back or waiting for a key."""
+        """Return the group's messages that are incomplete or held back."""
         held = [InTransit(each.stream, each.first, len(each.entries)) for each in self.held_back]
-        # If a key never arrives, its messages are counted as unreadable instead.
-        held += [InTransit(stream, seqs.lowest, 0) for stream, seqs in self._deferred.items()]
         return held + [
             InTransit(stream, first, 1, is_incomplete=True)
             for (stream, first), chunks in self._chunks.items()

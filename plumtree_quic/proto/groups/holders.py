@@ -1,6 +1,6 @@
 """Decisions that depend on whether other replicas hold a message."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
@@ -24,7 +24,9 @@ def _unheld(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list
     return ranges
 
 
-def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[Peer]]:
+def settle_declined(
+    backlog: Backlog, peers: Sequence[Peer], is_kept: Callable[[Process], bool]
+) -> tuple[int, list[Peer]]:
     """Remove the oldest items of `backlog.declined` until one of `peers` can handle the first.
 
     Returns how many of the removed messages are lost, and the holders of the first item.
@@ -36,7 +38,8 @@ def settle_declined(backlog: Backlog, peers: Sequence[Peer]) -> tuple[int, list[
         # A replica of 0.3.0 takes no declined message.
         holders = [peer for peer in peers if peer.is_extended and peer.holds_any(stream, pending)]
         if not holders:
-            lost_count += size_of(pending)
+            if not is_kept(stream):
+                lost_count += size_of(pending)
             backlog.pop_declined()
         elif topics and not any(peer.may_read_any(topics) for peer in holders):
             backlog.set_aside_declined()

@@ -43,4 +43,7 @@ class Arrivals(Protocol):
         """Whether this node has yet to see message `seq`, or an earlier one that was announced."""
 
     def is_in_transit(self, stream: Process, seq: int) -> bool:
-        """Whether a message up to `seq` is incomplete, or waits for its key, disk or turn."""
+        """Whether a message up to `seq` is incomplete, or waits for the disk or its turn."""
+
+    def awaits_key(self, stream: Process, seq: int) -> bool:
+        """Whether a message up to `seq` waits for its key."""

@@ -1,0 +1,52 @@
+"""Replicas that join a durable group while some messages cannot be read."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic.testing import cluster
+from tests.rigs.durable import Shop
+from tests.rigs.private import drop_keys, policy_text, virtual
+
+
+@pytest.fixture
+def private(tmp_path):
+    (path := tmp_path / "policy.toml").write_text(policy_text(["billing"]))
+    return path
+
+
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+@virtual
+async def test_working_replica_that_lacks_a_key_does_not_hold_up_a_new_one(order, private):
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, ["orders", "pay.*"], order=order)
+        await shop.open()
+        (old,) = await shop.add(1)
+        restore_keys = drop_keys(old.node)
+        await shop.publish(1, topic="pay.new", node=net[0])
+        await asyncio.wait_for(shop.add(1), 15)
+        await shop.publish(20, topic="orders")
+        restore_keys()
+        await asyncio.sleep(12)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+
+
+@pytest.mark.parametrize("has_keeper", [True, False])
+@virtual
+async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=1_000)
+        web = await shop.open()
+        (holder,) = await shop.add(1)
+        await shop.publish(1)
+        await shop.add(1, node_options={"rejected": [b"0"]})
+        if not has_keeper:
+            net.crash(web)
+            await asyncio.sleep(20)
+        shop.crash(holder)
+        await asyncio.sleep(20)
+        shop.call_s = 0.0
+        await shop.add(1)
+        await asyncio.sleep(12)
+        outcome = (shop.calls, shop.losses["group_dropped_declined"])
+        assert outcome == (([0], 0) if has_keeper else ([], 1))
