@@ -457,6 +457,42 @@ def test_blackout_keeps_the_order_per_publisher_unless_a_keeper_is_late(publishe
     assert story.violated == []
 
 
+@pytest.mark.parametrize(("is_kept", "violated"), [(True, ["key order"]), (False, [])])
+def test_replacement_that_is_stopped_again_keeps_the_order_if_it_has_a_keeper(is_kept, violated):
+    story = Story("groups durable keys stores", "worker#1", "worker#2", "worker#3")
+    story.call("worker#2", story.publish(11.0), 41.0)
+    story.call("worker#3", story.publish(12.0), 20.0)
+    story.black_out(10.0, 40.0)
+    story["worker#3"].started_at = 15.0
+    story.end("worker#3", 21.0, is_graceful=True)
+    if not is_kept:
+        story.end("api-1", 18.0, is_graceful=True, back_at=22.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_last_replica_dead_letters_a_retry_only_without_a_keeper(is_kept):
+    story = durable("dead_letters")
+    sent = story.publish(1.0)
+    story.call("worker#1", sent, 9.0, "failed")
+    story["worker#1"].held.add(sent.id)
+    story.history.dead_letters[GROUP, sent.number] = "ConnectionError"
+    story.black_out(10.0, 20.0)
+    if not is_kept:
+        story.end("api-1", 5.0, is_graceful=True)
+    assert story.violated == ["only failures are dead-lettered"] * is_kept
+
+
+@pytest.mark.parametrize(("has_crashed", "violated"), [(False, ["no loss"]), (True, [])])
+def test_crash_loses_the_messages_that_the_last_shutdown_left_in_the_store(has_crashed, violated):
+    story = Story("stores", "reader-1")
+    story["reader-1"].arrivals[story.publish(10.1).number] = 10.1
+    story.end("reader-1", 10.0, is_graceful=True, back_at=12.0)
+    if has_crashed:
+        story.history.processes[-1].crashed_at = 12.1
+    assert story.violated == violated
+
+
 @pytest.mark.parametrize(
     ("outcome", "was_held", "violated"),
     [

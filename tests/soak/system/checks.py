@@ -266,7 +266,12 @@ def may_be_overtaken(history, done, overtaker):
     if (done.is_redelivered and has_crashed) or is_split(history, done, overtaker):
         return True
     for blackout in keepers.blackouts_after(history, done.sent):
-        if blackout.began_at < done.started_at and keepers.is_late(history, done.sent, blackout):
+        # A replacement that is stopped again works before the blackout ends.
+        began_work_at = blackout.ended_at
+        if blackout.began_at < overtaker.process.started_at:
+            began_work_at = min(began_work_at, overtaker.started_at)
+        is_late = keepers.is_late(history, done.sent, began_work_at)
+        if blackout.began_at < done.started_at and is_late:
             return True
         # A keeper offers a large message only once it has published all of it.
         is_unfinished = done.sent.began_at < blackout.ended_at < done.sent.accepted_at

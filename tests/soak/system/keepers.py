@@ -136,16 +136,18 @@ def is_left_unkept(history, replica, sent):
     first, last = replica.stopping_at, replica.closed_at
     if sent.id not in replica.held or last == inf:
         return False
+    # Until it is ready, a replica may not have heard from the named keeper.
+    names = keepers_of(history, sent) if replica.ready_at < inf else [sent.publisher.name]
     return all(
         is_away(history, name, first, last)
         or (not history.plan.has_store(name) and sent.publisher.ended_at < last)
-        for name in keepers_of(history, sent)
+        for name in names
     )
 
 
-def is_late(history, sent, blackout):
+def is_late(history, sent, began_work_at):
     """Whether a keeper of the message was away when the new replicas waited for it."""
-    first, last = blackout.ended_at - RECOVERY_S, blackout.ended_at + RECOVERY_S
+    first, last = began_work_at - RECOVERY_S, began_work_at + RECOVERY_S
     return any(is_away(history, name, first, last) for name in keepers_of(history, sent))
 
 

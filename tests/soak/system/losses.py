@@ -60,10 +60,14 @@ def check_delivery(history):
 
 
 def check_dead_letters(history):
-    """A message that can succeed is dead-lettered only as poison, or if no replica is left."""
+    """A message that can succeed is dead-lettered only as poison, or if nobody else has it."""
     for (consumer, number), error in history.dead_letters.items():
         sent = history.sent[number]
-        if consumer == GROUP and sent.failures != ALWAYS and not any(group_causes(history, sent)):
+        if consumer != GROUP or sent.failures == ALWAYS or any(group_causes(history, sent)):
+            continue
+        replicas = [call.process for call in history.calls_of(GROUP, sent)]
+        is_durable = "durable" in history.plan
+        if not (is_durable and replicas and keepers.is_left_unkept(history, replicas[-1], sent)):
             yield "only failures are dead-lettered", f"{sent} was given up with {error}"
 
 
@@ -247,10 +251,15 @@ def network_causes(history, consumer, sent):
 
 def reader_causes(history, consumer, sent):
     """Yield the reasons why a subscriber without a group may lose a message when its node stops."""
+    is_bookmarked = False
     for process in history.processes_of(consumer):
         has_arrived = sent.number in process.arrivals or sent.number in process.keyless
-        if "acks" not in history.plan and has_arrived and process.crashed_at < inf:
+        has_crashed_with_it = (has_arrived or is_bookmarked) and process.crashed_at < inf
+        if "acks" not in history.plan and has_crashed_with_it:
             yield Cause("the subscriber crashed with it")
+        # A store passes the messages that arrive during a shutdown on to the next process.
+        is_late = process.arrivals.get(sent.number, -inf) >= process.stopping_at
+        is_bookmarked = is_late and "stores" in history.plan
         stopped_at = min(process.stopping_at, process.crashed_at)
         is_in_transit = (
             sent.began_at < process.ended_at and stopped_at < sent.accepted_at + SPREAD_S
