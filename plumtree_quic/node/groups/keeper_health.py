@@ -84,6 +84,10 @@ class KeeperHealth:
             problems.append(
                 f"has pending messages that have used a third of their time or space in the {place}"
             )
+        if problems and group.replicas:
+            problems[-1] += "; check the health of its replicas, or add more"
+        elif problems:
+            problems[-1] += "; start a replica, or use forget_group if the group is retired"
         if group.ledger.shape.is_named and self._store is not None and not may_relay:
             problems.append("names this node in keepers, but the policy does not allow it to relay")
         return "; it ".join(problems)

@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import Shop, logged, refusal
+from tests.rigs.durable import Shop, logged, problems, refusal
 from tests.rigs.private import virtual
 
 STILL_KEPT = "this node still keeps it"
@@ -92,3 +92,16 @@ async def test_forget_group_logs_the_group_and_its_pending_messages(caplog):
         web.forget_group("g")
         (line,) = logged(caplog, "group.forgotten")
         assert "group 'g' was retired; giving up 3 messages" in line
+
+
+@virtual
+async def test_health_reasons_say_what_to_do():
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=100)
+        web = await shop.open(store=MemoryStore(retention_s=60))
+        await shop.add(1)
+        await shop.publish(1, interval_s=25)
+        assert problems(web).endswith("check the health of its replicas, or add more")
+        await shop.stop()
+        await asyncio.sleep(5)
+        assert "start a replica, or use forget_group" in problems(web)
