@@ -31,11 +31,16 @@ SCAN_MESSAGES = 1_000
 
 @attrs.define(eq=False, repr=False)
 class Archive:
-    """The retained messages. Call `count` for each new bundle, on any topic."""
+    """The retained messages. Call `count` for each new bundle, on any topic.
+
+    Attributes:
+        read_failed_at: when a read from the store last failed.
+    """
 
     _driver: Driver
     _store: MessageStore | None
     _config: PlumtreeConfig
+    read_failed_at: float = -inf
     _message_count: int = 0
     _byte_count: int = 0
     _overhead_bytes: int = attrs.field(init=False)
@@ -156,4 +161,5 @@ class Archive:
             page = await pages.get()
             if page.kept or not page.more:
                 return page.kept
+            self.read_failed_at = time.monotonic()
             await asyncio.sleep(READ_RETRY_S)  # the store has logged why the read failed

@@ -77,9 +77,8 @@ class Discovery:
     def on_published(self) -> None:
         """Note this node's first broadcast."""
         self.has_published = True
-        # After a restart under another instance name, the store must know whose messages it has.
-        if self.keeper or (self._state.store is not None and self._state.node_id.instance):
-            self._start_keeper()
+        if self.keeper is not None:
+            self.keeper.on_published()
         self._scan_soon(0.0)
 
     def on_members_changed(self) -> None:

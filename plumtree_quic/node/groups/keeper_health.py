@@ -6,7 +6,7 @@ from collections import defaultdict
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.groups.archive import Archive
+from plumtree_quic.node.groups.archive import READ_RETRY_S, Archive
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.proto.groups.directory import (
@@ -78,7 +78,10 @@ class KeeperHealth:
     def _problem(self, group: KeptGroup, now: float, *, may_relay: bool) -> str:
         place = "message cache" if self._store is None else "store"
         problems = []
-        if problem := group.problem(now):
+        is_waiting = group.ledger.pending or not group.ledger.is_loaded
+        if is_waiting and now - self._archive.read_failed_at < 3 * READ_RETRY_S:
+            problems.append("waits for messages that this node cannot read from its store")
+        elif problem := group.problem(now):
             problems.append(f"{problem}, so messages wait in this node's {place} until they expire")
         if self._used(group) >= WARNING_SHARE:
             problems.append(

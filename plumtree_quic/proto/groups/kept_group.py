@@ -159,7 +159,12 @@ class KeptGroup:
                 return session.failed_at > -inf or not is_linked(session.node_id)
             return now - session.failed_at < AVOID_S
 
-        ranks = {key: (is_avoided(each), each.is_leaving) for key, each in self.replicas.items()}
+        def rank(session: _Session) -> tuple[bool, bool, bool]:
+            # A standby also answers that it is leaving, but it may have become active since.
+            is_recent = session.is_leaving and now - session.answered_at < AVOID_S
+            return is_avoided(session), session.is_leaving, is_recent
+
+        ranks = {key: rank(each) for key, each in self.replicas.items()}
         best = min(ranks.values(), default=None)
         visit = self._visit
         if visit is None or self.replicas.get(visit.target) is not visit.session:

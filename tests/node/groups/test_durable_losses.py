@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig, SqliteStore
+from plumtree_quic.store.contract import Page
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
 from tests.node.groups.test_durable import seeded
@@ -172,6 +173,45 @@ async def test_publisher_finds_a_former_name_in_a_sqlite_store(tmp_path):
         await worker.node.start()
         await until(lambda: [each.pending for each in inside.kept_group_stats(web)] == [3])
         net.crash(worker.node)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@virtual
+async def test_keeper_is_degraded_while_it_cannot_read_its_store(is_restarted):
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore()
+        web = await shop.open(store=store)
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(3)
+        store.read = lambda *arguments: arguments[-1](Page((), more=True))
+        if is_restarted:
+            await stop(web)
+            web = await shop.open(store=store)
+        await shop.add(1)
+        await asyncio.sleep(15)
+        assert "cannot read from its store" in problems(web)
+        del store.read
+        await asyncio.sleep(10)
+        assert (shop.missing, problems(web)) == ([], "")
+
+
+@pytest.mark.parametrize("standby_count", [2, 3])
+@virtual
+async def test_keeper_finds_the_standby_that_has_become_active(standby_count, monkeypatch):
+    monkeypatch.setattr("plumtree_quic.proto.groups.replica.MAX_REPLICAS", 1)
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=1_000)
+        await shop.open()
+        (active,) = await shop.add(1)
+        starting = asyncio.create_task(shop.add(standby_count))
+        await asyncio.sleep(5)
+        await shop.publish(3, interval_s=1)
+        shop.call_s = 0.0
+        shop.crash(active)
+        await asyncio.sleep(45)
+        assert shop.missing == []
+        starting.cancel()
 
 
 # --- private topics -------------------------------------------------------------------------------
