@@ -122,20 +122,26 @@ class Offers:
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
-    def is_kept(self, stream: Process) -> bool:
-        """Whether a keeper offers these messages again, or reports them, if the group stops."""
+    def is_kept(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
+        """Whether a keeper offers these messages again, or reports them, if the group stops.
+
+        `since` is the sequence number and `sent_at` of the oldest message in question. It defaults
+        to the stream's oldest in the backlog.
+        """
         member = self._driver.members.get(stream[0])
         is_keeper = member is not None and member.record.minor >= KEEPERS_SINCE_MINOR
         if is_keeper and self._live_id(stream) is not None:
             return True
         backlog = self._replica.backlog
-        oldest = next(backlog.between(stream, 1, MAX_SEQ), None)
+        if since is None and (oldest := next(backlog.between(stream, 1, MAX_SEQ), None)):
+            since = (oldest.seq, oldest.sent_at)
+        seq, sent_at = since or (inf, inf)
         state = backlog.streams.get(stream)
         is_asked = state and state.asked_by and self._live_id(state.asked_by)
-        if state and is_asked and (oldest is None or state.asked_from <= oldest.seq):
+        if state and is_asked and state.asked_from <= seq:
             return True
         # A keeper has only the messages since it started, unless its store is older.
-        return self._has_named_keeper(inf if oldest is None else oldest.sent_at)
+        return self._has_named_keeper(sent_at)
 
     def check(self, now: float) -> None:
         """Warn if durability is absent."""

@@ -1,12 +1,20 @@
 """Decisions that depend on whether other replicas hold a message."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from typing import Protocol
 
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
 from plumtree_quic.proto.groups.peer import Peer, size_of
 from plumtree_quic.proto.groups.sets import SeqSets
+
+
+class IsKept(Protocol):
+    """See `Offers.is_kept`."""
+
+    def __call__(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
+        """Whether a keeper offers a stream's messages again, or reports their loss."""
 
 
 def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
@@ -25,7 +33,7 @@ def _unheld(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list
 
 
 def settle_declined(
-    backlog: Backlog, peers: Sequence[Peer], is_kept: Callable[[Process], bool]
+    backlog: Backlog, peers: Sequence[Peer], is_kept: IsKept
 ) -> tuple[int, list[Peer]]:
     """Remove the oldest items of `backlog.declined` until one of `peers` can handle the first.
 
@@ -33,12 +41,12 @@ def settle_declined(
     """
     lost_count = 0
     while backlog.declined:
-        _, first, last, stream, topics = backlog.declined[0]
+        sent_at, first, last, stream, topics = backlog.declined[0]
         pending = backlog.streams[stream].declined.within(first, last)
         # A replica of 0.3.0 takes no declined message.
         holders = [peer for peer in peers if peer.is_extended and peer.holds_any(stream, pending)]
         if not holders:
-            if not is_kept(stream):
+            if pending and not is_kept(stream, (pending[0][0], sent_at)):
                 lost_count += size_of(pending)
             backlog.pop_declined()
         elif topics and not any(peer.may_read_any(topics) for peer in holders):

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from plumtree_quic import MemoryStore
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop
 from tests.rigs.private import drop_keys, policy_text, virtual
@@ -50,3 +51,29 @@ async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):
         await asyncio.sleep(12)
         outcome = (shop.calls, shop.losses["group_dropped_declined"])
         assert outcome == (([0], 0) if has_keeper else ([], 1))
+
+
+@pytest.mark.parametrize("is_keeper_late", [False, True])
+@virtual
+async def test_declined_message_is_lost_if_it_is_older_than_the_named_keeper(is_keeper_late):
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=1_000, keepers="/node/archive")
+        archive = net.node("archive", store=MemoryStore())
+        web = await shop.open()
+        (holder,) = await shop.add(1)
+        if not is_keeper_late:
+            await archive.start()
+            await archive.ready()
+        await shop.publish(1, interval_s=1)
+        await shop.add(1, node_options={"rejected": [b"0"]})
+        if is_keeper_late:
+            await archive.start()
+        net.crash(web)
+        await asyncio.sleep(20)
+        shop.crash(holder)
+        await asyncio.sleep(20)
+        shop.call_s = 0.0
+        await shop.add(1)
+        await asyncio.sleep(12)
+        outcome = (shop.calls, shop.losses["group_dropped_declined"])
+        assert outcome == (([], 1) if is_keeper_late else ([0], 0))
