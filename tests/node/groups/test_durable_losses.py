@@ -33,8 +33,10 @@ async def test_keeper_that_saw_no_earlier_crash_does_not_blame_a_finished_suspec
         await shop.open()
         await shop.add(3)
         await shop.publish(40, interval_s=0)
-        while not letters.pending:
+        for _ in range(300):
             await asyncio.sleep(1)
+            if letters.pending:
+                break
             if not shop.replicas and not kept(shop.web).replicas:
                 await asyncio.gather(shop.add(1), return_exceptions=True)
         assert payloads(await take_all(letters)) == [b"22"]
