@@ -18,7 +18,8 @@ from plumtree_quic.proto.groups.ledger import Ledger
 
 # The delay between the questions doubles from this.
 INITIAL_DELAY_S = 0.001
-EXPIRED = "it expired on this node before a replica confirmed it"
+# It may have been handled: a new or trimmed ledger knows nothing about evicted messages.
+EXPIRED = "it expired on this node, which has no record that a replica accepted it"
 # Waiting cannot change these.
 FINAL_REASONS = (DROPPED, EXPIRED)
 _Messages = tuple[Process, int, int]  # a stream, and the first and last number

@@ -40,7 +40,7 @@ async def test_accepted_by_without_a_timeout_fails_once_the_message_expires(has_
         await shop.stop()
         lost = await shop.publish(1, padding=padding)
         reason = await asyncio.wait_for(refusal(lost, timeout=None), 90)
-        assert reason.endswith("expired on this node before a replica confirmed it")
+        assert "it expired on this node" in reason
         assert await refusal(handled) == ""
 
 
