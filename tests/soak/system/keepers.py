@@ -136,8 +136,13 @@ def is_left_unkept(history, replica, sent):
     first, last = replica.stopping_at, replica.closed_at
     if sent.id not in replica.held or last == inf:
         return False
-    # Until it is ready, a replica may not have heard from the named keeper.
-    names = keepers_of(history, sent) if replica.ready_at < inf else [sent.publisher.name]
+    # A replica relies on the named keeper once it has heard from it, and for the messages that
+    # were published since that process started.
+    has_restarted = any(
+        sent.began_at < each.started_at < last for each in history.processes_of(ARCHIVE)
+    )
+    is_unsure = replica.ready_at == inf or has_restarted
+    names = [sent.publisher.name] if is_unsure else keepers_of(history, sent)
     return all(
         is_away(history, name, first, last)
         or (not history.plan.has_store(name) and sent.publisher.ended_at < last)

@@ -47,7 +47,8 @@ def check_delivery(history):
     """Yield a violation for each message that is missing without a cause, or without a report."""
     for consumer in history.consumers():
         reports = Reports(history, consumer)
-        for sent in owed_to(history, consumer):
+        # Newest first, because fewer reports can account for a later message.
+        for sent in reversed(owed_to(history, consumer)):
             if is_settled(history, consumer, sent):
                 continue
             causes = list(causes_of_loss(history, consumer, sent))
