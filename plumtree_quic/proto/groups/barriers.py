@@ -7,15 +7,19 @@ messages that FIFO order holds back.
 
 import heapq
 from collections import defaultdict
+from math import inf
 
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import MAX_REPORT_RANGES, Positions, Process
-from plumtree_quic.proto.groups.backlog import Entry
+from plumtree_quic.proto.groups.backlog import Declined, Entry
 
 # Long enough for a keeper to notice that its replica has failed, and to turn to another.
 BARRIER_TIMEOUT_S = 6.0
+# How long, in total, a replica waits for declined messages that are behind a barrier. A keeper sets
+# one for a moment whenever it turns to a replica, but must not hold up other publishers for long.
+MAX_DECLINED_WAIT_S = 2.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -28,6 +32,8 @@ class Barriers:
     _parked: defaultdict[MemberKey, list[tuple[int, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )
+    _waiting_since: float = inf
+    _waited_s: float = 0.0
 
     def set(
         self, source: NodeId | Process, barriers: Positions, now: float, *, may_lift: bool = True
@@ -60,6 +66,13 @@ class Barriers:
         """Whether a message must wait."""
         origin, epoch = stream
         return origin in self.active and (epoch, seq) >= self.active[origin]
+
+    def may_wait_for(self, declined: Declined | None, now: float) -> bool:
+        """Whether all publishers' later messages may wait for these. None ends the last wait."""
+        self._waited_s += max(0.0, now - self._waiting_since)
+        is_held = declined is not None and self.holds(declined.stream, declined.last)
+        self._waiting_since = now if is_held else inf
+        return not is_held or self._waited_s < MAX_DECLINED_WAIT_S
 
     @property
     def parked_count(self) -> int:

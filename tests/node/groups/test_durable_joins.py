@@ -32,6 +32,21 @@ async def test_working_replica_that_lacks_a_key_does_not_hold_up_a_new_one(order
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
+@virtual
+async def test_key_that_is_lost_with_its_publisher_does_not_hold_up_a_new_replica(private):
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, "pay.*")
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        drop_keys(old.node)
+        await shop.publish(1, topic="pay.new", interval_s=0.5)
+        net.crash(web)
+        await shop.open(store=None)
+        await asyncio.wait_for(shop.add(1), 15)
+        await shop.stop(old)
+        assert shop.losses["sealed_unreadable"] >= 1
+
+
 @pytest.mark.parametrize("has_keeper", [True, False])
 @virtual
 async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):

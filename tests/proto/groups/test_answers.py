@@ -46,7 +46,7 @@ def test_finished_messages_do_not_pile_up_behind_a_barrier():
     assert sum(map(len, target._assigner.barriers._parked.values())) < 2_000
 
 
-def test_declined_message_behind_a_barrier_does_not_delay_other_publishers():
+def test_declined_message_behind_a_barrier_delays_other_publishers_for_two_seconds_in_total():
     replicas = pair(1)
     replicas[B].set_barriers(EVIL, ((EVIL_STREAM, 1),), 1.0)
     replicas[B].receive(parcel(1, 1, stream=EVIL_STREAM, sent_at=1), 1.0)
@@ -57,7 +57,9 @@ def test_declined_message_behind_a_barrier_does_not_delay_other_publishers():
         each.receive(parcel(2, 20, sent_at=2), 1.5)
     exchange(replicas, 2.0)
     assert replicas[A].backlog.declined
-    assert sorted(work_off(replicas[A], 2.0) + work_off(replicas[B], 2.0)) == list(range(1, 21))
+    assert work_off(replicas[A], 2.0) + work_off(replicas[A], 3.0) == [1]  # it is older
+    exchange(replicas, 4.0)
+    assert sorted(work_off(replicas[A], 4.0) + work_off(replicas[B], 4.0)) == list(range(2, 21))
 
 
 def test_keeper_cannot_use_up_the_memory_allowance_of_another():
