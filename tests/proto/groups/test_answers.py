@@ -62,6 +62,22 @@ def test_declined_message_behind_a_barrier_delays_other_publishers_for_two_secon
     assert sorted(work_off(replicas[A], 4.0) + work_off(replicas[B], 4.0)) == list(range(2, 21))
 
 
+def test_leaving_replica_does_not_skip_the_earlier_messages_that_a_barrier_waited_for():
+    replicas = pair(1)
+    for each in replicas.values():
+        work_off(each, 1.0)
+        each.set_barriers(API, ((STREAM, 2),), 1.0)
+        each.receive(parcel(4, 4, key=b"key"), 1.0)
+        each.leave(1.0)
+        each.ignore_later_messages(1.0, ())
+    for each in replicas.values():
+        each.receive(parcel(2, 3, key=b"key", arrived_at=2.0), 2.0)
+        each.receive(parcel(5, 5, key=b"key", arrived_at=2.0), 2.0)
+        each.set_barriers(API, (), 2.0)
+    exchange(replicas, 2.0)
+    assert work_off(replicas[A], 2.0) + work_off(replicas[B], 2.0) == [2, 3, 4]
+
+
 def test_keeper_cannot_use_up_the_memory_allowance_of_another():
     target = alone()
     served = Answers(target, 1)

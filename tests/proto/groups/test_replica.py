@@ -59,12 +59,12 @@ def exchange(replicas, now, loses=lambda report: False):
             replicas[sender].on_sent(receiver, report, now, is_delivered=is_delivered)
 
 
-def parcel(first, last, *, key=None, stream=STREAM, **fields):
+def parcel(first, last, *, key=None, stream=STREAM, arrived_at=0.0, **fields):
     entries = {
-        n: Entry(stream, n, "", key or b"%d" % n, 1, n, 0.0, **fields)
+        n: Entry(stream, n, "", key or b"%d" % n, 1, n, arrived_at, **fields)
         for n in range(first, last + 1)
     }
-    return Parcel(stream, first, last, (), entries, 0.0, fields.get("sent_at", 0))
+    return Parcel(stream, first, last, (), entries, arrived_at, fields.get("sent_at", 0))
 
 
 def pair(count, concurrency=1, **fields):
