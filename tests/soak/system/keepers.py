@@ -8,6 +8,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic.proto.groups.kept_group import CALL_TIMEOUT_S
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS
 from tests.soak.system.plan import ARCHIVE
 from tests.soak.system.sites import has_path
@@ -160,8 +161,11 @@ def may_have_missed(history, name, call, blackout):
     """Whether a keeper can have been away from the end of a call until a blackout."""
     if not has_path(history.plan, name, "worker"):
         return True
+    # A keeper learns nothing while its call to a replica that has crashed is timing out.
+    crashes = [each.crashed_at for each in history.processes_of(GROUP)]
+    timeouts = [(at, at + CALL_TIMEOUT_S) for at in crashes if at < blackout.began_at]
     known_at = call.ended_at
-    for began_at, ended_at in sorted(absences_of(history, name)):
+    for began_at, ended_at in sorted([*absences_of(history, name), *timeouts]):
         if began_at < known_at + MEETING_S and known_at < ended_at:
             known_at = ended_at + MEETING_S
     return known_at > max(call.ended_at, blackout.began_at)

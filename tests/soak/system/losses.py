@@ -98,6 +98,8 @@ def may_report(history, name, sent):
     replica that stops does not know whether a keeper will return.
     """
     if replicas := [each for each in history.processes_of(GROUP) if each.name == name]:
+        if sent.accepted_at == inf:  # its publisher ended in the middle of it
+            return True
         return any(causes_of_loss(history, GROUP, sent)) or any(
             keepers.is_left_unkept(history, each, sent) for each in replicas
         )
