@@ -84,6 +84,13 @@ class Feed(OrderedSubscription):
             if self.matches(next(iter(chunks.values())).bundle.topics[0])
         ]
 
+    def lacks_key(self, stream: Process, seq: int) -> bool:
+        """Whether this message, or an earlier one of its publisher, waits for its key."""
+        return any(
+            origin == stream[0] and (epoch, seqs.lowest) <= (stream[1], seq)
+            for (origin, epoch), seqs in self._deferred.items()
+        )
+
     @staticmethod
     def _item_size(item: object) -> int:
         return item.size if isinstance(item, Parcel) else 0

@@ -46,4 +46,4 @@ class Arrivals(Protocol):
         """Whether a message up to `seq` is incomplete, or waits for the disk or its turn."""
 
     def awaits_key(self, stream: Process, seq: int) -> bool:
-        """Whether a message up to `seq` waits for its key."""
+        """Whether this message, or an earlier one of its publisher, waits for its key."""

@@ -35,15 +35,19 @@ async def test_working_replica_that_lacks_a_key_does_not_hold_up_a_new_one(order
 @virtual
 async def test_key_that_is_lost_with_its_publisher_does_not_hold_up_a_new_replica(private):
     async with cluster(1, policy=private) as net:
-        shop = Shop(net, "pay.*")
+        shop = Shop(net, ["orders", "pay.*"])
         web = await shop.open(store=None)
         (old,) = await shop.add(1)
         drop_keys(old.node)
-        await shop.publish(1, topic="pay.new", interval_s=0.5)
+        await shop.publish(1, topic="pay.new")
+        await shop.publish(3, topic="orders", interval_s=0.2)  # FIFO order holds these back
         net.crash(web)
         await shop.open(store=None)
+        await shop.publish(3, topic="orders")
         await asyncio.wait_for(shop.add(1), 15)
         await shop.stop(old)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats) == ([0], 0)
         assert shop.losses["sealed_unreadable"] >= 1
 
 
