@@ -17,7 +17,6 @@ class GroupArrivals:
     _driver: Driver
     _in_transit: Callable[[], list[InTransit]]
     _awaits_chunks: Callable[[Process, int, bool], bool]
-    _awaits_key: Callable[[Process, int], bool]
 
     def horizon(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""
@@ -33,8 +32,7 @@ class GroupArrivals:
         if self._driver.persistence.is_uncommitted(stream, (1, seq)):
             return True
         # Once its publisher is gone, an incomplete message may never complete.
-        publisher = self._driver.members.get(stream[0])
-        is_live = publisher is not None and publisher.is_live and publisher.epoch == stream[1]
+        is_live = self._is_live(stream)
         return any(
             each.stream == stream
             and each.first <= seq
@@ -42,6 +40,16 @@ class GroupArrivals:
             for each in self._in_transit()
         )
 
-    def awaits_key(self, stream: Process, seq: int) -> bool:
+    def is_being_sent(self, stream: Process, seq: int) -> bool:
         """See `Arrivals`."""
-        return self._awaits_key(stream, seq)
+        return self._is_live(stream) and any(
+            each.stream == stream
+            and each.first <= seq
+            and each.is_incomplete
+            and self._awaits_chunks(stream, each.first, True)
+            for each in self._in_transit()
+        )
+
+    def _is_live(self, stream: Process) -> bool:
+        publisher = self._driver.members.get(stream[0])
+        return publisher is not None and publisher.is_live and publisher.epoch == stream[1]

@@ -76,20 +76,15 @@ class Feed(OrderedSubscription):
         self.held_back: set[Parcel] = set()
 
     def in_transit(self) -> list[InTransit]:
-        """Return the group's messages that are incomplete or held back."""
+        """Return the group's messages that are incomplete, held back or waiting for a key."""
         held = [InTransit(each.stream, each.first, len(each.entries)) for each in self.held_back]
+        # If a key never arrives, its messages are counted as unreadable instead.
+        held += [InTransit(stream, seqs.lowest, 0) for stream, seqs in self._deferred.items()]
         return held + [
             InTransit(stream, first, 1, is_incomplete=True)
             for (stream, first), chunks in self._chunks.items()
             if self.matches(next(iter(chunks.values())).bundle.topics[0])
         ]
-
-    def lacks_key(self, stream: Process, seq: int) -> bool:
-        """Whether this message, or an earlier one of its publisher, waits for its key."""
-        return any(
-            origin == stream[0] and (epoch, seqs.lowest) <= (stream[1], seq)
-            for (origin, epoch), seqs in self._deferred.items()
-        )
 
     @staticmethod
     def _item_size(item: object) -> int:

@@ -43,7 +43,7 @@ class Arrivals(Protocol):
         """Whether this node has yet to see message `seq`, or an earlier one that was announced."""
 
     def is_in_transit(self, stream: Process, seq: int) -> bool:
-        """Whether a message up to `seq` is incomplete, or waits for the disk or its turn."""
+        """Whether a message up to `seq` is incomplete, or waits for its key, disk or turn."""
 
-    def awaits_key(self, stream: Process, seq: int) -> bool:
-        """Whether this message, or an earlier one of its publisher, waits for its key."""
+    def is_being_sent(self, stream: Process, seq: int) -> bool:
+        """Whether a large message up to `seq` is incomplete, and its publisher still runs."""

@@ -1,13 +1,15 @@
-"""Replicas that join a durable group while some messages cannot be read."""
+"""Replicas that join a durable group while some messages are incomplete or cannot be read."""
 
 import asyncio
 
 import pytest
 
-from plumtree_quic import MemoryStore
+from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop
-from tests.rigs.private import drop_keys, policy_text, virtual
+from tests.rigs.private import drop_keys, filter_frames, policy_text, virtual
+
+LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
 
 
 @pytest.fixture
@@ -49,6 +51,51 @@ async def test_key_that_is_lost_with_its_publisher_does_not_hold_up_a_new_replic
         await asyncio.sleep(5)
         assert (shop.missing, shop.repeats) == ([0], 0)
         assert shop.losses["sealed_unreadable"] >= 1
+
+
+def drop_later_chunks(node):
+    """Keep large messages incomplete at `node`. Return a function that undoes this."""
+    return filter_frames(
+        node, lambda _, frame: not getattr(getattr(frame, "bundle", None), "chunk_index", 0)
+    )
+
+
+@virtual
+async def test_chunks_that_are_lost_with_their_publisher_do_not_hold_up_a_new_replica():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        (old,) = await shop.add(1)
+        await shop.publish(1, interval_s=2)
+        drop_later_chunks(old.node)
+        await shop.publish(1, padding=200_000)
+        await shop.publish(3, interval_s=0.05)  # FIFO order holds these back
+        net.crash(web)
+        await asyncio.sleep(15)
+        await asyncio.wait_for(shop.add(1), 15)
+        await shop.stop(old)
+        await asyncio.sleep(5)
+        assert 1 in shop.missing
+        assert shop.losses["group_dropped_abandoned"] == len(shop.missing)
+
+
+@virtual
+async def test_new_replica_waits_for_a_large_message_that_is_still_being_sent():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        (old,) = await shop.add(1)
+        await shop.publish(1, interval_s=1)
+        web._lifecycle.parts.discovery.keeper.close()  # or it would deliver the message itself
+        restore_chunks = drop_later_chunks(old.node)
+        await shop.publish(1, padding=200_000, interval_s=0.5)
+        starting = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(8)
+        assert not starting.done()
+        restore_chunks()
+        await starting
+        await asyncio.sleep(1)
+        assert shop.calls == [0, 1]
 
 
 @pytest.mark.parametrize("has_keeper", [True, False])
