@@ -10,7 +10,9 @@ headers or the text of an exception, which may quote them.
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Self, TypeVar, cast
 
 import attrs
@@ -33,13 +35,15 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of
 from plumtree_quic.config.arguments import check_methods
+from plumtree_quic.errors import InvalidPayload, RejectedPayload
 from plumtree_quic.ids import MessageId
 
 logger = logging.getLogger("plumtree_quic")
 
 # Senders control sampling, but every node bears the cost: one span is as expensive as ten messages.
 # Spans over this limit are skipped, and counted in the next span's `plumtree.spans_left_out`
-# attribute. Publish spans are exempt. Not tuned.
+# attribute. Publish spans are exempt. Deliver spans have their own budget: they come first, and for
+# every topic, so they would crowd out those of the application's code. Not tuned.
 MAX_SPANS_PER_SECOND = 500
 
 Attributes = dict[str, str | int]
@@ -70,6 +74,10 @@ class OpenSpan:
         """Make this the current span. Call it in a `contextvars` context that is not reused."""
         attach(trace.set_span_in_context(self._span))
 
+    def as_current(self) -> AbstractContextManager[object]:
+        """Make this the current span for the duration of a `with` block."""
+        return trace.use_span(self._span, record_exception=False, set_status_on_exception=False)
+
     def set_message_id(self, message_id: MessageId) -> None:
         """Record the message's ID on the span."""
         self._span.set_attribute("messaging.message.id", str(message_id))
@@ -81,14 +89,14 @@ class OpenSpan:
         self._span.set_attribute("plumtree.attempt", self._attempt_count)
 
     def on_attempt_failed(self, member: str, error: BaseException) -> None:
-        """Record an attempt after which the request can fail over."""
-        attributes = {"plumtree.peer": member, "error.type": type(error).__qualname__}
+        """Record a failure at one of the members that a request goes to."""
+        attributes = {"plumtree.peer": member, "error.type": _type_name(error)}
         self._span.add_event("plumtree.attempt_failed", attributes)
 
     def fail(self, error: BaseException | str) -> None:
         """Mark the operation as failed. Only the type of the first error is recorded."""
         if not self._error_type:
-            self._error_type = error if isinstance(error, str) else type(error).__qualname__
+            self._error_type = error if isinstance(error, str) else _type_name(error)
 
     def end(self, error: BaseException | str | None = None) -> None:
         """End the span. Never raises."""
@@ -123,7 +131,7 @@ class SpanFactory:
     # A span and its context, in one tuple so that threads cannot see a mismatched pair.
     _cached: tuple[Span, bytes] = (trace.INVALID_SPAN, b"")
     _current_second: int = 0
-    _span_count: int = 0
+    _span_counts: Counter[str] = attrs.field(factory=Counter)
     _skipped_spans: int = 0
 
     def __attrs_post_init__(self) -> None:
@@ -141,10 +149,9 @@ class SpanFactory:
             self._cached = span, context
         return context
 
-    def clear_current(self) -> None:
-        """Keep an untraced call out of the span in which the node or subscriber was started."""
-        if trace.get_current_span() is not trace.INVALID_SPAN:
-            attach(trace.set_span_in_context(trace.INVALID_SPAN))
+    def no_span(self) -> AbstractContextManager[object]:
+        """Hide the current span, so that long-lived tasks and callbacks do not inherit it."""
+        return trace.use_span(trace.INVALID_SPAN)
 
     def publish(self, parent: bytes, topic: str, payloads: Sequence[bytes]) -> OpenSpan:
         """Open a span that lasts until the broadcast is accepted."""
@@ -181,7 +188,6 @@ class SpanFactory:
 
         def call_in_span(message: Message) -> object:
             if message.trace is None or not (parent := wire.pack_trace(message.trace)):
-                self.clear_current()
                 return function(message)
             span = self._process(parent, message, subscriber)
             span.make_current()
@@ -249,16 +255,16 @@ class SpanFactory:
         own_context = _pack(span.get_span_context())
         return OpenSpan(own_context, span) if own_context else _skipped(parent)
 
-    def _admit(self, parent: bytes) -> bool:
+    def _admit(self, parent: bytes, budget: str = "calls") -> bool:
         """Return whether the trace is sampled, and the rate limit allows another span."""
         if not parent[-1] & wire.TRACE_SAMPLED:
             return False
         second = int(self._clock())
         if second != self._current_second:
             self._current_second = second
-            self._span_count = 0
-        self._span_count += 1
-        if self._span_count > MAX_SPANS_PER_SECOND:
+            self._span_counts.clear()
+        self._span_counts[budget] += 1
+        if self._span_counts[budget] > MAX_SPANS_PER_SECOND:
             self._skipped_spans += 1
             return False
         return True
@@ -266,6 +272,11 @@ class SpanFactory:
 
 def _skipped(parent: bytes) -> OpenSpan:
     return OpenSpan(parent, NonRecordingSpan(_unpack_remote(parent)))
+
+
+def _type_name(error: BaseException) -> str:
+    """Return the value of `error.type`. RejectedPayload is internal."""
+    return (InvalidPayload if isinstance(error, RejectedPayload) else type(error)).__qualname__
 
 
 def _rpc_attributes(handler: str) -> Attributes:

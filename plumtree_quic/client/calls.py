@@ -24,6 +24,7 @@ from plumtree_quic.ids import MessageId, NodeId
 
 if TYPE_CHECKING:
     from plumtree_quic.api.members import Member
+    from plumtree_quic.api.spans import OpenSpan
     from plumtree_quic.observe.health import Health
 
 _MAX_BATCH_MESSAGES = 1_024
@@ -239,10 +240,14 @@ def request_any_reply(
 
 
 class ReplyStream:
-    """The replies to one `request_all`. The first call to `next` sends the request."""
+    """The replies to one `request_all`. The first call to `next` sends the request.
+
+    `span` is set by `ClientSpans` if the request is traced.
+    """
 
     def __init__(self, payload: object, handler: str, among: object, headers: _Headers) -> None:
         self.fields = _routed_fields("request_all", handler, among, headers)
+        self.span: OpenSpan | None = None
         self._payload = parse_payload(payload)
         self._call: ClientCall | None = None
         self._deadline = 0.0
@@ -257,6 +262,9 @@ class ReplyStream:
         fields, payload = self._call.items.popleft()
         header = fields["reply"]
         error = None if header["error"] is None else unpack_error(header["error"])
+        if error is not None and self.span is not None:
+            self.span.on_attempt_failed(header["origin"], error)
+            self.span.fail(error)
         return Reply(NodeId(header["origin"]), error, payload)
 
     def cancel(self) -> None:

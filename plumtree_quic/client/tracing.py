@@ -28,5 +28,7 @@ class ClientSpans(SpanFactory):
             span = self.request(parent, str(fields["handler"]))
         else:
             return nullcontext()  # a request to a delegate
+        if isinstance(operation, ReplyStream):
+            operation.span = span
         fields["trace"] = wire.traceparent(span.context)
         return span

@@ -44,7 +44,7 @@ class Spans(SpanFactory):
         sampled_contexts = {
             seq: context
             for seq, context in wire.traces_of(stored.bundle).items()
-            if self._admit(context)
+            if self._admit(context, "deliveries")
         }
         topics = _topics(stored.bundle) if sampled_contexts else {}
         route: Attributes = {"plumtree.hops": stored.hop}

@@ -164,3 +164,42 @@ async def test_untraced_call_stays_out_of_the_span_that_started_the_sockets(pki,
             await client.broadcast(b"", "orders")
             await client.request_any(b"", handler="price")
     assert traced.paths() == ["startup"]
+
+
+async def test_failed_reply_of_request_all_is_recorded(pki, tmp_path, traced, client):
+    async with clients.serving(pki, tmp_path) as a, node(pki, "b") as b:
+        a.handler("price", lambda _: b"4.20")
+        b.handler("price", lambda request: int(request.payload))
+        await joined(a, b)
+        with traced.span("root"):
+            replies = client.request_all(b"secret", handler="price", among=[a.id, b.id])
+            if isinstance(client, Client):
+                await asyncio.to_thread(list, replies)
+            else:
+                _ = [reply async for reply in replies]
+    assert traced.errors("price") == [("CLIENT", "RemoteError")]
+    (event,) = traced.spans("price")[0].events
+    assert event.attributes == {"plumtree.peer": b.id, "error.type": "RemoteError"}
+    assert "secret" not in traced.exported()
+
+
+@pytest.mark.parametrize("is_entered", [False, True])
+async def test_subscriber_does_not_inherit_the_span_that_started_it(
+    pki, tmp_path, traced, client, is_entered
+):
+    def work(*message):
+        with traced.span("work"):
+            if message:
+                raise ValueError
+
+    async with clients.serving(pki, tmp_path) as a:
+        letters = a.subscribe("dead", own=True)
+        with traced.span("startup"):
+            client.subscriber("orders", work, own=True, dead_letter="dead", on_gap=work)
+            if is_entered:
+                await call(client.__enter__ if isinstance(client, Client) else client.__aenter__)
+            await call(client.health)
+        await until(lambda: traced.spans("work"))
+        await a.broadcast(b"", "orders")
+        assert (await clients.read(letters)).trace is None
+    assert set(traced.paths()) == {"startup", "work"}

@@ -1,8 +1,14 @@
 """A real tracer that keeps its spans in memory."""
 
+import contextlib
+import json
+import logging
+
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from plumtree_quic.logs import JsonLines
 
 SAMPLED = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 UNSAMPLED = SAMPLED[:-1] + "0"
@@ -47,3 +53,17 @@ class Traced:
     def exported(self):
         """Return everything that a collector would see, as text."""
         return "".join(span.to_json() for span in self.spans())
+
+
+@contextlib.contextmanager
+def log_lines():
+    """Collect the library's JSON log lines. Each is formatted in the context that logged it."""
+    lines = []
+    handler = logging.Handler()
+    handler.emit = lambda record: lines.append(json.loads(JsonLines().format(record)))
+    logger = logging.getLogger("plumtree_quic")
+    logger.addHandler(handler)
+    try:
+        yield lines
+    finally:
+        logger.removeHandler(handler)

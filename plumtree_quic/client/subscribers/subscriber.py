@@ -45,12 +45,17 @@ class Subscriber:
         self.work = WorkOptions.parse(self._options, **work)
         check_subscriber(function, on_gap)
         self.label = name_of(function)
-        self.context = contextvars.copy_context()
         self.function: Callable[[Message], object] = function
         self.on_gap = on_gap
         self.spans = spans
+        self.capture_context()
         self._queue: SubscriptionQueue | None = None
         self._throttle = Throttle(_LOG_INTERVAL_S)
+
+    def capture_context(self) -> None:
+        """Set `context` to the current context, without its span."""
+        with contextlib.nullcontext() if self.spans is None else self.spans.no_span():
+            self.context = contextvars.copy_context()
 
     def new_queue(self) -> SubscriptionQueue:
         """Return a queue for a new subscription. `since` is dropped once a node has replayed it."""

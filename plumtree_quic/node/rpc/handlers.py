@@ -472,8 +472,6 @@ class Handlers:
         context = isolate(self.context)
         if job.span is not None:
             context.run(job.span.make_current)
-        elif self._spans is not None:
-            context.run(self._spans.clear_current)
         if handler.threads is None:
             self._start_task(job, context, handler.function)
         else:
@@ -612,9 +610,10 @@ class Handlers:
         job.handler.stats.record_failure("error", error)
         job.handler.health.record_error(error, time.monotonic())
         extra = {"event": "handler.error", "peer": job.request.origin}
-        logger.error(
-            "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
-        )
+        with contextlib.nullcontext() if job.span is None else job.span.as_current():
+            logger.error(
+                "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
+            )
 
     def _release_slot(self, job: _Job) -> None:
         if job.overdue_timer is not None:

@@ -4,15 +4,16 @@ import asyncio
 import functools
 
 import pytest
-from opentelemetry.trace import SpanKind
+from opentelemetry.trace import SpanKind, get_current_span
 
-from plumtree_quic import GiveUp, MemoryStore, Node
+from plumtree_quic import Delegate, GiveUp, MemoryStore, Node, PlumtreeConfig
 from plumtree_quic.api import spans
 from plumtree_quic.testing import cluster
+from plumtree_quic.typed import typed
 from tests.rigs import nodes
 from tests.rigs.durable import Shop
-from tests.rigs.private import policy_text, virtual
-from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced
+from tests.rigs.private import drop_keys, policy_text, virtual
+from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced, log_lines
 from tests.rigs.waiting import until
 from tests.rigs.workers import start
 
@@ -191,3 +192,135 @@ async def test_subscriber_stays_in_the_trace_above_the_rate_limit(traced, monkey
         await net[0].broadcast(b"", "orders", trace=SAMPLED)
         await until(lambda: traced.spans("work"))
     assert traced.paths() == ["? > publish orders", "? > publish orders > work"]
+
+
+@virtual
+async def test_deliver_spans_leave_room_for_subscribers_and_handlers(traced, monkeypatch):
+    monkeypatch.setattr(spans, "MAX_SPANS_PER_SECOND", 5)
+    async with cluster(2) as net:
+        a, b = net
+        b._lifecycle._spans._clock = lambda: 1.0
+
+        async def bill(_):
+            return b""
+
+        b.subscriber("orders", bill)
+        b.handler("price", bill)
+        await a.broadcast_many([b""] * 10, "unread", trace=SAMPLED)
+        await asyncio.sleep(1)
+        with traced.span("root"):
+            await a.request(b.id, b"", handler="price")
+            await a.broadcast_many([b""] * 10, "orders")
+        await asyncio.sleep(1)
+    assert [len(traced.spans(name)) for name in ("deliver", "price", "process")] == [5, 2, 4]
+
+
+@pytest.mark.parametrize("size", [1, 300_000])
+@virtual
+async def test_private_message_that_waits_for_its_key_has_one_deliver_span(traced, tmp_path, size):
+    (policy := tmp_path / "policy").write_text(policy_text("ab"))
+    config = PlumtreeConfig.lan(max_message_size=1 << 20)
+    async with cluster(2, policy=policy, config=config) as net:
+        a, b = net
+
+        @b.subscriber("pay.new", group="billing")
+        async def bill(message):
+            pass
+
+        await net.converged()
+        restore_keys = drop_keys(b)
+        with traced.span("root"):
+            await a.broadcast(bytes(size), "pay.new")
+        await asyncio.sleep(1)
+        assert not traced.spans("process")
+        restore_keys()
+        await until(lambda: traced.spans("process"))
+    publish = "root > publish pay.new"
+    children = [f"{publish} > {name} pay.new" for name in ("deliver", "process")]
+    assert traced.paths() == ["root", publish, *children]
+
+
+@virtual
+async def test_invalid_payload_is_recorded_under_its_public_name(traced):
+    @typed
+    async def bill(amount: int):
+        pass
+
+    async with cluster(1) as (a,):
+        a.subscriber("orders", bill, own=True)
+        await a.broadcast(b"secret", "orders", trace=SAMPLED)
+        await until(lambda: traced.spans("process"))
+    assert attribute(traced, "error.type") == ["InvalidPayload"]
+    assert "secret" not in traced.exported()
+
+
+@pytest.mark.parametrize("group", [None, "billing"])
+@virtual
+async def test_nothing_inherits_the_span_that_started_the_node(traced, group):
+    def work():
+        with traced.span("work"):
+            pass
+
+    async def on_gap():
+        work()
+
+    class Worker(Delegate):
+        def on_deliver(self, message):
+            work()
+
+    async with cluster(1) as net:
+        b = net.node("b", delegate=Worker())
+
+        @b.subscriber("orders", group=group, dead_letter="dead", on_gap=on_gap)
+        async def bill(message):
+            raise ValueError
+
+        letters = net[0].subscribe("dead")
+        with traced.span("startup") as startup:
+            await b.start()
+            assert get_current_span() is startup
+        with log_lines() as lines:
+            await b.ready(120)
+            await net[0].broadcast(b"", "orders")
+            assert (await anext(letters)).trace is None
+            net.crash(net[0])
+            await asyncio.sleep(60)
+        await b.shutdown()
+    assert set(traced.paths()) == {"startup", "work"}
+    assert lines
+    assert not any("trace_id" in line for line in lines)
+
+
+@virtual
+async def test_logged_failure_names_the_trace_of_its_message(traced):
+    async with cluster(2) as net:
+
+        @net[1].subscriber("orders")
+        async def bill(message):
+            raise ValueError
+
+        with log_lines() as lines:
+            await net[0].broadcast(b"", "orders", trace=SAMPLED)
+            await net[0].broadcast(b"", "orders")
+            await asyncio.sleep(1)
+    failures = [line for line in lines if line["event"] == "subscriber.error"]
+    assert [line.get("trace_id") for line in failures] == [SAMPLED[3:35], None]
+
+
+@virtual
+async def test_dead_letter_of_a_poison_message_shares_its_trace(traced):
+    async def crash(worker, message):
+        shop.crash(worker)
+
+    async with cluster(1) as net:
+        shop = Shop(net, dead_letter="dead")
+        shop.before_call = crash
+        await shop.open()
+        with traced.span("root"):
+            await shop.add(1)
+            await shop.publish(1)
+        for _ in range(3):
+            await asyncio.sleep(60)
+            await asyncio.gather(shop.add(1), return_exceptions=True)
+        await until(lambda: traced.spans("publish dead"))
+    assert f"{PUBLISH} > publish dead" in traced.paths()

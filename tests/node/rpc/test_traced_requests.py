@@ -18,7 +18,7 @@ from plumtree_quic.api import spans
 from plumtree_quic.node.rpc import handlers
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from tests.rigs.nodes import cluster, node, quic, running
-from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced
+from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced, log_lines
 from tests.rigs.waiting import WAIT_S, until
 
 CLIENT = "root > price:client"
@@ -256,3 +256,22 @@ def test_blocking_node_continues_the_trace_of_the_calling_thread(pki, traced):
             a.request(a.id, b"", handler="price")
             list(a.request_all(b"", handler="price", own=True))
     assert traced.paths() == sorted(["root", *[CLIENT, SERVER, f"{SERVER} > publish sold"] * 2])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_logged_failure_names_its_server_span(pki, traced, is_async):
+    async def fail(request):
+        raise ValueError
+
+    async def call(name):
+        with traced.span(name), pytest.raises(RemoteError):
+            await a.request(a.id, b"", handler="price")
+
+    async with node(pki, "a", tracer=traced.tracer) as a:
+        # The second request is started from the first one's task or callback.
+        a.handler("price", fail if is_async else lambda _: 1 / 0, concurrency=1)
+        with log_lines() as lines:
+            await asyncio.gather(call("first"), call("second"))
+    logged = [int(line["span_id"], 16) for line in lines if line["event"] == "handler.error"]
+    servers = [span for span in traced.spans("price") if span.kind is SpanKind.SERVER]
+    assert logged == [span.context.span_id for span in servers]
