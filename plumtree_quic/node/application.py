@@ -43,6 +43,11 @@ class ApplicationStatus:
         keeper = self._lifecycle.running().discovery.keeper
         return [] if keeper is None else keeper.health.group_stats()
 
+    def last_kept_groups(self) -> list[KeptGroupStats]:
+        """Like `kept_groups`, but thread-safe, and up to a second old."""
+        keeper = self._lifecycle.running().discovery.keeper
+        return [] if keeper is None else keeper.health.last_stats
+
     def maps(self) -> list[MapStats]:
         """Return the state of the shared maps."""
         return self._lifecycle.maps.stats()

@@ -11,6 +11,7 @@ from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.config import StorageConfig
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.testing import cluster
 from tests.rigs.private import virtual
 from tests.rigs.workers import publish, start
@@ -68,6 +69,23 @@ async def test_metrics_follow_messages_from_pending_to_expired():
         assert metrics["losses_total", "kept_expired"] == 25
         assert metrics["kept_group_pending", "g"] == 0
         assert metrics["kept_group_retention_used_ratio", "g"] == 0
+
+
+@virtual
+async def test_scrape_does_not_iterate_over_a_ledger(monkeypatch):
+    """A scrape can run in another thread, while the event loop changes the ledger."""
+
+    def changed_meanwhile(_self):
+        raise RuntimeError("dictionary changed size during iteration")
+
+    async with served_group() as (keeper, worker):
+        await worker.stop()
+        await publish(keeper, 3)
+        await asyncio.sleep(5)
+        with monkeypatch.context() as patch:
+            patch.setattr(SeqSets, "items", changed_meanwhile)
+            patch.setattr(SeqSets, "values", changed_meanwhile)
+            assert kept_metrics(keeper)["kept_group_pending", "g"] == 3
 
 
 @virtual

@@ -28,12 +28,18 @@ WARNING_SHARE = 1 / 3
 
 @attrs.define(eq=False, repr=False)
 class KeeperHealth:
-    """`problems` has one for each group name, as the rest of a sentence about that group."""
+    """The health of one keeper's groups. Other threads may read the attributes.
+
+    Attributes:
+        problems: one for each group name, as the rest of a sentence about that group.
+        last_stats: the result of `group_stats` at the last `update`.
+    """
 
     _directory: Directory
     _archive: Archive
     _store: MessageStore | None
     problems: dict[str, str] = attrs.field(factory=dict)
+    last_stats: list[KeptGroupStats] = attrs.field(factory=list)
     _logged: set[tuple[str, str]] = attrs.field(factory=set)
     _unknown_since: dict[Candidate, float] = attrs.field(factory=dict)
 
@@ -65,6 +71,7 @@ class KeeperHealth:
             logger.warning("group %r %s", name, problem, extra={"event": "group.unserved"})
         self._logged = current
         self.problems = {name: "; the group ".join(found[name].values()) for name in found}
+        self.last_stats = self.group_stats()
 
     def _identities(self) -> dict[str, set[NodeId]]:
         """Return the identities that use each group name."""
