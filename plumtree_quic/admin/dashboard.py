@@ -45,6 +45,8 @@ _RATE_COUNTERS = {
     "bytes_in": "net_bytes_in",
     "bytes_out": "net_bytes_out",
 }
+# tree_refused, another of the LOSSES, counts the same bundles.
+_POLICY_LOSSES = ("bundles_not_allowed", "bundles_plaintext")
 _MEMBER_EVENT_TEXT = {
     "on_member_joined": "joined",
     "on_member_left": "left",
@@ -214,9 +216,7 @@ def _take_sample(node: Node) -> _Sample:
 
 def _count_failures(node: Node, stats: Mapping[str, int]) -> Counter[str]:
     counts = failure_counts(node)
-    # Skip bundles_not_allowed (bundles that the policy rejected), because those are also
-    # counted in tree_refused, another of the LOSSES.
-    counts["lost"] = sum(stats.get(key, 0) for key in LOSSES if key != "bundles_not_allowed")
+    counts["lost"] = sum(stats.get(key, 0) for key in LOSSES if key not in _POLICY_LOSSES)
     return counts
 
 

@@ -9,8 +9,10 @@ from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, Hi
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Branch, Member, Peer
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
-from tests.rigs import inside
+from plumtree_quic.testing import cluster
+from tests.rigs import incident, inside
 from tests.rigs.nodes import node, quic
+from tests.rigs.private import virtual
 from tests.rigs.waiting import until
 
 OTHERS = [NodeId(f"spiffe://test/node/n{number}") for number in range(500)]
@@ -108,3 +110,18 @@ async def test_node_lists_itself_even_with_more_links_than_the_page_shows(pki):
         shown = [each["id"] for each in view(hub, HistoryRecorder(hub))["members"]]
         assert hub.id in shown
         assert len(shown) == MAX_MEMBERS
+
+
+@pytest.mark.parametrize(
+    ("publisher", "reason"), [("mallory", "bundles_not_allowed"), ("b", "bundles_plaintext")]
+)
+@virtual
+async def test_bundle_that_the_policy_rejects_is_one_loss(tmp_path, publisher, reason):
+    policy = tmp_path / "policy.toml"
+    policy.write_text(f'private_topics = ["pay"]\n{incident.POLICY}')
+    async with cluster(0) as net, net.node("a", policy=policy) as a, net.node(publisher) as other:
+        await asyncio.sleep(5)
+        await other.broadcast(b"x", "pay")
+        await asyncio.sleep(5)
+        assert a.stats()[reason] == 1
+        assert view(a, HistoryRecorder(a))["lost"] == 1
