@@ -24,11 +24,14 @@ groups:
           runbook: docs/monitoring.md#plumtreedeadletters
           summary: "New dead letters from {{ $labels.subscriber }}"
           description: "Fix the cause, then run `plumtree-quic replay`."
-      # The backlog exceeds a minute of work. PlumtreeGroupBacklog covers groups.
+      # The backlog exceeds a minute of work. Clients and iterators have no call rate, so they fire
+      # if their backlog does not shrink. PlumtreeGroupBacklog covers groups.
       - alert: PlumtreeSubscriberBacklog
         expr: >-
           plumtree_subscriber_backlog{group=""}
           > 60 * rate(plumtree_subscriber_duration_seconds_count[5m])
+          or plumtree_subscriber_backlog{subscriber=~"[(](clients|iterators)[)]"} > 0
+          and delta(plumtree_subscriber_backlog[5m]) >= 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -533,6 +533,37 @@ tests:
               summary: "stuck is falling behind on a (backlog: 3)"
               description: "Look for a stuck call, or raise the subscriber's concurrency."
 
+  - name: a backlog of clients or iterators fires, unless it shrinks or empties
+    interval: 1m
+    input_series:
+      - series: 'plumtree_subscriber_backlog{job="c", instance="a", subscriber="(clients)"}'
+        values: "0+10x20"
+      - series: 'plumtree_subscriber_backlog{job="c", instance="a", subscriber="(iterators)"}'
+        values: "3x20"
+      - series: 'plumtree_subscriber_backlog{job="c", instance="shrinks", subscriber="(clients)"}'
+        values: "900-30x20"
+      - series: 'plumtree_subscriber_backlog{job="c", instance="empties", subscriber="(iterators)"}'
+        values: "1 2 3 0 4 5 6 0 7 8 9"
+      - series: 'plumtree_subscriber_backlog{job="c", instance="idle", subscriber="(clients)"}'
+        values: "0x20"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: PlumtreeSubscriberBacklog
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: PlumtreeSubscriberBacklog
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a, subscriber: (clients)}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreesubscriberbacklog
+              summary: "(clients) is falling behind on a (backlog: 100)"
+              description: "Look for a stuck call, or raise the subscriber's concurrency."
+          - exp_labels: {severity: warning, job: c, instance: a, subscriber: (iterators)}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreesubscriberbacklog
+              summary: "(iterators) is falling behind on a (backlog: 3)"
+              description: "Look for a stuck call, or raise the subscriber's concurrency."
+
   - name: a handler fires for its errors, but not for callers that stop waiting
     interval: 1m
     input_series:
