@@ -257,6 +257,11 @@ def test_every_alert_on_the_application_has_a_promtool_test():
     assert on_application <= {check["alertname"] for check in checks if not check["exp_alerts"]}
 
 
+def has_number(result):
+    """A quantile or a ratio without observations is NaN, which Grafana shows as no data."""
+    return any(series["value"][1] != "NaN" for series in result)
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the process metrics exist only on Linux")
 async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path):
@@ -270,7 +275,10 @@ async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path)
         deadline = time.monotonic() + WAIT_S
         while pending and time.monotonic() < deadline:
             await shop.cause_trouble()
-            pending = {(title, each) for title, each in pending if not await query(each)}
+            shop.orders.measures().grafts.latency.observe(0.01)  # loopback loses nothing
+            pending = {
+                (title, each) for title, each in pending if not has_number(await query(each))
+            }
         assert pending == set()
         for _, expression in expressions():
             await query(expression)
