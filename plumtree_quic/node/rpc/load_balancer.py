@@ -7,6 +7,10 @@ A packet and a wakeup cost more CPU than a quick handler does, so a few simultan
 to one member as a burst, and share both. Any of them may turn out to be slow, as a cache miss is.
 Bursts are therefore limited to a steady stream of overlapping requests, and to a share of the
 requests that are pending.
+
+When latency changes sharply, the cause may be the requests and not the member, so every member is
+measured again. Otherwise, one that happened to get a slow request would stay idle while the rest
+are overloaded.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,6 +26,9 @@ from plumtree_quic.ids import NodeId
 HALF_LIFE_S = 10.0
 # The weight of the newest sample in the moving average.
 EWMA_WEIGHT = 0.3
+# A latency is a sharp change if it differs from the estimate by both this factor and this time.
+CHANGE_FACTOR = 4
+MIN_CHANGE_S = 0.01
 # How long a member's round-trip time is cached.
 RTT_CACHE_S = 1.0
 # Record a failure as at least this slow, or a member that fails fast would attract traffic.
@@ -47,12 +54,19 @@ STREAM_GAP_S = 0.01
 
 @attrs.define(eq=False)
 class HandlerLoad:
-    """Load statistics for one handler, shared by all members that serve it."""
+    """Load statistics for one handler, shared by all members that serve it.
+
+    Attributes:
+        last_latency_s: the latency of the last reply from any member.
+        changed_at: the time of the last sharp change in latency.
+    """
 
     name: str
     in_flight: int = 0
     streaming_until: float = 0.0
     quick_until: float = 0.0
+    last_latency_s: float = 0.0
+    changed_at: float = 0.0
 
 
 @attrs.define(eq=False)
@@ -63,6 +77,7 @@ class MemberLoad:
         in_flight: the number of pending requests, maintained by the caller.
         waiting_since: the time of the last reply, or of a later request that found the member idle.
         latency_s: the moving average of recent latencies, as of `updated_at`.
+        has_failed: whether the last request failed.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
@@ -72,22 +87,43 @@ class MemberLoad:
     waiting_since: float = 0.0
     latency_s: float = 0.0
     updated_at: float = 0.0
+    has_failed: bool = False
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
 
     def record(self, started_at: float, now: float) -> None:
         """Record the latency of a reply."""
+        handler = self.handler
         latency_s = now - started_at
-        self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
+        expected_s = self.latency_s or handler.last_latency_s or latency_s
+        weight = EWMA_WEIGHT if self.updated_at else 1.0
+        if (
+            abs(latency_s - expected_s) > MIN_CHANGE_S
+            and not expected_s / CHANGE_FACTOR < latency_s < expected_s * CHANGE_FACTOR
+        ):
+            handler.changed_at = now
+            weight = 1.0
+        self.latency_s += weight * (latency_s - self.latency_s)
         self.updated_at = self.waiting_since = now
-        if self.handler.in_flight:
-            self.handler.streaming_until = now + STREAM_GAP_S
+        self.has_failed = False
+        handler.last_latency_s = latency_s
+        if handler.in_flight:
+            handler.streaming_until = now + STREAM_GAP_S
         if latency_s < QUICK_S:
-            self.handler.quick_until = now + QUICK_TTL_S
+            handler.quick_until = now + QUICK_TTL_S
 
     def record_failure(self, started_at: float, now: float) -> None:
-        """Record a failed request as a slow one."""
-        self.record(min(started_at, now - FAILURE_PENALTY_S), now)
+        """Record a failed request as a slow one, which counts against this member only."""
+        latency_s = max(now - started_at, FAILURE_PENALTY_S)
+        self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
+        self.updated_at = self.waiting_since = now
+        self.has_failed = True
+
+    def estimate_s(self, now: float) -> float:
+        """Return the decayed latency estimate, or 0.0 if the member needs to be measured."""
+        if self.updated_at <= self.handler.changed_at and not self.has_failed:
+            return 0.0
+        return self.latency_s * exp2((self.updated_at - now) / HALF_LIFE_S)
 
 
 @attrs.define(eq=False, repr=False)
@@ -147,13 +183,18 @@ class Balancer:
         # Any other member. `Random.sample` would take longer than the rest of this method.
         member = members[index - 1 - int((count - 1) * random())]
         second = loads.get((member, handler)) or self._new_load(member, handler)
-        first_s = first.latency_s * exp2((first.updated_at - now) / HALF_LIFE_S)
-        second_s = second.latency_s * exp2((second.updated_at - now) / HALF_LIFE_S)
-        # Assume that a member with no latency samples is as fast as the other candidate. The
-        # unmeasured member wins ties, so that it gets measured.
-        first_score = (self._expected_latency_s(first, first_s or second_s, now), first_s > 0.0)
-        second_score = (self._expected_latency_s(second, second_s or first_s, now), second_s > 0.0)
-        return first if first_score <= second_score else second
+        first_s = first.estimate_s(now)
+        second_s = second.estimate_s(now)
+        if not (first_s and second_s):
+            # Assume that a member without an estimate is as fast as the other candidate or the last
+            # reply. The one that was measured longer ago wins ties, so that it gets measured.
+            known_s = filter(None, (first_s, second_s, first.handler.last_latency_s))
+            assumed_s = min(known_s, default=0.0)
+            first_s = first_s or assumed_s
+            second_s = second_s or assumed_s
+        first_s = self._expected_latency_s(first, first_s, now)
+        second_s = self._expected_latency_s(second, second_s, now)
+        return first if (first_s, first.updated_at) <= (second_s, second.updated_at) else second
 
     def _expected_latency_s(self, load: MemberLoad, latency_s: float, now: float) -> float:
         if now >= load.rtt_expires_at:

@@ -141,7 +141,7 @@ def test_spaced_or_sequential_requests_are_not_a_burst():
     assert Counter(members) == {NEAR: 2, OTHER: 2}
     balancer = quick_balancer()
     first = balancer.choose([NEAR, OTHER], "price", 1.0)
-    first.record(0.0, 1.0)
+    first.record(1.0 - 5 * QUICK_S, 1.0)
     assert balancer.choose([NEAR, OTHER], "price", 1.0) is not first
 
 
@@ -166,11 +166,18 @@ def test_failing_quickly_does_not_attract_requests():
     assert chosen(balancer, [FAR, NEAR], 1.0) == {FAR: 300}
 
 
+def test_change_in_latency_does_not_excuse_a_failing_member():
+    balancer = quick_balancer(0)
+    complete(balancer, NEAR, 0.001, 2.0, failed=True)
+    complete(balancer, OTHER, 0.1, 3.0)
+    assert chosen(balancer, [NEAR, OTHER], 3.0) == {OTHER: 300}
+
+
 def test_removed_member_loses_its_history():
     balancer = make_balancer()
     load = balancer.load_of(NEAR, "price")
     balancer.remove(NEAR)
-    load.record(0.0, 1.0)
+    load.record_failure(0.0, 1.0)
     assert chosen(balancer, [FAR, NEAR], 1.0) == {NEAR: 300}
 
 

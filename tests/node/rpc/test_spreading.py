@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -11,18 +12,18 @@ from plumtree_quic.testing import cluster, run_in_virtual_time
 SLOW_S = 1.5
 
 
+async def render(delay_s, request):
+    await asyncio.sleep(SLOW_S if request.payload == b"miss" else delay_s)
+    return b"page"
+
+
 @contextlib.asynccontextmanager
 async def renderers(count, *, concurrency=1, delays_s=()):
     """Start a caller and `count` servers. The first servers take `delays_s` for each request."""
     async with cluster(1 + count) as net:
         for index, server in enumerate(net[1:]):
             delay_s = delays_s[index] if index < len(delays_s) else 0
-
-            async def render(request, delay_s=delay_s):
-                await asyncio.sleep(SLOW_S if request.payload == b"miss" else delay_s)
-                return b"page"
-
-            server.handler("render", render, concurrency=concurrency)
+            server.handler("render", partial(render, delay_s), concurrency=concurrency)
         await net.converged()
         yield net
 
@@ -52,6 +53,50 @@ def test_simultaneous_cache_misses_are_spread(servers, at_once):
             return await call(net, b"miss", 8)
 
     assert max(run_in_virtual_time(main()).values()) <= 5
+
+
+@pytest.mark.parametrize("hits_before", [0, 20])
+@pytest.mark.parametrize("misses", [[1], [1, 1], [1, 1, 1], [8]], ids=str)
+def test_earlier_cache_misses_do_not_leave_a_member_idle(hits_before, misses):
+    async def main():
+        async with renderers(2) as net:
+            await call_in_turn(net, hits_before)
+            for count in misses:
+                await call(net, b"miss", count)
+            await call_in_turn(net, 20)
+            return await call(net, b"miss", 8)
+
+    assert max(run_in_virtual_time(main()).values()) <= 5
+
+
+def test_new_member_does_not_get_all_cache_misses():
+    async def main():
+        async with renderers(2) as net, net.node("d") as new:
+            await call(net, b"miss", 8)
+            new.handler("render", partial(render, 0), concurrency=1)
+            await net.converged()
+            await call_in_turn(net, 2)
+            return await call(net, b"miss", 8)
+
+    assert max(run_in_virtual_time(main()).values()) <= 4
+
+
+def test_member_that_becomes_slow_is_avoided_after_two_replies():
+    async def main():
+        async with renderers(1) as net, net.node("c") as slow:
+            delay_s = 0
+
+            @slow.handler("render")
+            async def render_with_delay(request):
+                return await render(delay_s, request)
+
+            await net.converged()
+            await call_in_turn(net, 20)
+            delay_s = 0.5
+            with net.delay(0.001, "b"):
+                assert (await call_in_turn(net, 100))["c"] == 2
+
+    run_in_virtual_time(main())
 
 
 def test_nearby_member_is_preferred_until_it_falls_silent():
